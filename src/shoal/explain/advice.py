@@ -75,7 +75,7 @@ def advise(replayer: Replayer, causes: Sequence[Cause]) -> list[Advice]:
 
 
 def _handling(replayer: Replayer) -> float:
-    """The share of a step that the replay does not know of. It is what handling messages costs a processor."""
+    """The share of a step that the replay does not know of. It is what messages cost a processor that is busy."""
     known = replayer.step_s / replayer.recorded.step_s
     return 0.0 if replayer.recorded.simulated else max(0.0, 1.0 - known)
 

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 from shoal.cluster import Cluster
+from shoal.explain.causes import graph_of
+from shoal.explain.handling import Handling
 from shoal.explain.recorded import Recorded, ends_of, mean_step
 from shoal.job import Job
 from shoal.plan import Plan
@@ -50,6 +52,7 @@ class Replayer:
         prepared = recorded.prepared
         self.as_it_was = Case(job=prepared.job, cluster=prepared.cluster, plan=prepared.plan)
         self._durations = {peer: self._of(peer) for peer in recorded.spans}
+        self._handling = Handling() if recorded.simulated else Handling.of(graph_of(recorded), prepared.cluster.seconds)
         self._sums: dict[tuple[Peer, Key], list[float]] = defaultdict(lambda: [0.0, 0.0])
         self._by_name: float | None = None
         self.step_s = self(self.as_it_was)
@@ -93,7 +96,9 @@ class Replayer:
         steady = case.job.simulate.model_copy(update={"jitter": "none", "straggler": None})
         job = case.job.model_copy(update={"run": run, "simulate": steady})
         paces = {peer: self._paced(peer, case) for peer in case.plan.peers}
-        done = rehearse(job, case.cluster, case.plan, timing=True, paces=paces).or_raise()
+        later_s = self._handling.message_s
+        cluster = with_links(case.cluster, lambda *_: (1.0, 1.0), later_s) if later_s else case.cluster
+        done = rehearse(job, cluster, case.plan, timing=True, paces=paces).or_raise()
         ends = ends_of({peer: trace.events for peer, trace in done.traces.items()})
         return mean_step(ends, steps), done.traces
 
@@ -125,17 +130,20 @@ class Replayer:
             def by_name(work: Work, start: float) -> float:
                 return seconds(work, start) * self.pace.get((peer, (work.lane, work.label)), 1.0) / faster
 
-            return one_by_one if case.same else by_name
+            lasts = one_by_one if case.same else by_name
+            return lambda work, start: lasts(work, start) + self._handling.computation_s
 
         return pace
 
 
-def with_links(cluster: Cluster, factor: Callable[[str, str], tuple[float, float]]) -> Cluster:
-    """`cluster` with other links: from host to host what to multiply (bandwidth, latency) with."""
+def with_links(cluster: Cluster, factor: Callable[[str, str], tuple[float, float]], later_s: float = 0.0) -> Cluster:
+    """`cluster` with other links: from host to host what to multiply (bandwidth, latency) with, and more latency."""
     links = {}
     for pair in cluster.links:
         link, (bandwidth, latency) = cluster.links[pair], factor(*pair)
         links[pair] = replace(
-            link, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s * bandwidth, latency_s=link.latency_s * latency
+            link,
+            bandwidth_bytes_per_s=link.bandwidth_bytes_per_s * bandwidth,
+            latency_s=link.latency_s * latency + later_s,
         )
     return replace(cluster, links=links)

@@ -177,6 +177,12 @@ class Graph:
         found.reverse()
         return found
 
+    def pauses(self) -> Iterator[float]:
+        """Seconds from what had ended last at a peer to the beginning of each of its computations."""
+        for peer, computations in self.computations.items():
+            stops = self._stops[peer]
+            yield from (c.start - stops[n - 1] for c in computations if (n := bisect_right(stops, c.start)))
+
     def _all(self) -> dict[Peer, list[_End]]:
         ends: dict[Peer, list[_End]] = {peer: [] for peer in self.computations}
         for peer, computations in self.computations.items():
