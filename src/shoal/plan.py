@@ -51,6 +51,7 @@ class BlockSpec:
     decay: bool  # the parameter group: with or without weight decay
     ready: float  # share of the last micro-batch's computation after which all its gradients are there
     owners: tuple[str, ...] | None = None  # the devices that hold it, sorted; None: all
+    rows: tuple[int, ...] = ()  # of each owner's factors in a step, if these travel instead of the gradient
 
     @property
     def dtype(self) -> str:
@@ -359,6 +360,7 @@ class Plan:
             All routes are cut alike then, and a device may be in several.
         experts: of a model whose experts live on devices of their own; None: every device holds all that it trains.
         splits: region → the units of each of its parts, in order: so the graph was rewritten before it was cut.
+        found_by: the planner, where the job's has asked others.
     """
 
     routes: tuple[Route, ...]
@@ -375,6 +377,7 @@ class Plan:
     flows: bool = False
     experts: Experts | None = None
     splits: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    found_by: str = ""
     prediction: Prediction | None = None
 
     @property
@@ -401,6 +404,16 @@ class Plan:
     def route_of(self, device: str) -> Route:
         """The route that `device` works on; the first of several."""
         return self._route_by_device[device]
+
+    def places_of(self, device: str) -> dict[int, Route]:
+        """The places of the segments that `device` computes, ascending → the first route in which it does."""
+        routes = self.routes if self.shared else (self.route_of(device),)
+        found = {k: route for route in reversed(routes) for k, s in enumerate(route.segments) if s.device == device}
+        return {k: found[k] for k in sorted(found)}
+
+    def segments_of(self, device: str) -> list[Segment]:
+        """Those at these places."""
+        return [route.segments[k] for k, route in self.places_of(device).items()]
 
     @cached_property
     def shared(self) -> bool:

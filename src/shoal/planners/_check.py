@@ -34,11 +34,11 @@ def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory:
     _check_devices(cluster, draft)
     if draft.shared:
         _check_shared(graph, draft)
-    if draft.flows or draft.shared:
+    if draft.flows:
         _check_pools(draft)
-        if graph.ends:
-            problem, mend = "a micro-batch comes back the way that it went", "leave it out, or take another planner"
-            raise UserError(problem, key="model.local", mend=mend)
+    if graph.ends and (draft.flows or draft.shared):
+        problem, mend = "a micro-batch comes back the way that it went", "leave it out, or take another planner"
+        raise UserError(problem, key="model.local", mend=mend)
     for n, (_, stages) in enumerate(draft.routes):
         _check_layers(graph, stages, n)
         _check_order(graph, stages, n)
@@ -100,10 +100,11 @@ def _check_shares(draft: Draft, batch: int, *, least: int) -> None:
 
 
 def _check_devices(cluster: Cluster, draft: Draft) -> None:
+    known = set(cluster.peers)
     for _, stages in draft.routes:
         for stage in stages:
             for device in stage.devices:
-                if device not in cluster.peers:
+                if device not in known:
                     mend = schema.nearest(device, cluster.peers)
                     raise UserError("no such device in the cluster", key=KEY, value=device, mend=mend)
             if len(set(stage.devices)) < len(stage.devices):
@@ -112,13 +113,13 @@ def _check_devices(cluster: Cluster, draft: Draft) -> None:
 
 
 def _check_shared(graph: OpGraph, draft: Draft) -> None:
-    """A device is in several routes only if it can do the same in all of them, in one order."""
+    """A device is in several routes only if one order holds for all of them."""
     route_of: dict[str, int] = {}
-    cut = [([stage.layers for stage in stages], _who(stages)) for _, stages in draft.routes]
+    cuts = {tuple(stage.layers for stage in stages) for _, stages in draft.routes}
     for n, (_, stages) in enumerate(draft.routes):
         for device in dict.fromkeys(name for stage in stages for name in stage.devices):
             first = route_of.setdefault(device, n)
-            if first != n and (graph.whole or any(other != cut[0] for other in cut)):
+            if first != n and (graph.whole or len(cuts) > 1):
                 raise UserError(
                     f"device {device!r} is in route {first} and in route {n}, and not all routes are cut alike",
                     key=KEY,
@@ -127,12 +128,6 @@ def _check_shared(graph: OpGraph, draft: Draft) -> None:
             if first != n and any(stage.others for stage in stages):
                 mend = "take it out of one of them, or let every device compute by itself"
                 raise UserError(f"device {device!r} is in a team of route {first} and of route {n}", key=KEY, mend=mend)
-
-
-def _who(stages: Sequence[Stage]) -> list[int]:
-    """For each stage the first one of its device."""
-    devices = [stage.device for stage in stages]
-    return [devices.index(device) for device in devices]
 
 
 def _check_pools(draft: Draft) -> None:

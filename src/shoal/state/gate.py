@@ -49,7 +49,7 @@ class Gate:
         deadline_s: how long a block waits without any other block of its step coming in.
         route: the devices that hold the other blocks of the same model, me included; the norm is over all of theirs,
             and all of them decide alike.
-        counts: are mine in it? Where several of `route` hold the same blocks, only one's are.
+        copies: all owners of a block are in `route`, and hold the same gradient: only the first one's counts.
     """
 
     def __init__(
@@ -62,9 +62,10 @@ class Gate:
         max_bad_steps: int = 10,
         deadline_s: float = DEADLINE_S,
         route: Sequence[Peer] = (),
-        counts: bool = True,
+        copies: bool = False,
     ) -> None:
-        self._route, self._counts = tuple(sorted(route)) or (world.me,), counts
+        self._route = tuple(sorted(route)) or (world.me,)
+        self._counted = [block.key for block in blocks if not copies or block.owners.peers[0] == world.me]
         self._world, self._blocks = world, tuple(blocks)
         self._clip, self._refuse = clip, refuse_nonfinite
         self._max_bad_steps, self._deadline_s = max_bad_steps, deadline_s
@@ -81,11 +82,14 @@ class Gate:
             self.refused[peer] = why
             self._world.event("refused", step=t, source=peer, why=why)
 
-    async def scale(self, block: Block, t: int) -> float:
+    async def scale(self, block: Block, t: int, *, square: float | None = None) -> float:
         """The factor for `block`'s gradient at step `t`: 1.0, a clipping factor, or 0.0 if the step must be skipped.
 
         Returns when all blocks of the step have asked, if the gate needs them all; at once otherwise. A mixing that
         steps with the workers' summed gradient asks when `block` has it: the norm is to be that of what is applied.
+
+        Args:
+            square: `Block.square_norm` of that, if it is known already, or only somebody else has the sum.
 
         Raises:
             Diverged: too many steps in a row were refused.
@@ -93,8 +97,9 @@ class Gate:
         """
         if self._clip is None and not self._refuse:
             return 1.0
-        work = Work("norm", touched_bytes=float(block.wire_nbytes), lane="update")
-        square = await self._world.run(block.square_norm, work, timing=0.0)
+        if square is None:
+            work = Work("norm", touched_bytes=float(block.wire_nbytes), lane="update")
+            square = await self._world.run(block.square_norm, work, timing=0.0)
         round_ = self._rounds.setdefault(t, _Round())
         if block.key in round_.squares:
             raise ValueError(f"{block.spec.name} asked twice at step {t}")
@@ -119,7 +124,7 @@ class Gate:
 
     async def _close(self, round_: _Round, t: int) -> None:
         """All blocks have asked."""
-        square = sum(round_.squares[block.key] for block in self._blocks)
+        square = sum(round_.squares[key] for key in self._counted)
         try:
             self._decide(round_, t, math.sqrt(await self._over_route(square, t)))
         except ShoalError as error:
@@ -131,7 +136,7 @@ class Gate:
         """The sum over the route's devices, in their order."""
         if len(self._route) == 1:
             return square
-        mine = torch.tensor([square * self._counts], dtype=torch.float64)
+        mine = torch.tensor([square], dtype=torch.float64)
         return float(await settle(self._world, self._route, Tag("norm", t), mine, partial(reduce, torch.add)))
 
     def _decide(self, round_: _Round, t: int, norm: float) -> None:

@@ -32,9 +32,10 @@ async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: boo
     losses: list[Number] = []
     weights: list[Number] = []
     send = Sending(world, None)
+    stages = [stage for place, stage in pipeline.stages.items() if devices[place] == world.me]
     for k, samples in enumerate(batches(pipeline, own=own)):
         values: dict[str, Tensor] = {}
-        for stage in pipeline.stages.values():
+        for stage in stages:
             for edge in (*stage.takes, *stage.borrows):
                 if edge.value not in values:
                     message = await world.recv(Tag(EVALUATED, t, (k, edge.value)), source=devices[edge.source])

@@ -133,7 +133,7 @@ class FlowTrainer(Trainer):
             for k in self.pipeline.stages
         }
 
-    def _samples(self, t: int) -> Sequence[int]:
+    def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
         """The global batch of step `t`."""
         loaded, job = self.pipeline.ingredients, self.pipeline.job
         if loaded is None:

@@ -1,9 +1,8 @@
 """Who computes each stage of each micro-batch of a step.
 
 Mostly that is a route's devices, for all of its micro-batches. Routes may share devices, if they are cut alike: then
-the micro-batches of all of them are numbered together, each route's turn coming as often as it has some. Schedules work
-on them in this order as if every stage had one device, and a device leaves out what others do. So one order holds for
-all, whatever the routes are, and can be carried out.
+the micro-batches of all of them are numbered together (`shoal.schedule.in_turns`), and a device holds every stage that
+it has in any of them.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shoal.plan import Edge, Plan
-from shoal.schedule import Stages
-from shoal.world import Peer
+from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
+from shoal.world import Key, Peer
 
 
 class Paths:
@@ -21,38 +20,47 @@ class Paths:
     Attributes:
         turns: for each micro-batch of a step its route and its number there; empty where my route is its devices' own.
         partners: who computes something of a micro-batch of mine, me included, sorted.
-        judges: who computes the losses that my micro-batches end in, sorted.
     """
 
     def __init__(self, plan: Plan, me: Peer, micro: int) -> None:
-        self._plan, self._me, route = plan, me, plan.route_of(me)
-        self._devices = Stages.of_route(route)
-        self.turns: tuple[tuple[int, int], ...] = ()
-        self.partners, self.judges = route.partners_of(me), (self._devices[route.part_of(me)[-1]],)
-        if plan.shared:
-            self.turns = in_turns([-(-each.share // micro) for each in plan.routes])
-            own = [each for each in plan.routes if me in each.devices]
-            self.partners = tuple(sorted({device for each in own for device in each.devices}))
-            self.judges = tuple(sorted({each.segments[-1].device for each in own}))
+        self._me, route = me, plan.route_of(me)
+        self._routes = [Stages.of_route(each) for each in (plan.routes if plan.shared else [route])]
+        self._part = route.part_of(me)
+        self.turns = in_turns([-(-each.share // micro) for each in plan.routes]) if plan.shared else ()
+        self.partners = tuple(sorted({each[k] for each in self._routes if me in each for k in self._part}))
 
     def at(self, stage: int, m: int) -> Peer:
         """Who computes `stage` of micro-batch `m`."""
-        return self._plan.routes[self.turns[m][0]].segments[stage].device if self.turns else self._devices[stage]
+        return self._routes[self.turns[m][0] if self.turns else 0][stage]
 
-    def passes(self, peer: Peer, m: int) -> bool:
-        """Does `peer` compute something of micro-batch `m`? Only asked of `partners`."""
-        return not self.turns or peer in self._plan.routes[self.turns[m][0]].devices
+    def order(self, schedule: Schedule, microbatches: int) -> Sequence[Action]:
+        """What I do in a step."""
+        if self.turns:
+            return shared_orders(schedule, self._routes, self.turns)[self._me]
+        return schedule(self._routes[0], microbatches)[self._me]
 
-    def borrowers(self, edge: Edge, stage: int) -> tuple[Peer, ...]:
-        """Who takes the parameter `edge` from me, of those who hold `stage`, sorted: each has one to take it from."""
-        if not self.turns:
-            return (self._devices[stage],)
-        holders = {route.segments[stage].device for route in self._plan.routes}
-        lender = {peer: self._plan.route_of(peer).segments[edge.source].device for peer in holders}
-        return tuple(sorted(peer for peer in holders if lender[peer] == self._me))
+    def lot(self, stage: int) -> Key:
+        """A name for the micro-batches that a device has at `stage`."""
+        return (stage,) if self.turns else ()
 
+    def judges(self, stage: int) -> list[Peer]:
+        """Who else computes losses of the micro-batches that I have at `stage`, sorted."""
+        return sorted({each[self._part[-1]] for each in self._routes if each[stage] == self._me} - {self._me})
 
-def in_turns(counts: Sequence[int]) -> tuple[tuple[int, int], ...]:
-    """(route, number of its micro-batch) for routes that have so many, each at even distances."""
-    every = [(route, k) for route, count in enumerate(counts) for k in range(count)]
-    return tuple(sorted(every, key=lambda one: ((2 * one[1] + 1) / counts[one[0]], one[0])))
+    def judged(self, microbatches: int) -> dict[tuple[Peer, Key], set[int]]:
+        """(Another device, a `lot` of it) → the micro-batches of that whose losses I compute; sorted."""
+        found: dict[tuple[Peer, Key], set[int]] = {}
+        for m in range(microbatches):
+            for stage in self._part if self.at(self._part[-1], m) == self._me else ():
+                if (peer := self.at(stage, m)) != self._me:
+                    found.setdefault((peer, self.lot(stage)), set()).add(m)
+        return {key: found[key] for key in sorted(found)}
+
+    def lender(self, edge: Edge, peer: Peer) -> Peer:
+        """From whom `peer` takes the parameter `edge`; from itself, if it has it."""
+        holders = [each[edge.source] for each in self._routes if peer in each]
+        return peer if peer in holders else holders[0]
+
+    def borrowers(self, edge: Edge, stage: int) -> list[Peer]:
+        """Who takes the parameter `edge` from me, of those who hold `stage`, sorted."""
+        return sorted(peer for peer in {each[stage] for each in self._routes} if self.lender(edge, peer) == self._me)

@@ -5,7 +5,7 @@ Data-parallel training is the case of one stage: it computes the whole model, an
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache, partial
 
 import torch
@@ -91,20 +91,20 @@ class Pipeline:
 
     def _make_stages(self, plan: Plan, blocks: Sequence[Block]) -> Iterator[Stage]:
         by_name, ingredients = {block.spec.name: block for block in blocks}, self.ingredients
-        for place, segment in enumerate(self.route.segments):
+        for place, route in plan.places_of(self.world.me).items():
+            segment = route.segments[place]
             if not segment.ops:
-                yield Whole(plan, self.route, blocks, ingredients=ingredients, norm=self.norm, keeping=self.keeping)
-            elif segment.device == self.world.me:
+                yield Whole(plan, route, blocks, ingredients=ingredients, norm=self.norm, keeping=self.keeping)
+            else:
                 own = [by_name[name] for name in segment.blocks]
                 model, device = None if ingredients is None else ingredients.model, self.world.device
                 loaded = {"captured": self.captured, "model": model, "device": device, "keeping": self.keeping}
-                yield Stage(plan, self.route, place, own, **loaded)
+                yield Stage(plan, route, place, own, **loaded)
 
     def _order(self, microbatches: int) -> Sequence[Action]:
         """What I do in a step of so many micro-batches."""
-        found: Mapping[str, Sequence[Action]] = self._schedule(self.devices, microbatches)
-        mine = [a for a in found[self.world.me] if a.kind != "F" or not self.stages[a.stage].fused]
-        return [a for a in mine if self.paths.passes(self.world.me, a.microbatch)]
+        found = self.paths.order(self._schedule, microbatches)
+        return [a for a in found if a.kind != "F" or not self.stages[a.stage].fused]
 
     def unpacked(
         self, message: Message, edge: Edge, samples: int, mask: Mask | None = None

@@ -76,7 +76,7 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None)
         raise UserError("the plan is of other devices", value=list(plan.peers), mend="make the plan anew")
     route = plan.route_of(world.me)
     if before is None:
-        mine = [segment for segment in route.segments if segment.device == world.me]
+        mine = plan.segments_of(world.me)
         keeping = Keeping(world, job, mine) if world.numeric else None
         ingredients, described, captured, blocks = _load(world, job, plan, mine, keeping)
     else:
@@ -99,7 +99,7 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None)
         max_bad_steps=job.run.max_bad_steps,
         deadline_s=job.run.wait_deadline,
         route=plan.peers if pooled else route.partners_of(world.me),
-        counts=not pooled or world.me == replicas[0],
+        copies=pooled,
     )
     mixing = _mixing(world, job, plan, blocks, gate)
     pipeline = Pipeline(
@@ -223,7 +223,7 @@ def _replicas(plan: Plan, me: Peer) -> tuple[Peer, ...]:
 
 
 def _ops_of(plan: Plan, device: Peer) -> frozenset[str]:
-    return frozenset(op for s in plan.route_of(device).segments if s.device == device for op in s.ops)
+    return frozenset(op for s in plan.segments_of(device) for op in s.ops)
 
 
 def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:

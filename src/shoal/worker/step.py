@@ -74,8 +74,9 @@ class Step:
         self.losses: list[Number] = []  # of the micro-batches; the host waits for none before somebody asks
         self.weights: list[Number] = []
         self.targets: dict[int, Number] = {}  # of the loss that my gradients come from, if it is computed here
-        self.forwards_left = sum(map(bool, micros))
-        self.told: float | None = None
+        self.judged = pipeline.paths.judged(len(micros))
+        self.untold = {whose: len(theirs) for whose, theirs in self.judged.items()}  # losses that are still to come
+        self.told: dict[Key, float] = {}  # by lot, the targets of losses that others compute
         self.left_out = 1.0  # all of my samples over those that I compute
 
     @property
@@ -131,12 +132,12 @@ class Step:
         """
         if not ends:
             return await self.world.run(compute, work, timing=timing)
-        await self._hear_weight()
+        await self._hear_weight(stage)
         made = [timing]
 
         def run(mark: Callable[[Hashable], None]) -> None:
             def seal(block: Block) -> None:
-                block.seal(self._share())
+                block.seal(self._share(stage))
                 mark(block.key)
 
             if heard:
@@ -171,9 +172,7 @@ class Step:
             for to in self.p.receivers(edge, m):
                 self.send(to, Tag(VALUE, self.t, (m, edge.value)), bodies[edge.value, to])
         if stage.place == self.p.part[-1]:
-            self.forwards_left -= 1
-            if self.forwards_left == 0:
-                self._tell_weight()
+            self._tell_weight(m)
 
     def _compute_forward(
         self, stage: Stage, m: int, values: Mapping[str, Message | Tensor | None]
@@ -315,22 +314,26 @@ class Step:
 
     # -------------------------------------------------------------------------------------------------- weight
 
-    def _tell_weight(self) -> None:
-        """All losses are known: tell those who learn by them how many targets they were."""
-        for to in self.p.paths.partners:
-            if to != self.me:
-                theirs = [number for m, number in self.targets.items() if self.p.paths.passes(to, m)]
-                self.send(to, Tag(WEIGHT, self.t), dense(torch.tensor([total(theirs)], dtype=torch.float64)))
+    def _tell_weight(self, m: int) -> None:
+        """The loss of `m` is known: tell those for whom it was the last one how many targets theirs were. To wait for
+        losses of others, too, might be for ever: these may come only when the former have gone back."""
+        for (to, lot), theirs in self.judged.items():
+            if m in theirs:
+                self.untold[to, lot] -= 1
+                if not self.untold[to, lot]:
+                    weight = total([number for k, number in self.targets.items() if k in theirs])
+                    self.send(to, Tag(WEIGHT, self.t, lot), dense(torch.tensor([weight], dtype=torch.float64)))
 
-    async def _hear_weight(self) -> None:
-        judges = self.p.paths.judges
-        if self.me not in judges and self.told is None and self.world.numeric:
-            messages = [await self.world.recv(Tag(WEIGHT, self.t), source=judge) for judge in judges]
-            self.told = sum(float(message.one(torch.zeros(1, dtype=torch.float64))) for message in messages)
+    async def _hear_weight(self, stage: Stage) -> None:
+        lot, judges = self.p.paths.lot(stage.place), self.p.paths.judges(stage.place)
+        if lot not in self.told and self.world.numeric:
+            messages = [await self.world.recv(Tag(WEIGHT, self.t, lot), source=judge) for judge in judges]
+            self.told[lot] = sum(float(message.one(torch.zeros(1, dtype=torch.float64))) for message in messages)
 
-    def _share(self) -> float:
-        """The weight of the route's samples, as a share of an equal part of the step."""
-        return (total([*self.targets.values()]) if self.told is None else self.told) / self.p.norm * self.left_out
+    def _share(self, stage: Stage) -> float:
+        """The weight of the samples that `stage` has had here, as a share of an equal part of the step."""
+        own = total([number for m, number in self.targets.items() if self._at(stage.place, m) == self.me])
+        return (own + self.told[self.p.paths.lot(stage.place)]) / self.p.norm * self.left_out
 
     def _rng(self, *key: object) -> Generator:
         parts: Key = ("codec", self.me, self.t, *(str(part) for part in key))

@@ -45,7 +45,7 @@ class Variables:
 
     async def _value(self, edge: Edge) -> Tensor | None:
         """None in timing mode."""
-        source = self._p.devices[edge.source]
+        source = self._p.paths.lender(edge, self._me)
         if source == self._me:
             return self._p.stages[edge.source].variable(edge) if self._numeric else None
         if edge.value not in self._arrived:
@@ -59,7 +59,7 @@ class Variables:
         for edge in stage.borrows:
             if not edge.gradient:
                 continue
-            to = self._p.devices[edge.source]
+            to = self._p.paths.lender(edge, self._me)
             if to != self._me:
                 body = dense(found[edge.value]) if self._numeric else only_bytes(edge.nbytes(0))
                 self._send(to, Tag(RETURNED, self._t, (WHOLE_STEP, edge.value, stage.place)), body)
