@@ -43,6 +43,8 @@ class Traits:
     servers: bool = False  # the first `options.servers` peers get no samples
     directed_ok: bool = False  # W(t) may be asymmetric (it must then still be doubly stochastic)
     replicas_equal: bool = False  # all workers hold the same parameters after every step
+    shards: bool = False  # of a block's owners one alone keeps the optimizer's state
+    factors: bool = False  # can sum the gradients of a block by their factors (`BlockSpec.rows`)
     vectors: int = 0  # of a block's length that it keeps beside parameters, gradient and optimizer state
     agrees: bool = True  # replicas come to agree; False: each worker trains a model of its own
     gradients: bool = False  # gradients travel, and the local step wants them agreed on; else parameters do

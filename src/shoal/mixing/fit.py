@@ -186,6 +186,8 @@ def _in_a_loop(traits: Traits, to: Setting) -> Iterator[Reason]:
         why = "this mixing lets workers rest, and a loop computes in every step"
         if traits.gradients:
             why = "mean gradients come a step late, and a loop's optimizer steps with those of its own backward pass"
+        if traits.shards:
+            why = "each worker steps some parameters for all, and a loop's optimizer steps all of them"
         if traits.islands:
             inside = "DistributedDataParallel or fully_shard inside, and a mesh of two dimensions"
             why = f"islands of a loop are torch's: {inside}"

@@ -88,6 +88,9 @@ class Block:
         """How often what all owners hold alike has changed; its mixing counts. Equal numbers mean equal bits."""
         self.merged: dict[Peer, int] = {}
         """Worker → its steps that are in what others hold, where its mixing has to remember them."""
+        self.stepped_here = True
+        """If not, another owner steps it for all, and no optimizer state is loaded; its mixing says so."""
+        self._factors: list[list[tuple[Tensor, Tensor]]] = [[] for _ in params]
         self.heard: Callable[[Block, int], None] | None = None  # told of every gradient; see `Watch`
         self.params = tuple(params)
         self._strides = [_strides(part) for part in parts]
@@ -152,6 +155,15 @@ class Block:
         self._used[k] = True
         if self.heard is not None:
             self.heard(self, k)
+
+    def note_factors(self, k: int, x: Tensor, g: Tensor) -> None:
+        """Weight `k` gets the gradient ``gᵀ x``, of g [..., out] and x [..., in]; only where the spec has `rows`."""
+        self._factors[k].append((x.reshape(-1, x.shape[-1]), g.reshape(-1, g.shape[-1])))
+
+    def take_factors(self) -> list[list[tuple[Tensor, Tensor]]]:
+        """What was noted of each weight, which the block forgets."""
+        found, self._factors = self._factors, [[] for _ in self._factors]
+        return found
 
     def close(self) -> None:
         """From now on forward and backward passes may read `x`; nobody writes it until `seal`."""
@@ -241,6 +253,7 @@ class Block:
         """The step is broken off: forget what there is of its gradient."""
         if self.wire.stride(0):
             self.wire.zero_()
+        self.take_factors()
         self._used = [False] * len(self._used)
         self._open = True
 
@@ -323,7 +336,7 @@ class Block:
                     else:
                         raise UserError(f"checkpoint: {piece.name}: unknown field", value=field)
             _check_fields(self.spec, local)
-            if self.stepper is not None:
+            if self.stepper is not None and self.stepped_here:
                 self.stepper.restore(local)
             self._home.store(self._places)
         self.mixing_state = mixing

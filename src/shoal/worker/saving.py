@@ -24,7 +24,7 @@ from shoal.world import Peer, Tag, Task, Work, World
 
 WHOLE = "checkpoint-whole"
 
-RETUNED = {(before, "gossip"): {"lr", "betas"} for before in ("all-reduce", "direct-all-reduce")}
+RETUNED = {(before, "gossip"): {"lr", "betas"} for before in ("all-reduce", "direct-all-reduce", "zero")}
 """Changes of mixing, and what of the optimizer may change with them: under gossip a worker steps with the gradient of
 its own samples alone, for which the rate and the betas of a job that was tuned for all-reduce are seldom the best."""
 
@@ -126,6 +126,7 @@ class Saver:
         same_devices = sorted(found.shards) == sorted(self._world.peers)
         if same_devices:
             self._learner.keep(shard.meta.get("learned", {}))
+        same_way = same_way and shard.meta.get("elsewhere", []) == self._elsewhere()
         if same_way and same_devices and mine == merge.names_of(shard.tensors):
             snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
             return
@@ -169,8 +170,13 @@ class Saver:
             else:
                 scalars[key] = value
         meta = {"job": trained_by(self._job), "learned": self._learner.learned(), **self.more(step)}
+        meta |= {"elsewhere": names} if (names := self._elsewhere()) else {}
         info = checkpoint.write_shard(self._folder, step, self._world.me, tensors, scalars, meta)
         return {"shards": [asdict(info)]}
+
+    def _elsewhere(self) -> list[str]:
+        """Parameters of mine whose optimizer state somebody else keeps."""
+        return sorted(piece.name for block in self._blocks if not block.stepped_here for piece in block.spec.slices)
 
     def _failed(self, error: OSError) -> dict[str, Any]:
         return {"problem": f"{self._world.me} cannot write: {error.strerror or error}"}
