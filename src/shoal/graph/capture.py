@@ -15,7 +15,7 @@ from shoal.errors import UserError
 from shoal.graph import chain, layers, measure, trace
 from shoal.graph.export import Loss, export
 from shoal.graph.opaque import Opaque
-from shoal.graph.opgraph import End, Kind, Op, OpGraph, Value
+from shoal.graph.opgraph import End, Kind, LinearMap, Op, OpGraph, Value
 from shoal.graph.parts import in_parts
 from shoal.graph.program import Compiler, Program
 from shoal.graph.regions import Regions
@@ -84,6 +84,25 @@ class Captured:
                     name = self._trace.parameters[table].removesuffix(".weight")
                     found[name] = int(self._trace.nodes[table].meta["val"].shape[0])
         return found
+
+    def linear_maps(self) -> tuple[LinearMap, ...]:
+        """Those that the loss learns by, and whose rows are so many for each sample."""
+        found, learning = [], {self.graph.loss}
+        for op in reversed(self.graph.ops):
+            if op.name not in learning or not op.value.gradient:
+                continue
+            learning.update(op.inputs)
+            if op.target != "aten.linear.default" or op.value.fixed or op.trainable_numel != op.parameter_numel:
+                continue
+            x, weight = self._trace.nodes[op.name].args[:2]
+            assert isinstance(x, fx.Node) and isinstance(weight, fx.Node)
+            name, held = self._trace.parameters.get(weight.name, ""), weight.meta["val"]
+            rows = [math.prod(self.shape(op.name, samples)[:-1]) for samples in (1, 2)]
+            if name in op.parameters and len(weight.users) == 1 and held.ndim == 2 and rows[1] == 2 * rows[0]:
+                sizes = {"outputs": int(held.shape[0]), "inputs": int(held.shape[1]), "item_bytes": held.element_size()}
+                layer = self.graph.layer_of[op.name]
+                found.append(LinearMap(op=op.name, layer=layer, weight=name, reads=x.name, rows=rows[0], **sizes))
+        return tuple(found[::-1])
 
     def parameters(self, ops: Iterable[str]) -> set[str]:
         """The names of the parameters that belong to these operators; a variable's is its own."""

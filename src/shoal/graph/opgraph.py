@@ -218,6 +218,36 @@ class Region(Cost):
         return self.forward_flops + self.backward_flops
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LinearMap:
+    """An operator that multiplies by a trained weight [outputs, inputs], which no other uses.
+
+    Args:
+        layer: its place in ``graph.layers``.
+        weight: as in ``named_parameters()``.
+        reads: a name for what is multiplied, of which a sample has so many `rows`.
+        item_bytes: of an element of the weight.
+    """
+
+    op: str
+    layer: int
+    weight: str
+    reads: str
+    rows: int
+    inputs: int
+    outputs: int
+    item_bytes: int
+
+    @property
+    def nbytes(self) -> int:
+        return self.inputs * self.outputs * self.item_bytes
+
+    @property
+    def input(self) -> tuple[int, str]:
+        """Equal for the maps of a layer that read the same."""
+        return self.layer, self.reads
+
+
 @dataclass(frozen=True, slots=True)
 class End:
     """Of a part of the model that learns by a loss of its own.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -32,12 +33,14 @@ class Pass:
         training: if not, dropout is off, and norms use their running statistics and leave them alone.
         later: the weight gradients of linear maps are not made in the backward pass but put here, to be made later;
             None makes them at once.
+        factors: ``id`` of the weight of a linear map → who is told its input and the gradient of its output.
     """
 
     samples: int
     seed: Callable[[str], None]
     training: bool = True
     later: list[deferred.Weights] | None = None
+    factors: Mapping[int, Callable[[Tensor, Tensor], None]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -240,7 +243,10 @@ def write(how: Pass, _: str, target: Callable[..., Any], *args: Any, **kwargs: A
 
 
 def linear(how: Pass, _: str, target: Callable[..., Any], x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Any:
-    """A linear map, whose weight gradient may be made later."""
-    if how.later is None or not how.training:
-        return target(x, weight, bias)
-    return deferred.linear(x, weight, bias, how.later)
+    """A linear map, whose weight gradient may be made later, and whose factors somebody may want."""
+    later = how.later if how.training else None
+    made = target(x, weight, bias) if later is None else deferred.linear(x, weight, bias, later)
+    if id(weight) not in how.factors or not made.requires_grad:
+        return made
+    made.register_hook(partial(how.factors[id(weight)], x.detach()))
+    return made.clone()  # it may be a view, which loses its hooks when it is written in place

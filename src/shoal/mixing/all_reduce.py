@@ -16,6 +16,7 @@ from torch import Tensor
 from shoal.compress import parse
 from shoal.mixing._base import Base, chosen
 from shoal.mixing._coded import FeedbackOptions
+from shoal.mixing._factors import sum_by_factors
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import CodedSum
 from shoal.state import Block
@@ -37,7 +38,7 @@ class AllReduce(Base):
     through the owners of chunks (`shoal.mixing._two_hops`); weights and use counts are exact in both.
     """
 
-    traits = Traits(replicas_equal=True, gradients=True, lends=True, hides=True, reforms=True)
+    traits = Traits(replicas_equal=True, gradients=True, lends=True, hides=True, reforms=True, factors=True)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -51,7 +52,7 @@ class AllReduce(Base):
     async def update(self, block: Block, t: int) -> None:
         if self.guard.on:
             await self.compute("guard", partial(self._leave_out, block, t), 0.0)
-        await self.reduce(block, block.wire, t)
+        await (sum_by_factors(self.world, block, t) if block.spec.rows else self.reduce(block, block.wire, t))
         await self.step(block, scale=await self.gate.scale(block, t))
 
     def _leave_out(self, block: Block, t: int) -> None:

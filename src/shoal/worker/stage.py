@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import accumulate
 
 import torch
@@ -81,6 +82,9 @@ class Stage:
         self.watch, self.marks = Watch(blocks), self._ready(blocks)
         self._parameters = {} if model is None else dict(model.named_parameters())
         self._buffers = {} if model is None else dict(model.named_buffers())
+        self._factors = {
+            id(p): partial(b.note_factors, k) for b in blocks if b.spec.rows for k, p in enumerate(b.params)
+        }
         self._kept: dict[int, _Kept] = {}
         self._variables: dict[str, Tensor] = {}  # values that hold for the whole step, and gather gradients over it
         self.loss, self.weight = ("", "") if captured is None else (captured.graph.loss, captured.graph.weight)
@@ -189,7 +193,7 @@ class Stage:
 
     def _run(self, kept: _Kept, inputs: Inputs, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
         assert self._program is not None
-        how = Pass(samples=inputs.samples, seed=inputs.seed, later=kept.later)
+        how = Pass(samples=inputs.samples, seed=inputs.seed, later=kept.later, factors=self._factors)
         return self._program(how, values=kept.leaves, parameters=self._parameters, buffers=buffers, batch=inputs.batch)
 
     def _present(self, kind: str, model: nn.Module | None = None) -> AbstractContextManager[object]:
