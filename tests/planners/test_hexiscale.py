@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from planners.graphs import cluster as islands
 from planners.graphs import transformer, with_regions
 from shoal import cluster
 from shoal.cluster import Cluster
@@ -62,6 +63,11 @@ def test_pipelines_are_unlike_where_devices_are() -> None:
     draft = planned(made, pipelines=2)
     shares = {tuple(sorted(name for s in stages for name in s.devices)): share for share, stages in draft.routes}
     assert shares[("card1",)] > shares[("card0-0", "card0-1", "card0-2", "card0-3")]
+
+
+def test_a_far_island_is_left_out() -> None:
+    where = islands([2e12] * 6 + [1e12] * 6, islands=[0] * 6 + [1] * 6, inside=1e11, between=1e5)
+    assert {stage.device for _, stages in planned(problem(where)).routes for stage in stages} <= {*where.peers[:6]}
 
 
 def test_more_pipelines_than_devices_are_refused() -> None:

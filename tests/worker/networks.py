@@ -12,8 +12,8 @@ from shoal.data import Corpus
 
 LOSS = 'loss="shoal.models.losses:classification"'
 DATA = 'data={source="worker.networks:Made"}'
-NET, PERCEPTRON, TOWERS = (
-    (f'model={{factory="worker.networks:{name}", {LOSS}}}', DATA) for name in ("Net", "Perceptron", "Towers")
+NET, PERCEPTRON, TOWERS, GATED = (
+    (f'model={{factory="worker.networks:{name}", {LOSS}}}', DATA) for name in ("Net", "Perceptron", "Towers", "Gated")
 )
 """Overrides of a job that train one of them."""
 CHOOSY = (f'model={{factory="worker.networks:Choosy", {LOSS}}}', DATA)
@@ -61,6 +61,26 @@ class Perceptron(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.hidden(self.flat(x)))
+
+
+class Gated(nn.Module):
+    """Wide maps, two of which read the same; what one of them makes is a view, and is written in place."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stem, self.blocks, self.head = nn.Linear(25, 64), nn.Sequential(Gate(), Gate()), nn.Linear(64, 3)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(self.blocks(self.stem(x.flatten(2))).sum(1))
+
+
+class Gate(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.gate, self.up = nn.Linear(64, 64), nn.Linear(64, 64, bias=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x + self.gate(x).relu_() * self.up(x)
 
 
 class Noting(Perceptron):

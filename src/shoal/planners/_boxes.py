@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import pairwise
 
 from shoal.cluster import Cluster
+from shoal.planners._estimate import Estimator
 from shoal.planners._order import island_path, shortest_path
 from shoal.planners._state import Team
 from shoal.planners._wires import Wires
@@ -30,12 +32,9 @@ class Box:
         return [self.devices[n : n + size] for n in range(0, len(self.devices), size)]
 
 
-def boxes(cluster: Cluster, wires: Wires, nbytes: float) -> list[Box]:
-    """All devices of `cluster`, in the order of the path.
-
-    Args:
-        nbytes: near is what hands over so many bytes in little time.
-    """
+def boxes(estimator: Estimator) -> list[Box]:
+    """All devices, in the order of the path. Near is what hands over a sample's activations in little time."""
+    cluster, wires, nbytes = estimator.problem.cluster, estimator.wires, float(estimator.chain.cut_bytes(1)[0].max())
     alike: dict[str, dict[tuple[float, float], list[str]]] = {}
     for device in cluster.devices:
         alike.setdefault(device.host, {}).setdefault((device.flops, device.memory_bytes), []).append(device.name)
@@ -44,6 +43,17 @@ def boxes(cluster: Cluster, wires: Wires, nbytes: float) -> list[Box]:
         for host in hosts:
             for sort, devices in sorted(alike[host].items(), reverse=True):
                 found.append(Box(tuple(devices), (len(devices), *sort), island))
+    return found
+
+
+def machines(estimator: Estimator, most: int, *, apart: bool = False) -> list[tuple[str, ...]]:
+    """The devices of each box, or each one `apart`, along the path. If these are more than `most`, neighbours become
+    one: those with the widest way between them, and of equals the smallest."""
+    found = [team for box in boxes(estimator) for team in box.teams(1 if apart else len(box.devices))]
+    while len(found) > most:
+        far = [(-estimator.wires.way(a[-1], b[0]).rate, len(a) + len(b)) for a, b in pairwise(found)]
+        at = far.index(min(far))
+        found[at : at + 2] = [found[at] + found[at + 1]]
     return found
 
 

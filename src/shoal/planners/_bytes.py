@@ -7,16 +7,28 @@ from torch import nn
 
 from shoal import ingredients, mixing, optim
 from shoal.job import Job
+from shoal.planners._protocol import Sharded
 
 
 def state_bytes_per_element(job: Job) -> float:
     """Bytes per trainable parameter: itself, its gradient, what the job's optimizer keeps and what its mixing keeps."""
     options = job.options
     mixed = mixing.traits_of(job.mixing.name, options.get("mixing")).vectors
-    kept = getattr(options.get("optim"), "vectors", None)
-    if kept is None:
-        kept = vectors_after_a_step(job)
-    return ingredients.DTYPES[job.run.precision].itemsize * (2.0 + mixed + kept)
+    return ingredients.DTYPES[job.run.precision].itemsize * (2.0 + mixed + _optimizer_vectors(job))
+
+
+def sharded(job: Job, model: nn.Module) -> Sharded:
+    """What of that those who hold the same parameters share out."""
+    if not all(mixing.traits_of(part.mixing.name, part.options.get("mixing")).shards for part in job.by_mixing):
+        return Sharded()
+    bucket = job.mixing.bucket_bytes
+    sizes = [p.nbytes for p in model.parameters() if p.requires_grad]
+    return Sharded(_optimizer_vectors(job), max([*sizes, *([bucket] if isinstance(bucket, int) else bucket)]))
+
+
+def _optimizer_vectors(job: Job) -> float:
+    kept = getattr(job.options.get("optim"), "vectors", None)
+    return vectors_after_a_step(job) if kept is None else kept
 
 
 def vectors_after_a_step(job: Job) -> float:

@@ -7,7 +7,8 @@ in a run they may be. With e, the measured share of a device's speed (1 where no
     a pass       max(flops / device's flops, bytes / memory bandwidth) / e; a backward pass touches twice the bytes
     a message    latency + bytes / min(link, uplink there, downlink here)
 
-Several devices that compute a stage together count as one that is as fast as they are (`_together`).
+Several devices that compute a stage together count as one that is as fast as they are (`_together`). Routes that
+share devices wait for each other, and are followed pass by pass (`_played`).
 Left out are the update of parameters and the jitter of links. Where a device or a link gets slower, the estimate never
 gets shorter.
 """
@@ -15,45 +16,28 @@ gets shorter.
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, lru_cache, partial
 
 from shoal import registry
-from shoal.memory import Part as Piece
 from shoal.plan import Work
 from shoal.planners._alike import Alike
 from shoal.planners._chain import Chain
 from shoal.planners._exchange import exchange
-from shoal.planners._fit import AUTO, Hold, Stay, cheapest
-from shoal.planners._held import Kept, in_flight, most, most_by_order, occupancy
+from shoal.planners._fit import Stay
+from shoal.planners._held import in_flight, most, most_by_order, occupancy
 from shoal.planners._makespan import Loads, Timing, cross, makespan
 from shoal.planners._memory import Memory
+from shoal.planners._parts import Part, Parts
+from shoal.planners._played import played
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._split import over
-from shoal.planners._together import Handed, Member, Teams
+from shoal.planners._together import Teams
 from shoal.planners._traffic import Traffic, traffic_of
 from shoal.planners._wires import Wires
 from shoal.schedule import Stages
-from shoal.state.block import UPDATE_BYTES_PER_ELEMENT
-from shoal.streaming import parts_of
-
-
-@dataclass(frozen=True, slots=True)
-class Part:
-    """A stage on its device: seconds per sample (`weight_s` of `backward_s` make weights' gradients), what it holds.
-
-    Where several devices compute it, `members` says what each of them does with a micro-batch, and `inside` what they
-    send each other, forward and backward.
-    """
-
-    forward_s: float
-    backward_s: float
-    weight_s: float
-    kept: Kept[float]
-    members: tuple[Member, ...] = ()
-    inside: tuple[tuple[Handed, ...], tuple[Handed, ...]] = ((), ())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,12 +64,15 @@ class Estimator:
         self.wires = Wires(problem.cluster)
         self.alike = Alike(problem, self.wires)
         self.memory, self.teams = Memory(problem.cluster), Teams(self.chain, self.wires)
-        self._part, self._team = cache(self._make_part), cache(self._make_team)
+        self.parts = Parts(self.teams, self.alike, self.memory)
+        self._exchange = lru_cache(32)(partial(exchange, self.teams))
         self._over = cache(lambda splits, schedule: Estimator(over(problem, splits, schedule)))
 
     def __call__(self, draft: Draft) -> Score:
         if draft.splits or draft.schedule not in (None, self.problem.schedule):
             return self._over(draft.splits, draft.schedule)(replace(draft, splits=(), schedule=None))
+        if draft.shared:
+            return self._agreed(draft, played(self.parts, draft))
         return self.together(draft, [self.route(share, stages, draft.micro) for share, stages in draft.routes])
 
     def together(self, draft: Draft, routes: Sequence[RouteScore]) -> Score:
@@ -94,24 +81,28 @@ class Estimator:
         for route in routes:
             for name, seconds in route.crossed.items():
                 crossed[name] += seconds
-        compute_s = _sum(route.compute_s for route in routes)
-        lasts, memory = [route.step_s for route in routes], self._held(draft, routes)
-        stays = {device: stay for route in routes for device, stay in route.stays.items()}
-        if not draft.flows and len(compute_s) < sum(len(route.compute_s) for route in routes):
-            counts = [share / max(1, min(draft.micro, share)) for share, _ in draft.routes]
-            lasts = [_shared(*each, {**compute_s, **crossed}) for each in zip(routes, counts, strict=True)]
-            if self.problem.memory != "resident":
-                memory, stays = self._stays_of_shared(draft)
-        pipelines = max([*lasts, *crossed.values()])
-        exchange_s, more_s, more_bytes = exchange(self.teams, [stages for _, stages in draft.routes])
-        send_s, sent_bytes = _sum(route.send_s for route in routes), _sum(route.sent_bytes for route in routes)
-        return Score(
-            step_s=pipelines + exchange_s,
-            compute_s=compute_s,
-            send_s={d: s + more_s.get(d, 0.0) for d, s in send_s.items()},
-            sent_bytes={d: n + more_bytes.get(d, 0.0) for d, n in sent_bytes.items()},
+        passes = Score(
+            step_s=max([*(route.step_s for route in routes), *crossed.values()]),
+            compute_s=_sum(route.compute_s for route in routes),
+            send_s=_sum(route.send_s for route in routes),
+            sent_bytes=_sum(route.sent_bytes for route in routes),
+            memory=self._held(draft, routes),
+            stays={device: stay for route in routes for device, stay in route.stays.items()},
+        )
+        return self._agreed(draft, passes)
+
+    def _agreed(self, draft: Draft, passes: Score) -> Score:
+        """The score of `draft` from that of its passes, after which routes exchange what they share."""
+        alike = tuple((0, stages) for _, stages in draft.routes)  # whatever their shares
+        more = self._exchange(Draft(routes=alike, micro=1, factors=draft.factors))
+        below = {device for device, stay in passes.stays.items() if stay.blocks_below}
+        memory = {d: n if d in below else n + more.memory.get(d, 0.0) for d, n in passes.memory.items()}
+        return replace(
+            passes,
+            step_s=passes.step_s + more.step_s,
+            send_s={d: s + more.send_s.get(d, 0.0) for d, s in passes.send_s.items()},
+            sent_bytes={d: n + more.sent_bytes.get(d, 0.0) for d, n in passes.sent_bytes.items()},
             memory=memory,
-            stays=stays,
             overfull=tuple(sorted({name for each in self.memory.shortages(memory) for name in each.devices})),
         )
 
@@ -128,17 +119,6 @@ class Estimator:
                     held[device] += nbytes + several * route.arriving[device]
             seen.update(route.memory)
         return held
-
-    def _stays_of_shared(self, draft: Draft) -> tuple[Loads, dict[str, Stay]]:
-        """What each device holds, and where its tensors are, if it does its samples of all routes on the first one."""
-        samples, stages_of = Counter[str](), dict[str, Sequence[Stage]]()
-        for share, stages in draft.routes:
-            for device in {stage.device for stage in stages}:
-                samples[device] += share
-                stages_of.setdefault(device, stages)
-        found = {device: self.route(samples[device], stages, draft.micro) for device, stages in stages_of.items()}
-        memory = {device: one.memory[device] + one.arriving[device] for device, one in found.items()}
-        return memory, {device: one.stays[device] for device, one in found.items()}
 
     def route(self, share: int, stages: Sequence[Stage], micro: int) -> RouteScore:
         """`share` samples a step through `stages`, in micro-batches of `micro`."""
@@ -211,28 +191,12 @@ class Estimator:
         )
 
     def part(self, stage: Stage, micro: int = 1) -> Part:
-        """What `stage` computes and keeps; several devices hand each other something with every `micro` samples."""
-        if not stage.others:
-            return self._part(stage)
-        first = self.alike.team(stage.devices)
-        part = self._team(Stage(first[0], stage.layers, first[1:]), micro)
-        return part if first == stage.devices else _renamed(part, self.alike.names(stage.devices))
+        """As `Parts.part`."""
+        return self.parts.part(stage, micro)
 
     def work(self, stage: Stage) -> Work:
-        """What `stage` computes and keeps."""
-        return self.chain.work(self.chain.over(stage.layers), stage.device)
-
-    def _make_part(self, stage: Stage) -> Part:
-        work, device, recompute = self.work(stage), self.problem.cluster.device(stage.device), self.problem.recompute
-        forward, backward, weight = (device.seconds(*work.cost(kind, 1, recompute)) for kind in "FBW")
-        return Part(forward, backward, min(weight, backward), self.chain.kept(stage.layers))
-
-    def _make_team(self, stage: Stage, micro: int) -> Part:
-        team, take = stage.devices, self.chain.over(stage.layers)
-        forward, backward, weight = (float(self.teams.seconds(team, take, micro, kind)) / micro for kind in "FBW")
-        members = self.teams.members(team, stage.layers, micro)
-        there, back = (tuple(self.teams.handed(team, take, micro, back=back)) for back in (False, True))
-        return Part(forward, backward, min(weight, backward), members[0].kept, members, (there, back))
+        """As `Parts.work`."""
+        return self.parts.work(stage)
 
     def _memory(
         self,
@@ -292,98 +256,30 @@ class Estimator:
         problem, count = self.problem, math.ceil(share / micro)
         together = {name for stage in stages if stage.others for name in stage.devices}
         held = {problem.recompute: memory}
-        if problem.memory == AUTO and not problem.recompute:
-            held[True] = self._memory(stages, parts, traffic, micro, share, recompute=True)
+        for recompute in self.parts.recomputing[1:]:
+            held[recompute] = self._memory(stages, parts, traffic, micro, share, recompute=recompute)
         found = {}
         for name in dict.fromkeys(stage.device for stage in stages if stage.device not in together):
             own = [at for at, stage in enumerate(stages) if stage.device == name]
-            flying = max(in_flight(problem.schedule, at, traffic.readers, count) for at in own)
-            holds = [
-                Hold(
-                    parts=tuple(self._pieces(stages[at], micro, recompute=recompute) for at in own),
-                    held=loads[name] + arriving[name],
-                    arriving=arriving[name],
-                    flying=1 if recompute else flying,
-                    updated=UPDATE_BYTES_PER_ELEMENT * sum(self._elements(stages[at]) for at in own),
-                    recompute=recompute,
-                )
-                for recompute, loads in held.items()
-            ]
-            device = problem.cluster.device(name)
-            stay = cheapest(device, self.memory.room(name), holds, share / micro, problem.memory, problem.refuses)
-            found[name] = replace(stay, held=stay.held - (0.0 if stay.blocks_below else arriving[name]))
+            found[name] = self.parts.stay(
+                [stages[at] for at in own],
+                {recompute: loads[name] for recompute, loads in held.items()},
+                micro=micro,
+                count=share / micro,
+                flying=max(in_flight(problem.schedule, at, traffic.readers, count) for at in own),
+                arriving=arriving[name],
+            )
         return found
-
-    def _pieces(self, stage: Stage, micro: int, *, recompute: bool) -> tuple[Piece, ...]:
-        """The layers of `stage`, or the pages of the whole model, with their seconds for a micro-batch."""
-        device, work = self.problem.cluster.device(stage.device), self.work(stage)
-        forward, backward = (device.seconds(*work.cost(kind, micro, recompute)) for kind in "FB")
-        if self.problem.pages:
-            (layer,), kept = self.problem.graph.layers, 1.0
-            if recompute and layer.saved_fixed_bytes:
-                kept -= self.problem.forgotten_bytes / layer.saved_fixed_bytes
-            return tuple(
-                replace(
-                    part,
-                    saved=part.saved * kept,
-                    forward_s=part.forward_s * forward,
-                    backward_s=part.backward_s * backward,
-                )
-                for part in parts_of(self.problem.pages, micro, recompute=recompute, state_bytes=work.state_bytes)
-            )
-        layers = [self.problem.graph.layers[k] for k in stage.layers]
-        total = sum(layer.flops for layer in layers) or 1.0
-        return tuple(
-            Piece(
-                parameters=layer.parameter_bytes,
-                gradients=self.chain.trained_bytes[k],
-                state=layer.trainable_numel * self.problem.state_bytes_per_element
-                + layer.parameter_bytes
-                - self.chain.trained_bytes[k],
-                saved=micro * layer.saved_bytes + layer.saved_fixed_bytes,
-                forward_s=forward * layer.flops / total,
-                backward_s=backward * layer.flops / total,
-                unit=0 if recompute else None,
-            )
-            for k, layer in zip(stage.layers, layers, strict=True)
-        )
-
-    def _elements(self, stage: Stage) -> float:
-        """That are trained."""
-        return self.chain.total(self.chain.trainable, stage.layers)
 
     def _arriving(self, stages: Sequence[Stage], parts: Sequence[Part]) -> Loads:
         arriving: Loads = defaultdict(float)
         for stage, part in zip(stages, parts, strict=True):
-            nbytes = self._elements(stage) * self.problem.arriving_bytes_per_element
+            nbytes = self.parts.elements(stage) * self.problem.arriving_bytes_per_element
             held = {member.device: member.kept.state for member in part.members} or {stage.device: 1.0}
             total = sum(held.values()) or 1.0
             for device, state in held.items():
                 arriving[device] += nbytes * state / total
         return arriving
-
-
-def _shared(route: RouteScore, count: float, busy: Mapping[str, float]) -> float:
-    """Seconds of a step of a route, whose devices and ways others use, too.
-
-    Args:
-        count: its micro-batches.
-        busy: for how long each device and way is in use in a step.
-    """
-    alone = count * route.each_s
-    return route.step_s - alone + max([alone, *(busy[name] for name in (*route.compute_s, *route.crossed))])
-
-
-def _renamed(part: Part, new: Mapping[str, str]) -> Part:
-    """The same of a team like this one."""
-
-    def named(handed: Handed) -> Handed:
-        crosses = tuple((new[name], capacity) for name, capacity in handed.way.crosses)
-        return handed._replace(source=new[handed.source], way=replace(handed.way, crosses=crosses))
-
-    there, back = (tuple(map(named, inside)) for inside in part.inside)
-    members = tuple(replace(member, device=new[member.device]) for member in part.members)
-    return replace(part, members=members, inside=(there, back))
 
 
 def _slowed(stages: Sequence[Stage], parts: Sequence[Part], stays: Mapping[str, Stay], micro: int) -> list[Part]:

@@ -5,36 +5,86 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
+from shoal.graph.opgraph import LinearMap
 from shoal.network import ring_rounds
-from shoal.planners._protocol import Stage
+from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._together import Teams
+from shoal.planners._wires import Way, Wires
 
 
-def exchange(teams: Teams, routes: Sequence[Sequence[Stage]]) -> tuple[float, dict[str, float], dict[str, float]]:
-    """The exchange of the trainable parameters that `routes` share: seconds for all, and of each device its seconds of
-    sending and its bytes.
+def exchange(teams: Teams, draft: Draft) -> Score:
+    """What the exchange of the trainable parameters that routes share adds to a score.
 
     Each run of layers that the same n devices hold is one ring, in the order of the devices' names: every device sends
     ``2(n-1)/n`` of its bytes, in as many rounds as `ring_rounds` says. A device takes part in its rings one after
-    another, and a pipe carries all that crosses it; the slowest of these is how long it takes.
+    another, and a pipe carries all that crosses it; the slowest of these is how long it takes. Memory is
+    more by factors that travel, and less by the optimizer's state that others keep.
     """
     busy: dict[str, float] = defaultdict(float)
     sent: dict[str, float] = defaultdict(float)
     crossed: dict[str, float] = defaultdict(float)
-    for ring, nbytes in _shared(teams, routes).items():
-        ways = [teams.wires.way(src, dst) for src, dst in zip(ring, (*ring[1:], ring[0]), strict=True)]
-        share = 2.0 * (len(ring) - 1) / len(ring) * nbytes
-        loads: dict[str, float] = defaultdict(float)
-        for way in ways:
-            for name, capacity in way.crosses:
-                loads[name] += share / capacity
-        lasts = ring_rounds(len(ring)) * max(way.latency_s for way in ways) + max([0.0, *loads.values()])
+    memory: dict[str, float] = defaultdict(float)
+    problem, rings = teams.chain.problem, _shared(teams, [stages for _, stages in draft.routes])
+    for ring, nbytes in rings.items() if problem.sharded.vectors else ():
+        for device in ring:  # nobody has more than a block beyond whoever has least
+            memory[device] -= (
+                problem.sharded.vectors * max(0.0, nbytes - problem.sharded.block_bytes) * (1 - 1 / len(ring))
+            )
+    held, read = holders(draft) if draft.factors else {}, set[tuple[int, str]]()
+    for one in draft.factors:
+        nbytes = problem.batch * one.rows * one.item_bytes * (one.outputs + one.inputs * (one.input not in read))
+        ring = held[one.layer]
+        read.add(one.input)
+        rings[ring] += nbytes / 2.0 - one.nbytes  # all-gather is half an all-reduce
+        seconds = multiplying_s(problem, one, ring)
+        for device in ring:
+            busy[device] += seconds
+            memory[device] += nbytes
+    for ring, nbytes in rings.items():
+        ways, share = around(teams.wires, ring), 2.0 * (len(ring) - 1) / len(ring) * nbytes
+        loads = _loads(ways, share)
+        lasts = ring_rounds(len(ring)) * max([way.latency_s for way in ways]) + max([0.0, *loads.values()])
         for device in ring:
             busy[device] += lasts
             sent[device] += share
         for name, seconds in loads.items():
             crossed[name] += seconds
-    return max([0.0, *busy.values(), *crossed.values()]), busy, sent
+    step_s = max([0.0, *busy.values(), *crossed.values()])
+    return Score(step_s=step_s, compute_s={}, send_s=busy, sent_bytes=sent, memory=memory)
+
+
+def _loads(ways: Sequence[Way], share: float) -> dict[str, float]:
+    """Seconds for which everything is used that these cross, if so many bytes go by each."""
+    loads: dict[str, float] = defaultdict(float)
+    for way in ways:
+        for name, capacity in way.crosses:
+            loads[name] += share / capacity
+    return loads
+
+
+def around(wires: Wires, ring: Sequence[str]) -> list[Way]:
+    """From each device to the next."""
+    return [*map(wires.way, ring, (*ring[1:], ring[0]))] if len(ring) > 1 else []
+
+
+def per_byte_s(wires: Wires, ring: Sequence[str]) -> float:
+    """What an all-reduce takes for each byte."""
+    return max([0.0, *_loads(around(wires, sorted(ring)), 2.0 - 2.0 / len(ring)).values()])
+
+
+def multiplying_s(problem: Problem, one: LinearMap, ring: Sequence[str]) -> float:
+    """What the slowest of `ring` takes to make the gradient of a step from its factors."""
+    flops = 2.0 * problem.batch * one.rows * one.inputs * one.outputs
+    return max(problem.cluster.device(name).seconds(flops, one.nbytes) for name in ring)
+
+
+def holders(draft: Draft) -> dict[int, tuple[str, ...]]:
+    """Layer → the devices that hold it, sorted, in a draft without teams."""
+    found: dict[int, set[str]] = defaultdict(set)
+    for stage in {stage for _, stages in draft.routes for stage in stages}:
+        for layer in stage.layers:
+            found[layer].add(stage.device)
+    return {layer: tuple(sorted(names)) for layer, names in found.items()}
 
 
 def _shared(teams: Teams, routes: Sequence[Sequence[Stage]]) -> dict[tuple[str, ...], float]:
@@ -43,17 +93,18 @@ def _shared(teams: Teams, routes: Sequence[Sequence[Stage]]) -> dict[tuple[str, 
     owners: list[dict[tuple[str, ...], None]] = [{} for _ in range(chain.count)]
     for stages in routes if len(routes) > 1 else ():
         for stage in stages:
+            team = stage.devices
             for layer in stage.layers:
-                owners[layer][stage.devices] = None
+                owners[layer][team] = None
     found: dict[tuple[str, ...], float] = defaultdict(float)
     divided: dict[tuple[tuple[str, ...], ...], list[int]] = defaultdict(list)
-    for layer, holders in enumerate(owners):
-        if len(holders) > 1 and chain.trained_bytes[layer] > 0.0:
-            if any(len(team) > 1 for team in holders):
-                divided[tuple(holders)].append(layer)
+    for layer, owning in enumerate(owners):
+        if len(owning) > 1 and chain.trained_bytes[layer] > 0.0:
+            if any(len(team) > 1 for team in owning):
+                divided[tuple(owning)].append(layer)
             else:
-                found[tuple(sorted(team[0] for team in holders))] += chain.trained_bytes[layer]
-    for holders, layers in divided.items():
-        for devices, nbytes in teams.owners(holders, layers):
+                found[tuple(sorted(team[0] for team in owning))] += chain.trained_bytes[layer]
+    for owning, layers in divided.items():
+        for devices, nbytes in teams.owners(owning, layers):
             found[tuple(sorted(devices))] += nbytes
     return found

@@ -3,6 +3,7 @@
 The file holds one entry for each layer, micro-batch size, dtype and kind of device, by ``shoal plan --measure``. An
 entry counts for every device of its kind, whatever that one's speed; of several sizes the nearest to the job's counts.
 What single operators take, by ``shoal probe --operators``, stands beside them: see `shoal.planners._durations`.
+So does what planners came to, by ``shoal plan --learn``: see `shoal.planners._experience`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from shoal.cluster import Cluster
 from shoal.durations.curve import Curve
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.planners._cases import Case
 
 if TYPE_CHECKING:
     from shoal.graph import Layer
@@ -86,26 +88,29 @@ class Profile(BaseModel):
     format: Literal[1]
     entries: tuple[Timing, ...]
     operators: tuple[Curve, ...] = ()
+    cases: tuple[Case, ...] = ()
 
     @classmethod
-    def of(cls, entries: Iterable[Timing] = (), operators: Iterable[Curve] = ()) -> Profile:
+    def of(cls, entries: Iterable[Timing] = (), operators: Iterable[Curve] = (), cases: Iterable[Case] = ()) -> Profile:
         """A profile of these."""
-        return cls(format=FORMAT, entries=tuple(entries), operators=tuple(operators))
+        return cls(format=FORMAT, entries=tuple(entries), operators=tuple(operators), cases=tuple(cases))
 
     def merged(self, new: Profile) -> Profile:
         """Both; of two with the same key the new one."""
         entries = {timing.key: timing for timing in (*self.entries, *new.entries)}
         operators = {curve.key: curve for curve in (*self.operators, *new.operators)}
-        return Profile.of(entries.values(), operators.values())
+        cases = {case.key: case for case in (*self.cases, *new.cases)}
+        return Profile.of(entries.values(), operators.values(), cases.values())
 
     def as_text(self) -> str:
-        """The file, a line for each entry and operator."""
+        """The file, a line for each entry, operator and case."""
 
         def lines(rows: Sequence[BaseModel]) -> str:
             return ",\n".join(f"  {row.model_dump_json()}" for row in rows)
 
-        curves = f',\n "operators": [\n{lines(self.operators)}\n ]' if self.operators else ""
-        return f'{{\n "format": {FORMAT},\n "entries": [\n{lines(self.entries)}\n ]{curves}\n}}\n'
+        optional = {"operators": self.operators, "cases": self.cases}
+        more = "".join(f',\n "{key}": [\n{lines(rows)}\n ]' for key, rows in optional.items() if rows)
+        return f'{{\n "format": {FORMAT},\n "entries": [\n{lines(self.entries)}\n ]{more}\n}}\n'
 
 
 def read(path: Path) -> Profile:
@@ -174,20 +179,22 @@ def named(job: Job) -> tuple[Path, Profile] | None:
         return None
     path = job.base / job.plan.profile
     if not path.is_file():
-        raise job.error("plan.profile", "no such file", mend="`shoal plan --measure` writes it")
+        raise job.error(
+            "plan.profile", "no such file", mend="`shoal plan --measure` writes it, or `shoal probe --operators`"
+        )
     return path, read(path)
 
 
 def by_kind(job: Job, cluster: Cluster, captured: Captured) -> dict[str, dict[str, Timing]]:
     """Kind of device → layer → timing, for the kinds that are in the cluster and were measured.
 
-    Empty where the job names no profile.
+    Empty where the job names no profile, or one of cases alone.
 
     Raises:
         UserError: the profile cannot be read, or is of other layers or other devices.
     """
     found = named(job)
-    if found is None:
+    if found is None or (found[1].cases and not found[1].entries):
         return {}
     path, timings = found[0], found[1].entries
     there, measured = {device.kind for device in cluster.devices}, {timing.kind for timing in timings}

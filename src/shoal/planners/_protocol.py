@@ -10,7 +10,9 @@ from pydantic import BaseModel
 
 from shoal.cluster import Cluster
 from shoal.graph import OpGraph
+from shoal.graph.opgraph import LinearMap
 from shoal.plan import Experts, Page
+from shoal.planners._cases import Case
 from shoal.planners._fit import Stay
 from shoal.registry import Chosen
 
@@ -32,6 +34,14 @@ class Took:
 
     forward_s: float
     backward_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Sharded:
+    """One of a block's owners keeps so many `vectors` of its length for all; none has more than `block_bytes`."""
+
+    vectors: float = 0.0
+    block_bytes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +67,9 @@ class Problem:
         forgotten_bytes: of such a model, what a pass does not keep with `recompute`.
         queue: micro-batches that may wait for a device which returns no gradients.
         servers: so many devices, the first ones, hold parameters for the others and take no samples.
+        sharded: what of `state_bytes_per_element` those who hold the same parameters share out.
+        linear: the maps whose gradients may travel as their factors.
+        experience: what planners came to in the user's own runs and rehearsals.
     """
 
     graph: OpGraph
@@ -77,6 +90,9 @@ class Problem:
     forgotten_bytes: float = 0.0
     queue: int = 8
     servers: int = 0
+    sharded: Sharded = field(default_factory=Sharded)
+    linear: tuple[LinearMap, ...] = ()
+    experience: tuple[Case, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +120,7 @@ class Stage:
 class Draft:
     """Routes without the details: (samples per step, stages in topological order) each.
 
-    Routes may share devices if all of them are cut alike: then a device has the same stages in each of its own.
+    Routes may share devices if all of them are cut alike.
 
     Args:
         micro: samples of a micro-batch.
@@ -112,6 +128,8 @@ class Draft:
         schedule: what its routes follow; None: the schedule of the problem.
         experts: as of `Plan`, still without layers.
         splits: these regions are in parts, and stages name layers of the graph that `shoal.graph.split` makes so.
+        factors: those of `Problem.linear` whose gradients travel as their factors.
+        found_by: as of `Plan`.
     """
 
     routes: tuple[tuple[int, tuple[Stage, ...]], ...]
@@ -120,6 +138,8 @@ class Draft:
     schedule: str | None = None
     experts: Experts | None = None
     splits: Splits = ()
+    factors: tuple[LinearMap, ...] = ()
+    found_by: str = field(default="", compare=False)
 
     @property
     def shared(self) -> bool:

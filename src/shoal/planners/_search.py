@@ -5,21 +5,26 @@
     return search.judged(found, score)
 
 `Search.cost` is what the estimate says: bytes that devices lack, and then seconds. What is tried is what
-`shoal.planners._moves.usual` says, and what a planner has of its own.
+`shoal.planners._moves.usual` says, and what a planner has of its own. Drafts whose stages have pools of devices
+(`shoal.planners._pooled`) go the same way down, by changes of theirs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
+from typing import TypeVar
 
+from shoal.errors import UserError
 from shoal.planners._estimate import Estimator, RouteScore
 from shoal.planners._fences import Fences
 from shoal.planners._moves import Recut, usual
 from shoal.planners._partition import apportion
 from shoal.planners._protocol import Draft, Score
 from shoal.planners._state import Group, Move, Pipe, State, Team
+
+S = TypeVar("S")
 
 JUDGED = 8
 """So many drafts, and so many of a single route, are judged by the caller's score."""
@@ -80,19 +85,24 @@ class Search:
 
     def cost(self, state: State) -> Cost:
         routes = [self.route(pipe, state.micro) for pipe in state.pipes]
-        score = self.estimator.together(state.draft, routes)
+        return self.weigh(self.estimator.together(state.draft, routes))
+
+    def weigh(self, score: Score) -> Cost:
         lacking = sum(each.lacking for each in self.estimator.memory.shortages(score.memory))
         return lacking, score.step_s
 
-    def begin(self, groups: Sequence[Group], micro: int, island: Mapping[str, int] | None = None) -> State:
+    def begin(
+        self, groups: Sequence[Group], micro: int, island: Mapping[str, int] | None = None, batch: int | None = None
+    ) -> State:
         """Pipelines through `groups` with balanced cuts, and shares in proportion to their speed.
 
         Args:
             island: of each device; if given, layers are first split among islands, with fences where few bytes cross.
+            batch: samples of a step, if not the problem's.
         """
         groups = [self._at_most_layers(group) for group in groups]
         speeds = [sum(self.flops(team) for team in group) for group in groups]
-        shares = apportion(self.problem.batch, speeds, least=1)
+        shares = apportion(batch or self.problem.batch, speeds, least=1)
         pipes = []
         for group, share in zip(groups, shares, strict=True):
             cuts = [] if island is None else self.fences.cuts(group, share, micro, island)
@@ -141,26 +151,16 @@ class Search:
         return replace(state, pipes=tuple(pipes))
 
     def improve(self, state: State, budget: int | None = None) -> Costed:
-        """Make every change that lowers the cost until none does, or so many were tried; `Search.budget` by default."""
-        least, tried, better, budget = self.cost(state), 0, True, self.budget if budget is None else budget
-        while better:
-            better = False
-            for move in [move for kind in self.moves for move in kind(state, self.problem.cluster.peers, self.recut)]:
-                changed = move(state)
-                if changed is None:
-                    continue
-                if tried == budget:
-                    return least, state
-                tried += 1
-                if (cost := self.cost(changed)) < least:
-                    least, state, better = cost, changed, True
-        return least, state
+        """As `descend`; with `Search.budget` by default."""
 
-    def judged(self, found: Sequence[Costed], score: Callable[[Draft], Score]) -> Draft:
-        """The draft with the best score, of the few that cost least; one that fits into the memory, if any does."""
-        found = sorted(found, key=by_cost)
-        judged = [(score(state.draft), state.draft) for _, state in self.leading(found, JUDGED)]
-        return min(judged, key=lambda pair: (len(pair[0].overfull), pair[0].step_s))[1]
+        def moves(state: State) -> Iterator[Move]:
+            return (move for kind in self.moves for move in kind(state, self.problem.cluster.peers, self.recut))
+
+        return descend(state, self.cost, moves, self.budget if budget is None else budget)
+
+    def judged(self, found: Sequence[Costed], score: Callable[[Draft], Score], enough: int | None = None) -> Draft:
+        """The `fastest` of the few that cost least."""
+        return fastest([state.draft for _, state in self.leading(sorted(found, key=by_cost), JUDGED)], score, enough)
 
     def leading(self, costed: Sequence[Costed], count: int) -> list[Costed]:
         """The first `count`, and the first `count` of a single route: the estimate hides nothing of what several routes
@@ -169,6 +169,44 @@ class Search:
             return list(costed[:count])
         single = [each for each in costed if len(each[1].pipes) == 1][:count]
         return [*costed[:count], *(each for each in single if each not in costed[:count])]
+
+
+def descend(
+    state: S, cost: Callable[[S], Cost], moves: Callable[[S], Iterable[Callable[[S], S | None]]], budget: int
+) -> tuple[Cost, S]:
+    """Make every change that lowers the cost until none does, or so many were tried."""
+    least, tried, better = cost(state), 0, True
+    while better:
+        better = False
+        for move in moves(state):
+            changed = move(state)
+            if changed is None:
+                continue
+            if tried == budget:
+                return least, state
+            tried += 1
+            if (found := cost(changed)) < least:
+                least, state, better = found, changed, True
+    return least, state
+
+
+def fastest(drafts: Iterable[Draft], score: Callable[[Draft], Score], enough: int | None = None) -> Draft:
+    """The draft with the best score, of the first `enough` that have one; one that fits into the memory, if any does.
+
+    Raises:
+        UserError: `score` refuses all of them.
+    """
+    judged, refused = list[tuple[Score, Draft]](), list[UserError]()
+    for draft in dict.fromkeys(drafts):
+        try:
+            judged.append((score(draft), draft))
+        except UserError as error:
+            refused.append(error)
+        if sum(not found.overfull for found, _ in judged) == enough:
+            break
+    if not judged:
+        raise refused[0]
+    return min(judged, key=lambda pair: (len(pair[0].overfull), pair[0].step_s))[1]
 
 
 def _renamed(score: RouteScore, new: Mapping[str, str]) -> RouteScore:

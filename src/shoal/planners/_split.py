@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import replace
 
-from shoal.graph import split
-from shoal.planners._protocol import Problem, Splits
+from shoal.graph import OpGraph, split
+from shoal.planners._protocol import Problem, Splits, Took
+from shoal.planners._together import TINY
 
 
 def over(problem: Problem, splits: Splits, schedule: str | None = None) -> Problem:
@@ -25,4 +27,18 @@ def over(problem: Problem, splits: Splits, schedule: str | None = None) -> Probl
         for layer in graph.layers
         for device in devices
     }
-    return replace(problem, graph=graph, efficiency=shares)
+    return replace(problem, graph=graph, efficiency=shares, durations=_durations(problem, graph))
+
+
+def _durations(problem: Problem, graph: OpGraph) -> dict[tuple[str, str], Took]:
+    """What a layer was timed at is shared out among its pieces, as the device's speeds promise."""
+    found = {}
+    for name in {device for _, device in problem.durations}:
+        device, whole = problem.cluster.device(name), defaultdict[str, float](float)
+        promised = [(layer, device.seconds(*layer.cost("F", 1)) or TINY) for layer in graph.layers]
+        for layer, seconds in promised:
+            whole[layer.whole or layer.name] += seconds
+        for layer, seconds in promised:
+            took, share = problem.durations[layer.whole or layer.name, name], seconds / whole[layer.whole or layer.name]
+            found[layer.name, name] = Took(share * took.forward_s, share * took.backward_s)
+    return found

@@ -18,7 +18,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cache
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, repeat
+from operator import getitem
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -69,8 +70,9 @@ class Teams:
         self.regions = _divided(chain.graph)
         self._sums = {units: self._add_up(units) for units in sorted({region.units for region in self.regions})}
         self._shares, self._speeds = cache(self._make_shares), cache(self._make_speeds)
+        self.sizes, self._ends = cache(self._sizes), cache(lambda *what: tuple(accumulate(self.sizes(*what))))
 
-    def sizes(self, team: Team, units: int) -> tuple[int, ...]:
+    def _sizes(self, team: Team, units: int) -> tuple[int, ...]:
         """Of so many units those of each member, which may be none: with which all are busy equally long in layers that
         can be divided, and the holder does what is left of them, too."""
         return tuple(apportion(units, self._speeds(team), least=0))
@@ -144,9 +146,9 @@ class Teams:
         left = sum(self.chain.trained_bytes[layer] for layer in layers)
         for units, sums in self._sums.items():
             trained = self.chain.total(sums["trained"], layers)
-            ends = [list(accumulate(self.sizes(team, units))) for team in teams]
-            for first, last in pairwise(sorted({0, *(end for own in ends for end in own)})) if trained else ():
-                holders = tuple(team[bisect_right(own, first)] for team, own in zip(teams, ends, strict=True))
+            ends = [self._ends(team, units) for team in teams]
+            for first, last in pairwise(sorted({0}.union(*ends))) if trained else ():
+                holders = tuple(map(getitem, teams, map(bisect_right, ends, repeat(first))))
                 yield holders, trained * (last - first) / units
             left -= trained
         if left > 0.0:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from shoal.planners._chain import Chain
 
 Unit = tuple[int, ...]
 """Places in ``graph.layers``, ascending."""
 
 
-def units(chain: Chain, most: int) -> list[Unit]:
+def units(chain: Chain, most: int, work: Sequence[float] = ()) -> list[Unit]:
     """At most so many, in topological order: again and again the two neighbours with the least work become one, where
-    possible two of which one reads the other."""
-    work = [layer.flops for layer in chain.graph.layers]
+    possible two of which one reads the other. The `work` of each layer is its FLOPs by default."""
+    work = work or [layer.flops for layer in chain.graph.layers]
     reads = {(value.maker, reader) for value in chain.travellers for reader in value.readers if not value.per_step}
     found: list[Unit] = [(k,) for k in range(chain.count)]
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shoal import registry
-from shoal.errors import UserError
-from shoal.planners._check import DoesNotFit
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._tried import tried
+from shoal.planners._tried import best_of, tried
 from shoal.registry import NoOptions
 
 Options = NoOptions
@@ -20,15 +17,7 @@ def auto(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) 
     Raises:
         UserError: none finds one that fits into the devices' memory.
     """
-    found, refused = list[Draft](), list[UserError]()
-    for name in tried(len(problem.cluster.devices))[0]:
-        try:
-            found.append(registry.strategy("planners", name)(problem, registry.options("planners", name), score))
-        except UserError as error:
-            refused.append(error)
-    if not found:
-        raise next((error for error in refused if isinstance(error, DoesNotFit)), refused[0])
-    return min(found, key=lambda draft: score(draft).step_s)
+    return best_of(tried(len(problem.cluster.devices))[0], problem, score)
 
 
 strategy = auto

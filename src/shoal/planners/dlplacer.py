@@ -15,7 +15,7 @@ from shoal.planners._grouping import groupings
 from shoal.planners._order import island_path
 from shoal.planners._placing import Placing
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.planners._search import JUDGED, Search
+from shoal.planners._search import JUDGED, Search, fastest
 from shoal.planners._state import Group, Pipe, alone
 from shoal.planners._units import units
 
@@ -64,7 +64,7 @@ class _Planner:
                     _, state = self.search.improve(state)
                 found.append(Draft(routes=tuple((p.share, self._placed(p, micro)) for p in state.pipes), micro=micro))
         found.sort(key=lambda draft: _order(self.estimator(draft)))
-        return min(found[:JUDGED], key=lambda draft: _order(score(draft)))
+        return fastest(found[:JUDGED], score)
 
     def _groupings(self, ways: Iterable[int]) -> list[tuple[Group, ...]]:
         """Devices near each other for every copy, so many or one less."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby
 from typing import Literal
 
 from pydantic import Field
@@ -12,7 +13,7 @@ from pydantic import Field
 from shoal import registry
 from shoal.errors import UserError
 from shoal.planners._baseline import checked
-from shoal.planners._boxes import Kind, boxes
+from shoal.planners._boxes import Box, Kind, boxes
 from shoal.planners._estimate import Estimator
 from shoal.planners._grouping import counts, groupings
 from shoal.planners._protocol import Draft, Problem, Score
@@ -25,9 +26,9 @@ BEGINNINGS, FINALISTS = 3, 3
 """So many outlines are followed to the best one nearby, and so many drafts improved layer by layer."""
 FEW = 16
 """With more devices fewer single changes are tried."""
-MANY, PART, TIMES = 64, 32, (0.5, 1.0, 2.0, 4.0)
-"""Of more than `MANY` devices a part is planned first, and what is best for it is tried with so many times the
-pipelines that this makes for all."""
+MANY, PART = 64, 32
+"""Of more than `MANY` devices a part is planned first, and what is best for it is tried for all; then with half or
+twice the pipelines, while that is better. The estimate alone chooses then: rehearsals would take minutes."""
 
 
 class Options(registry.Options):
@@ -68,6 +69,8 @@ def hexiscale(problem: Problem, options: Options, score: Callable[[Draft], Score
     2. Inside each pipeline layers are balanced by speed and memory; pipelines that are faster take more samples. Single
        changes to layers, devices and samples follow.
 
+    The same is done for the fastest island alone.
+
     Source: Yan et al., "FlashFlex: Accommodating Large Language Model Training over Heterogeneous Environment", arXiv
     2409.01143. Outlines take the place of its random changes.
 
@@ -82,60 +85,68 @@ def hexiscale(problem: Problem, options: Options, score: Callable[[Draft], Score
             value=options.pipelines,
             mend=f"write {most} or less",
         )
-    return checked(problem, _Planner(problem, options).best(score), score)
+    search = Search(Estimator(problem), keep_all=options.pipelines is not None)
+    planner = _Planner(search, boxes(search.estimator), problem.batch, options.pipelines)
+    return checked(problem, planner.best(score), score)
 
 
 class _Planner:
-    def __init__(self, problem: Problem, options: Options) -> None:
-        self.problem, self.options = problem, options
-        estimator = Estimator(problem)
-        self.search = Search(estimator, keep_all=options.pipelines is not None)
-        self.boxes = boxes(problem.cluster, estimator.wires, float(estimator.chain.cut_bytes(1)[0].max()))
+    """For some `boxes` of the problem, and so many samples; `wanted` as `Options.pipelines`."""
+
+    def __init__(self, search: Search, boxes: Sequence[Box], batch: int, wanted: int | None) -> None:
+        self.search, self.boxes, self.batch, self.wanted = search, boxes, batch, wanted
         self.island = {name: box.island for box in self.boxes for name in box.devices}
-        self.sizes = {box.kind: _sizes(box.kind[0] if problem.graph.regions else 1) for box in self.boxes}
+        self.sizes = {box.kind: _sizes(box.kind[0] if search.problem.graph.regions else 1) for box in self.boxes}
         self.known: dict[Outline, Costed] = {}
 
     def best(self, score: Callable[[Draft], Score]) -> Draft:
-        self.explore()
-        found = list({state: (cost, state) for cost, state in sorted(self.known.values(), key=by_cost)}.values())
+        known = [each.known[outline] for each in (self, *self._of_an_island()) for outline in each.explore()]
+        found = list({state: (cost, state) for cost, state in sorted(known, key=by_cost)}.values())
         tried = min(1.0, FEW / len(self.island)) * self.search.budget
         better = [self.search.improve(state, round(tried)) for _, state in self.search.leading(found, FINALISTS)]
-        return self.search.judged([*better, *found], score)
+        return self.search.judged([*better, *found], score, 1 if len(self.island) > MANY else None)
+
+    def _of_an_island(self) -> Iterator[_Planner]:
+        """For the fastest one alone, if there are others: what they add may cost more than it brings."""
+        islands = [list(own) for _, own in groupby(self.boxes, lambda box: box.island)]
+        fastest = max(islands, key=lambda own: sum(self.search.flops(box.devices) for box in own))
+        if len(islands) > 1 and sum(len(box.devices) for box in fastest) >= (self.wanted or 1):
+            yield _Planner(self.search, fastest, self.batch, self.wanted)
 
     def explore(self) -> list[Outline]:
         """The outlines that were tried, the best first."""
-        if len(self.island) > MANY:
-            for outline in self._of_a_part():
-                self._cost(outline)
+        if len(self.island) > MANY and len(self.boxes) > 1:
+            best = min(self._of_a_part(), key=self._cost)
+            for times in (0.5, 2.0) if self.wanted is None else ():
+                while self._cost(other := self._with(best, best.pipelines * times)) < self._cost(best):
+                    best = other
         else:
             for outline in sorted(self._beginnings(), key=self._cost)[:BEGINNINGS]:
                 self._follow(outline)
         return sorted(self.known, key=self._cost)
 
     def _of_a_part(self) -> Iterator[Outline]:
-        """What is best for every nth box, with n times as many pipelines, or a few times fewer or more."""
+        """What is best for every nth box, with n times as many pipelines."""
         n = -(-len(self.island) // PART)
-        names = {name for box in self.boxes[n // 2 :: n] for name in box.devices}
-        cluster = self.problem.cluster
-        part = replace(cluster, devices=tuple(device for device in cluster.devices if device.name in names))
-        wanted = self.options.pipelines
-        small = replace(self.problem, cluster=part, batch=max(1, self.problem.batch // n))
-        options = Options(pipelines=None if wanted is None else max(1, min(wanted // n, small.batch)))
-        for outline in _Planner(small, options).explore()[:BEGINNINGS]:
+        part, batch, wanted = self.boxes[n // 2 :: n] or self.boxes[:1], max(1, self.batch // n), self.wanted
+        small = _Planner(self.search, part, batch, wanted and max(1, min(wanted // n, batch, len(part))))
+        for outline in small.explore()[:BEGINNINGS]:
             sizes = dict(outline.sizes)
             sizes = tuple((kind, sizes.get(kind, known[-1])) for kind, known in self.sizes.items())
-            most = min(len(self._teams(sizes)), self.problem.batch)
-            counts = {max(1, min(round(n * outline.pipelines * times), most)) for times in TIMES}
-            for pipelines in sorted(counts) if wanted is None else [wanted]:
-                yield replace(outline, sizes=sizes, pipelines=pipelines)
+            yield self._with(replace(outline, sizes=sizes), wanted or n * outline.pipelines)
+
+    def _with(self, outline: Outline, pipelines: float) -> Outline:
+        """About so many, as far as there are teams and samples for them."""
+        most = min(len(self._teams(outline.sizes)), self.batch)
+        return replace(outline, pipelines=max(1, min(round(pipelines), most)))
 
     def _beginnings(self) -> Iterator[Outline]:
         """Teams of one size, as far as boxes have the devices for them, and few pipelines or many."""
-        micros, wanted = self.search.micros, self.options.pipelines
+        micros, wanted = self.search.micros, self.wanted
         for size in sorted({size for sizes in self.sizes.values() for size in sizes}):
             sizes = tuple((kind, max(each for each in known if each <= size)) for kind, known in self.sizes.items())
             teams = len(self._teams(sizes))
-            tried = counts(teams, self.boxes[-1].island + 1, self.problem.batch) if wanted is None else [wanted]
+            tried = counts(teams, len({*self.island.values()}), self.batch) if wanted is None else [wanted]
             yield from (Outline(n, sizes, micros[len(micros) // 2]) for n in tried if n <= teams)
 
     def _follow(self, outline: Outline) -> None:
@@ -149,8 +160,8 @@ class _Planner:
             for other in self.sizes[kind]:
                 if other != size:
                     yield replace(outline, sizes=(*outline.sizes[:at], (kind, other), *outline.sizes[at + 1 :]))
-        n, most = outline.pipelines, min(len(self._teams(outline.sizes)), self.problem.batch)
-        for pipelines in sorted({n - 1, n + 1, n // 2, 2 * n} - {n}) if self.options.pipelines is None else ():
+        n, most = outline.pipelines, min(len(self._teams(outline.sizes)), self.batch)
+        for pipelines in sorted({n - 1, n + 1, n // 2, 2 * n} - {n}) if self.wanted is None else ():
             if 1 <= pipelines <= most:
                 yield replace(outline, pipelines=pipelines)
         yield replace(outline, across=not outline.across)
@@ -171,10 +182,10 @@ class _Planner:
             groups = tuple(group[::-1] for group in groups)
         if outline.order == "roomy":
             groups = tuple(tuple(sorted(group, key=self._room, reverse=True)) for group in groups)
-        return self.search.level(self.search.begin(groups, outline.micro))
+        return self.search.level(self.search.begin(groups, outline.micro, batch=self.batch))
 
     def _room(self, team: Team) -> float:
-        return sum(self.problem.cluster.device(name).memory_bytes for name in team)
+        return sum(self.search.problem.cluster.device(name).memory_bytes for name in team)
 
     def _teams(self, sizes: Sizes) -> list[Team]:
         size_of = dict(sizes)

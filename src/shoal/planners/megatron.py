@@ -16,6 +16,7 @@ from shoal.plan import split
 from shoal.planners._baseline import checked
 from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners._search import fastest
 
 most_devices = 64
 """With more it takes longer than ten seconds."""
@@ -60,8 +61,7 @@ def megatron(problem: Problem, options: Options, score: Callable[[Draft], Score]
         )
     costed = [(estimator(draft), draft) for draft in drafts]
     costed.sort(key=_by_time)
-    judged = [(score(draft), draft) for _, draft in costed[:JUDGED]]
-    return checked(problem, min(judged, key=_by_time)[1], score)
+    return checked(problem, fastest([draft for _, draft in costed[:JUDGED]], score), score)
 
 
 def _by_time(scored: tuple[Score, Draft]) -> tuple[int, float]:

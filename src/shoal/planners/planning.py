@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -17,10 +17,11 @@ from shoal.graph import OpGraph
 from shoal.graph.slicing import sliced
 from shoal.ingredients import Ingredients
 from shoal.job import AUTO, Job
-from shoal.plan import BlockSpec, Costs, Experts, Load, Plan, Prediction, Route, Segment
+from shoal.plan import BlockSpec, Costs, Load, Plan, Prediction, Route, Segment
 from shoal.planners import _late, _profile, data_parallel, sync
 from shoal.planners._assemble import routes_of
-from shoal.planners._bytes import arriving_bytes_per_element, state_bytes_per_element
+from shoal.planners._blocks import blocks_of, in_blocks, with_pages
+from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
 from shoal.planners._check import DoesNotFit, check, check_below
 from shoal.planners._durations import durations, whole
 from shoal.planners._estimate import Estimator
@@ -30,7 +31,6 @@ from shoal.planners._split import over
 from shoal.planners._spread import elsewhere, spread
 from shoal.planners._teams import as_run
 from shoal.registry import Chosen
-from shoal.state.layout import plan_blocks
 from shoal.streaming import refusal
 
 if TYPE_CHECKING:
@@ -50,14 +50,14 @@ def plan(job: Job, cluster: Cluster, *, loaded: Ingredients | None = None, judge
     Raises:
         UserError: there is none, the model cannot be captured, or ingredients cannot be used.
     """
-    planner = registry.load("planners", job.plan.name)
-    whole, spreads = getattr(planner, "whole", False), getattr(planner, "spreads", False)
+    whole, spreads = _says(job, "whole"), _says(job, "spreads")
     sync.check(job, whole=whole)
     for kind in {device.kind for device in cluster.devices} if job.memory.name != AUTO else ():
         if (refused := refusal(job, job.memory.chosen, kind)) is not None:
             raise refused
     pose_it = partial(_pose_whole if whole else _pose_cut, job, cluster)
     seen, problem = ingredients.look(job, pose_it) if loaded is None else pose_it(loaded)
+    problem = replace(problem, sharded=sharded(job, seen.model))
     judge = None if whole else judge
     try:
         made = _best(job, problem, seen.model, judge)
@@ -68,9 +68,15 @@ def plan(job: Job, cluster: Cluster, *, loaded: Ingredients | None = None, judge
     return replace(made, tokens_per_sample=seen.corpus.tokens_per_sample)
 
 
+def _says(job: Job, what: str) -> bool:
+    """What the module of the job's planner binds."""
+    return getattr(registry.load("planners", job.plan.name), what, False)
+
+
 def _best(job: Job, problem: Problem, model: nn.Module, judge: Judge | None) -> Plan:
     scoring = _Scoring(job, problem, model, judge)
-    return scoring.plan(draft_of(job, problem, scoring))
+    draft = draft_of(job, problem, scoring)
+    return replace(scoring.plan(draft), found_by=draft.found_by)
 
 
 def under(job: Job, cluster: Cluster, plan: Plan) -> Plan:
@@ -90,7 +96,8 @@ def under(job: Job, cluster: Cluster, plan: Plan) -> Plan:
 
 
 def with_blocks(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec]) -> Plan:
-    """`plan`, made of `job`, with the same parameters in other blocks."""
+    """`plan`, made of `job`, with the same parameters in other blocks, whose gradients travel themselves."""
+    blocks = [replace(block, rows=()) for block in blocks]
     of = {piece.name: block.name for block in plan.blocks for piece in block.slices}
 
     def holding(segment: Segment) -> Segment:
@@ -108,22 +115,26 @@ class _Scoring:
 
     def __init__(self, job: Job, problem: Problem, model: nn.Module, judge: Judge | None) -> None:
         self._job, self._problem, self._model, self._judge = job, problem, model, judge
-        self._estimate = Estimator(problem)
+        self._as_run = cache(partial(as_run, Estimator(problem)))
         self._known: dict[Draft, tuple[Score, Plan]] = {}
 
     def __call__(self, draft: Draft) -> Score:
-        _, score = as_run(self._estimate, draft)
+        """Raises:
+        UserError: the job cannot be run so, though perhaps by another draft.
+        """
+        written, score = self._as_run(draft)
+        _check_job(self._job, self._problem.graph, written)
         return score if score.overfull or self._judge is None else self._judged(draft)[0]
 
     def plan(self, draft: Draft) -> Plan:
         if self._judge is None:
-            return write_out(self._job, self._problem, *as_run(self._estimate, draft), model=self._model)
+            return write_out(self._job, self._problem, *self._as_run(draft), model=self._model)
         return self._judged(draft)[1]
 
     def _judged(self, draft: Draft) -> tuple[Score, Plan]:
         if draft not in self._known:
             assert self._judge is not None
-            written, score = as_run(self._estimate, draft)
+            written, score = self._as_run(draft)
             made = write_out(self._job, self._problem, written, score, model=self._model)
             made = self._judge(self._job, self._problem.cluster, made)
             assert made.prediction is not None
@@ -138,9 +149,26 @@ def pose(job: Job, cluster: Cluster, captured: Captured) -> Problem:
         UserError: the profile that it names cannot be used.
     """
     took = durations(job, cluster, captured)
-    efficiency = {} if took else _profile.efficiency(job, cluster, captured)
-    more = {"schedule": job.plan.schedule, "efficiency": efficiency, "durations": took}
-    return _problem(job, cluster, captured.graph, **more)
+    named = _profile.named(job)
+    return _problem(
+        job,
+        cluster,
+        captured.graph,
+        schedule=job.plan.schedule,
+        efficiency={} if took else _profile.efficiency(job, cluster, captured),
+        durations=took,
+        linear=captured.linear_maps() if sync.takes_factors(job) else (),
+        experience=() if named is None else named[1].cases,
+    )
+
+
+def problem_of(job: Job, cluster: Cluster) -> Problem:
+    """The same, of a model that is loaded and captured for this.
+
+    Raises:
+        UserError: that cannot be done.
+    """
+    return ingredients.look(job, partial(_pose_cut, job, cluster))[1]
 
 
 def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
@@ -165,8 +193,7 @@ def _pose_whole(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingred
         measured = {} if took else _profile.by_kind(job, cluster, captured)
         if measured and len(kinds) == 1:  # a plan says the model's cost in one number
             share = _profile.of_whole(measured[kinds.pop()], seen.forward_flops + seen.backward_flops)
-    spreads = getattr(registry.load("planners", job.plan.name), "spreads", False)
-    spared = elsewhere(loaded.model, len(cluster.peers)) if spreads else 0
+    spared = elsewhere(loaded.model, len(cluster.peers)) if _says(job, "spreads") else 0
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
     problem = _problem(job, cluster, graph, servers=servers, durations=whole(took, graph.layers[0].name))
     if job.plan.recompute:
@@ -212,7 +239,7 @@ def _with_memory(job: Job, cluster: Cluster, loaded: Ingredients, problem: Probl
     passing = min(_profiled(job, cluster, loaded, saved_below=True).pass_bytes, layer.saved_fixed_bytes)
     order = [name for op in problem.graph.ops for name in op.parameters]
     groups = sync.groups_of(job, order)
-    specs = _blocks(job, loaded.model, order, groups.get)
+    specs = blocks_of(job, loaded.model, order, groups.get)
     pages = pages_of(loaded.model, specs, saved_bytes=(layer.saved_fixed_bytes - passing) / _micro(job, cluster))
     return replace(problem, memory=chosen, pages=pages, forgotten_bytes=forgotten)
 
@@ -252,12 +279,10 @@ def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: 
     check(graph, cluster, draft, batch=problem.batch, memory=score.memory)
     check_below(cluster, score.stays)
     experts = None if draft.experts is None else spread(draft.experts, model, cluster)
-    routes, blocks = _with_blocks(job, routes_of(problem, draft, score.stays), graph, model, experts)
+    routes, blocks = in_blocks(job, routes_of(problem, draft, score.stays), graph, model, experts, draft.factors)
     if score.stays:
-        routes = tuple(_with_pages(problem, route, blocks, model) for route in routes)
-    sync.check(
-        job, whole=graph.whole, flows=draft.flows or draft.shared, experts=experts is not None, split=bool(graph.splits)
-    )
+        routes = tuple(with_pages(problem, route, blocks, model) for route in routes)
+    _check_job(job, graph, draft)
     sync.check_batch(job, routes)
     made = Plan(
         routes=routes,
@@ -285,6 +310,11 @@ def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: 
         graph_digest=graph.digest(),
         prediction=prediction(score, "estimate"),
     )
+
+
+def _check_job(job: Job, graph: OpGraph, draft: Draft) -> None:
+    pooled, experts = draft.flows or draft.shared, draft.experts is not None
+    sync.check(job, whole=graph.whole, flows=pooled, experts=experts, split=bool(draft.splits))
 
 
 def prediction(score: Score, source: str) -> Prediction:
@@ -337,69 +367,3 @@ def _ahead(routes: Sequence[Route]) -> set[Link]:
 
 def _seconds(cluster: Cluster, nbytes: Mapping[Link, float]) -> dict[Link, float]:
     return {link: n / cluster.link(*link).bandwidth_bytes_per_s for link, n in nbytes.items()}
-
-
-def _with_blocks(
-    job: Job, routes: tuple[Route, ...], graph: OpGraph, model: nn.Module, experts: Experts | None
-) -> tuple[tuple[Route, ...], tuple[BlockSpec, ...]]:
-    """Blocks of parameters that the same segments hold and one mixing is for; of every expert its own. What no operator
-    uses stays with the first stage."""
-    homes: dict[str, tuple[tuple[int, int], ...]] = {}
-    order: list[str] = []
-    places = {route.name: ((n, 0),) for n, route in enumerate(routes)}
-    trained = [name for name, p in model.named_parameters() if p.requires_grad]
-    apart = {} if experts is None else {name: e for name in trained if (e := experts.find(name))}
-    for op in reversed(graph.ops):
-        for name in op.parameters:
-            homes[name] = places[experts.home(apart[name])] if experts and name in apart else _home(routes, op.name)
-            order.append(name)
-    first = tuple((n, 0) for n in range(len(routes)))
-    mixing = sync.groups_of(job, [name for name in trained if name not in apart])
-    specs = _blocks(
-        job,
-        model,
-        [name for name in order if name in mixing or name in apart],
-        lambda name: (mixing.get(name), homes.get(name, first), apart.get(name)),
-    )
-    held: dict[tuple[int, int], list[str]] = {}
-    blocks = []
-    for spec in specs:
-        home = homes.get(spec.slices[0].name, first)
-        owners = sorted({routes[n].segments[k].device for n, k in home})
-        blocks.append(replace(spec, owners=tuple(owners) or None))
-        for place in home:
-            held.setdefault(place, []).append(spec.name)
-    return tuple(_holding(route, n, held) for n, route in enumerate(routes)), tuple(blocks)
-
-
-def _blocks(
-    job: Job, model: nn.Module, order: Sequence[str], group_of: Callable[[str], Hashable]
-) -> tuple[BlockSpec, ...]:
-    return plan_blocks(model, order, bucket_bytes=job.mixing.bucket_bytes, decay_of=sync.has_decay, group_of=group_of)
-
-
-def _with_pages(problem: Problem, route: Route, blocks: Sequence[BlockSpec], model: nn.Module) -> Route:
-    """`route` with what comes to its devices piece by piece, where something is below them."""
-
-    def paged(segment: Segment) -> Segment:
-        if segment.memory == "resident":
-            return segment
-        if not segment.ops:
-            return replace(segment, pages=problem.pages)
-        wanted = {name for op in segment.ops for name in problem.graph.by_name[op].parameters}
-        saved = 0.0 if segment.work is None else segment.work.saved_bytes
-        own = [block for block in blocks if block.name in segment.blocks]
-        return replace(segment, pages=pages_of(model, own, saved_bytes=saved, wanted=wanted))
-
-    return replace(route, segments=tuple(map(paged, route.segments)))
-
-
-def _home(routes: Sequence[Route], op: str) -> tuple[tuple[int, int], ...]:
-    return tuple(
-        (n, k) for n, route in enumerate(routes) for k, segment in enumerate(route.segments) if op in segment.ops
-    )
-
-
-def _holding(route: Route, n: int, held: Mapping[tuple[int, int], Sequence[str]]) -> Route:
-    segments = tuple(replace(segment, blocks=tuple(held.get((n, k), ()))) for k, segment in enumerate(route.segments))
-    return replace(route, segments=segments)

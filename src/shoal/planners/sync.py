@@ -59,6 +59,12 @@ def traits_of(job: Job) -> Traits:
     return mixings.traits_of(job.mixing.name, job.options.get("mixing"))
 
 
+def takes_factors(job: Job) -> bool:
+    """May gradients travel as their factors? Not beside a codec, which has the same aim."""
+    plain = job.mixing.extra.get("codec", "none") == "none"
+    return plain and not job.mixing.group and traits_of(job).factors
+
+
 def check(job: Job, *, whole: bool, flows: bool = False, experts: bool = False, split: bool = False) -> None:
     """Does what the job says of mixing, batches and codecs go with its planner?
 

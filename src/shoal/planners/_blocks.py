@@ -1,0 +1,89 @@
+"""The parameters of a plan's routes: in which blocks they are agreed on, and in which pages they come to a device."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import replace
+
+from torch import nn
+
+from shoal.graph.opgraph import LinearMap, OpGraph
+from shoal.job import Job
+from shoal.plan import BlockSpec, Experts, Route, Segment
+from shoal.planners import sync
+from shoal.planners._factors import by_input
+from shoal.planners._pages import pages_of
+from shoal.planners._protocol import Problem
+from shoal.state.layout import plan_blocks
+
+
+def in_blocks(
+    job: Job,
+    routes: tuple[Route, ...],
+    graph: OpGraph,
+    model: nn.Module,
+    experts: Experts | None,
+    factors: Sequence[LinearMap],
+) -> tuple[tuple[Route, ...], tuple[BlockSpec, ...]]:
+    """Blocks of parameters that the same segments hold and one mixing is for; of every expert its own, and of
+    weights whose `factors` travel. What no operator uses stays with the first stage."""
+    homes: dict[str, tuple[tuple[int, int], ...]] = {}
+    order: list[str] = []
+    places = {route.name: ((n, 0),) for n, route in enumerate(routes)}
+    trained = [name for name, p in model.named_parameters() if p.requires_grad]
+    apart = {} if experts is None else {name: e for name in trained if (e := experts.find(name))}
+    for op in reversed(graph.ops):
+        for name in op.parameters:
+            homes[name] = places[experts.home(apart[name])] if experts and name in apart else _home(routes, op.name)
+            order.append(name)
+    first = tuple((n, 0) for n in range(len(routes)))
+    mixing = sync.groups_of(job, [name for name in trained if name not in apart])
+    reads = {one.weight: one.input for one in factors}
+    specs = blocks_of(
+        job,
+        model,
+        [name for name in order if name in mixing or name in apart],
+        lambda name: (mixing.get(name), homes.get(name, first), apart.get(name), reads.get(name)),
+    )
+    held: dict[tuple[int, int], list[str]] = {}
+    blocks = []
+    for spec in by_input(specs, factors, routes):
+        home = homes.get(spec.slices[0].name, first)
+        owners = sorted({routes[n].segments[k].device for n, k in home})
+        blocks.append(replace(spec, owners=tuple(owners) or None))
+        for place in home:
+            held.setdefault(place, []).append(spec.name)
+    return tuple(_holding(route, n, held) for n, route in enumerate(routes)), tuple(blocks)
+
+
+def blocks_of(
+    job: Job, model: nn.Module, order: Sequence[str], group_of: Callable[[str], Hashable]
+) -> tuple[BlockSpec, ...]:
+    return plan_blocks(model, order, bucket_bytes=job.mixing.bucket_bytes, decay_of=sync.has_decay, group_of=group_of)
+
+
+def with_pages(problem: Problem, route: Route, blocks: Sequence[BlockSpec], model: nn.Module) -> Route:
+    """`route` with what comes to its devices piece by piece, where something is below them."""
+
+    def paged(segment: Segment) -> Segment:
+        if segment.memory == "resident":
+            return segment
+        if not segment.ops:
+            return replace(segment, pages=problem.pages)
+        wanted = {name for op in segment.ops for name in problem.graph.by_name[op].parameters}
+        saved = 0.0 if segment.work is None else segment.work.saved_bytes
+        own = [block for block in blocks if block.name in segment.blocks]
+        return replace(segment, pages=pages_of(model, own, saved_bytes=saved, wanted=wanted))
+
+    return replace(route, segments=tuple(map(paged, route.segments)))
+
+
+def _home(routes: Sequence[Route], op: str) -> tuple[tuple[int, int], ...]:
+    return tuple(
+        (n, k) for n, route in enumerate(routes) for k, segment in enumerate(route.segments) if op in segment.ops
+    )
+
+
+def _holding(route: Route, n: int, held: Mapping[tuple[int, int], Sequence[str]]) -> Route:
+    segments = tuple(replace(segment, blocks=tuple(held.get((n, k), ()))) for k, segment in enumerate(route.segments))
+    return replace(route, segments=segments)

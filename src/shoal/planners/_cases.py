@@ -1,0 +1,32 @@
+"""What planners came to on one problem, as files keep it; see `shoal.planners._experience`."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from pydantic import BaseModel, ConfigDict, Field, PositiveFloat, model_validator
+
+RATIOS = 13
+
+
+class Case(BaseModel):
+    """Args:
+    slower: planner → how many times longer its step took than computing alone; None: it found nothing.
+    measured: by a real run; else simulated.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+    situation: tuple[float, ...] = Field(min_length=RATIOS, max_length=RATIOS)
+    slower: dict[str, PositiveFloat | None]
+    measured: bool = False
+
+    @model_validator(mode="after")
+    def _somebody_found_a_plan(self) -> Self:
+        if not any(self.slower.values()):
+            raise ValueError("no planner has a time")
+        return self
+
+    @property
+    def key(self) -> tuple[object, ...]:
+        return self.situation, self.measured, *sorted(self.slower)

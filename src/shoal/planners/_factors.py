@@ -1,0 +1,78 @@
+"""Which gradients travel as their factors (`shoal.mixing._factors`), and the blocks that this makes.
+
+A weight whose factors travel spares its all-reduce, and costs the way of what its map made, a product at every owner,
+and the way of its input. Maps that read the same input pay for that once. The best choice is a minimum cut: between a
+source that stands for the gains, and a sink for the inputs.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from shoal.graph.opgraph import LinearMap
+from shoal.plan import BlockSpec, Route
+from shoal.planners._estimate import Estimator
+from shoal.planners._exchange import holders, multiplying_s, per_byte_s
+from shoal.planners._protocol import Draft
+
+T = TypeVar("T", bound=Hashable)
+TICKS = 1e12
+"""Of a second. Flows are exact in whole numbers."""
+
+
+def with_factors(estimator: Estimator, draft: Draft) -> Draft:
+    """`draft`, which has no teams, with the factors that shorten its exchange most."""
+    problem = estimator.problem
+    gains, costs, held = dict[LinearMap, float](), dict[Hashable, float](), holders(draft)
+    per_byte = {ring: per_byte_s(estimator.wires, ring) for ring in {held[one.layer] for one in problem.linear}}
+    for one in problem.linear:
+        if per_byte[ring := held[one.layer]]:
+            column = problem.batch * one.rows * one.item_bytes / 2.0  # all-gather is half an all-reduce
+            spared = one.nbytes - column * one.outputs
+            if spared > 0.0 and (gain := per_byte[ring] * spared - multiplying_s(problem, one, ring)) > 0.0:
+                gains[one], costs[one.input] = gain, per_byte[ring] * column * one.inputs
+    return replace(draft, factors=tuple(worth(gains, costs, {one: [one.input] for one in gains})))
+
+
+def worth(gains: Mapping[T, float], costs: Mapping[Hashable, float], needs: Mapping[T, Sequence[Hashable]]) -> list[T]:
+    """Those of `gains` with which most is left when all that they need is paid, each thing once."""
+    if not gains:
+        return []
+    import networkx  # it takes a fifth of a second
+
+    flows = networkx.DiGraph()
+    flows.add_nodes_from(["source", "sink"])
+    for one, gain in gains.items():
+        flows.add_edge("source", ("gain", one), capacity=round(gain * TICKS))
+        for needed in needs[one]:
+            flows.add_edge(("gain", one), ("cost", needed))  # without a capacity it is never cut
+            flows.add_edge(("cost", needed), "sink", capacity=round(costs[needed] * TICKS))
+    _, (taken, _) = networkx.minimum_cut(flows, "source", "sink")
+    return [one for one in gains if ("gain", one) in taken]
+
+
+def by_input(blocks: Sequence[BlockSpec], factors: Sequence[LinearMap], routes: Sequence[Route]) -> list[BlockSpec]:
+    """`blocks`, with one for all weights of `factors` that read the same input, which says its `rows`.
+
+    Args:
+        blocks: none has such weights beside others.
+    """
+    of = {one.weight: one for one in factors}
+    parts: dict[Hashable, list[BlockSpec]] = defaultdict(list)
+    for block in blocks:
+        one = of.get(block.slices[0].name)
+        parts[block.name if one is None else one.input].append(block)
+    found = []
+    for *earlier, last in parts.values():
+        if (one := of.get(last.slices[0].name)) is None:
+            found.append(last)
+            continue
+        rows: dict[str, int] = defaultdict(int)
+        for route in routes:
+            rows[next(s.device for s in route.segments if one.op in s.ops)] += route.share * one.rows
+        slices = tuple(piece for block in (*earlier, last) for piece in block.slices)
+        found.append(replace(last, slices=slices, rows=tuple(rows[owner] for owner in sorted(rows))))
+    return sorted(found, key=lambda block: block.name)

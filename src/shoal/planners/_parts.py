@@ -1,0 +1,155 @@
+"""Stages by themselves, as an estimate sees them: their seconds, what they hold, and where that is."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+
+from shoal.memory import Part as Piece
+from shoal.plan import Work
+from shoal.planners._alike import Alike
+from shoal.planners._fit import AUTO, Hold, Stay, cheapest
+from shoal.planners._held import Kept
+from shoal.planners._memory import Memory
+from shoal.planners._protocol import Stage
+from shoal.planners._together import Handed, Member, Teams
+from shoal.state.block import UPDATE_BYTES_PER_ELEMENT
+from shoal.streaming import parts_of
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A stage on its device: seconds per sample (`weight_s` of `backward_s` make weights' gradients), what it holds.
+
+    Where several devices compute it, `members` says what each of them does with a micro-batch, and `inside` what they
+    send each other, forward and backward.
+    """
+
+    forward_s: float
+    backward_s: float
+    weight_s: float
+    kept: Kept[float]
+    members: tuple[Member, ...] = ()
+    inside: tuple[tuple[Handed, ...], tuple[Handed, ...]] = ((), ())
+
+
+class Parts:
+    """Of one problem."""
+
+    def __init__(self, teams: Teams, alike: Alike, memory: Memory) -> None:
+        self.teams, self.alike, self.memory = teams, alike, memory
+        self.chain, self.problem = teams.chain, teams.chain.problem
+        self._part, self._team = cache(self._make_part), cache(self._make_team)
+
+    def part(self, stage: Stage, micro: int = 1) -> Part:
+        """What `stage` computes and keeps; several devices hand each other something with every `micro` samples."""
+        if not stage.others:
+            return self._part(stage)
+        first = self.alike.team(stage.devices)
+        part = self._team(Stage(first[0], stage.layers, first[1:]), micro)
+        return part if first == stage.devices else _renamed(part, self.alike.names(stage.devices))
+
+    def work(self, stage: Stage) -> Work:
+        """What `stage` computes and keeps."""
+        return self.chain.work(self.chain.over(stage.layers), stage.device)
+
+    def _make_part(self, stage: Stage) -> Part:
+        work, device, recompute = self.work(stage), self.problem.cluster.device(stage.device), self.problem.recompute
+        forward, backward, weight = (device.seconds(*work.cost(kind, 1, recompute)) for kind in "FBW")
+        return Part(forward, backward, min(weight, backward), self.chain.kept(stage.layers))
+
+    def _make_team(self, stage: Stage, micro: int) -> Part:
+        team, take = stage.devices, self.chain.over(stage.layers)
+        forward, backward, weight = (float(self.teams.seconds(team, take, micro, kind)) / micro for kind in "FBW")
+        members = self.teams.members(team, stage.layers, micro)
+        there, back = (tuple(self.teams.handed(team, take, micro, back=back)) for back in (False, True))
+        return Part(forward, backward, min(weight, backward), members[0].kept, members, (there, back))
+
+    @property
+    def recomputing(self) -> tuple[bool, ...]:
+        """What a device may choose from: does it make activations a second time?"""
+        problem = self.problem
+        return (False, True) if problem.memory == AUTO and not problem.recompute else (problem.recompute,)
+
+    def stay(
+        self,
+        own: Sequence[Stage],
+        held: Mapping[bool, float],
+        *,
+        micro: int,
+        count: float,
+        flying: int,
+        arriving: float,
+    ) -> Stay:
+        """Where the tensors of a device are that computes these stages alone.
+
+        Args:
+            held: for each of `recomputing` the most that it holds if everything is on it, but for what is `arriving`.
+            count, flying: its micro-batches of a step, and those that wait for their backward pass at most.
+        """
+        problem, name = self.problem, own[0].device
+        holds = [
+            Hold(
+                parts=tuple(self._pieces(stage, micro, recompute=recompute) for stage in own),
+                held=nbytes + arriving,
+                arriving=arriving,
+                flying=1 if recompute else flying,
+                updated=UPDATE_BYTES_PER_ELEMENT * sum(map(self.elements, own)),
+                recompute=recompute,
+            )
+            for recompute, nbytes in held.items()
+        ]
+        device = problem.cluster.device(name)
+        stay = cheapest(device, self.memory.room(name), holds, count, problem.memory, problem.refuses)
+        return replace(stay, held=stay.held - (0.0 if stay.blocks_below else arriving))
+
+    def _pieces(self, stage: Stage, micro: int, *, recompute: bool) -> tuple[Piece, ...]:
+        """The layers of `stage`, or the pages of the whole model, with their seconds for a micro-batch."""
+        device, work = self.problem.cluster.device(stage.device), self.work(stage)
+        forward, backward = (device.seconds(*work.cost(kind, micro, recompute)) for kind in "FB")
+        if self.problem.pages:
+            (layer,), kept = self.problem.graph.layers, 1.0
+            if recompute and layer.saved_fixed_bytes:
+                kept -= self.problem.forgotten_bytes / layer.saved_fixed_bytes
+            return tuple(
+                replace(
+                    part,
+                    saved=part.saved * kept,
+                    forward_s=part.forward_s * forward,
+                    backward_s=part.backward_s * backward,
+                )
+                for part in parts_of(self.problem.pages, micro, recompute=recompute, state_bytes=work.state_bytes)
+            )
+        layers = [self.problem.graph.layers[k] for k in stage.layers]
+        total = sum(layer.flops for layer in layers) or 1.0
+        return tuple(
+            Piece(
+                parameters=layer.parameter_bytes,
+                gradients=self.chain.trained_bytes[k],
+                state=layer.trainable_numel * self.problem.state_bytes_per_element
+                + layer.parameter_bytes
+                - self.chain.trained_bytes[k],
+                saved=micro * layer.saved_bytes + layer.saved_fixed_bytes,
+                forward_s=forward * layer.flops / total,
+                backward_s=backward * layer.flops / total,
+                unit=0 if recompute else None,
+            )
+            for k, layer in zip(stage.layers, layers, strict=True)
+        )
+
+    def elements(self, stage: Stage) -> float:
+        """That are trained."""
+        return self.chain.total(self.chain.trainable, stage.layers)
+
+
+def _renamed(part: Part, new: Mapping[str, str]) -> Part:
+    """The same of a team like this one."""
+
+    def named(handed: Handed) -> Handed:
+        crosses = tuple((new[name], capacity) for name, capacity in handed.way.crosses)
+        return handed._replace(source=new[handed.source], way=replace(handed.way, crosses=crosses))
+
+    there, back = (tuple(map(named, inside)) for inside in part.inside)
+    members = tuple(replace(member, device=new[member.device]) for member in part.members)
+    return replace(part, members=members, inside=(there, back))

@@ -1,0 +1,114 @@
+"""TAG: a tree search for the machines of each group of layers; small factors travel instead of large gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
+from itertools import combinations, groupby, pairwise
+
+import numpy as np
+from pydantic import Field
+
+from shoal import registry
+from shoal.planners._baseline import checked
+from shoal.planners._boxes import machines
+from shoal.planners._estimate import Estimator
+from shoal.planners._factors import with_factors
+from shoal.planners._pooled import Pool, Pooled, Pooling
+from shoal.planners._protocol import Draft, Problem, Score
+from shoal.planners._search import Search
+from shoal.planners._tree import Decided, explore
+from shoal.planners._units import units
+
+most_devices = 16
+
+MACHINES, PLAYOUTS = 4, 300
+"""Of more machines neighbours count as one: a group may go to any set of them."""
+
+
+class Options(registry.Options):
+    """Args:
+    groups: of neighbouring layers, which are placed together.
+    playouts: drafts that the tree search looks at; None: 300, or fewer where a step has many micro-batches.
+    factors: may factors travel instead of gradients?
+    """
+
+    groups: int = Field(default=6, ge=1, le=64)
+    playouts: int | None = Field(default=None, ge=1, le=100_000)
+    factors: bool = True
+
+
+def tag(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
+    """The best draft that a tree search finds.
+
+    The heaviest group of layers is decided first: on which machines it is, and whether all of their devices have a copy
+    of it or each some of its layers. Groups that are not decided yet do as a neighbour that is. In every draft those
+    gradients travel as factors for which that is sooner.
+
+    Source: Zhang et al., "Expediting Distributed DNN Training with Device Topology-Aware Graph Deployment", TPDS 2023.
+
+    Raises:
+        UserError: no draft fits into the devices' memory.
+    """
+    tree = Tree(problem, options)
+    found = explore(len(tree.groups), tree.prior, tree.value, options.playouts or tree.pooling.affords(PLAYOUTS))
+    row = [(name,) for name in tree.actions[0][0]][: len(problem.graph.layers)]
+    roomy = Pooled.of(tree.pooling.roomy(row))  # the tree cuts by speed, of which nothing may fit
+    return checked(problem, tree.pooling.best([*map(tree.pooled, found), roomy], score), score)
+
+
+class Tree:
+    """The decisions of one problem.
+
+    Attributes:
+        groups: of layers, the heaviest first.
+        actions: for any group: its devices, and whether each has a copy.
+    """
+
+    def __init__(self, problem: Problem, options: Options) -> None:
+        estimator = Estimator(problem)
+        search, chain = Search(estimator), estimator.chain
+        self.pooling = Pooling(search, partial(with_factors, estimator)) if options.factors else Pooling(search)
+        weight = np.sum([np.diff(sums) / (sums[-1] or 1.0) for sums in (chain.flops, chain.trainable)], axis=0)
+        self.groups = sorted(units(chain, options.groups, weight.tolist()), key=lambda own: -weight[[*own]].sum())
+        own = machines(estimator, MACHINES)
+        own = own if len(own) > 1 else machines(estimator, MACHINES, apart=True)
+        sets = [sum(some, ()) for count in range(len(own), 0, -1) for some in combinations(own, count)]
+        self.actions = [(pool, copied) for pool in sets for copied in (True, False) if copied or len(pool) > 1]
+        self._crossing = np.add(*chain.cut_bytes(1))
+        self._spread = cache(self._make_spread)
+        self._usual_s = min(self.pooling.cost(self.pooled((n,))) for n in range(min(2, len(self.actions))))[1]
+
+    def prior(self, decided: Decided) -> np.ndarray:
+        """Of each action for the next group: alike. One that is learned from other problems finds good drafts sooner,
+        and no better ones after `PLAYOUTS` (``benchmarks/claims/tag.py prior``)."""
+        return np.full(len(self.actions), 1.0 / len(self.actions))
+
+    def value(self, decided: Decided) -> float:
+        """0 for what is as fast as copies on all devices, or one pipeline through them; -1 for what does not fit."""
+        lacking, step_s = self.pooling.cost(self.pooled(decided))
+        return -1.0 if lacking else (self._usual_s - step_s) / (max(self._usual_s, step_s) or 1.0)
+
+    def chosen(self, decided: Decided) -> list[int]:
+        """The action of each layer. Between two groups it changes where the fewest bytes cross, else halfway."""
+        known, found = sorted(zip(self.groups, decided, strict=False)), list[int]()
+        for (before, action), (after, _) in pairwise(known):
+            first, last = before[-1] + 1, after[0]
+            *_, cut = min((self._crossing[k], abs(2 * k - first - last), k) for k in range(first, last + 1))
+            found += [action] * (cut - len(found))
+        return found + [known[-1][1]] * (self.pooling.search.layers - len(found))
+
+    def pooled(self, decided: Decided) -> Pooled:
+        layers: list[Pool] = []
+        for action, same in groupby(self.chosen(decided)):
+            (pool, copied), count = self.actions[action], len(list(same))
+            layers += [pool] * count if copied else self._spread(pool, len(layers), len(layers) + count)
+        return Pooled.of(layers)
+
+    def _make_spread(self, pool: Pool, first: int, end: int) -> list[Pool]:
+        """A device for each of these layers; if there are more devices, the fastest."""
+        used = sorted(pool, key=lambda name: -self.pooling.search.flops((name,)))[: end - first]
+        return self.pooling.balanced([(name,) for name in pool if name in used], first, end)
+
+
+strategy = tag
