@@ -9,10 +9,10 @@
 An integer program looks for one pipeline that is faster than the planner's; the planner is as good as the best if there
 is none that is faster by 0.01 % or more.
 
-`clusters`: cards, GiB and TFLOP/s as their makers give them, of which a model reaches a half; a GPT of 1.3 to
-6.6 billion parameters, with sequences of 2,048 tokens. `time`: hosts of four kinds on four islands; seconds of CPU.
+`clusters`: cards, GiB and TFLOP/s as their makers give them, of which a model reaches a half; Shoal's GPT with 1.3 to
+6.4 billion parameters, 64 sequences of 2,048 tokens a step, in bfloat16 and computed twice. Steps are rehearsed.
 
-All times of steps are those of the planners' own estimate, which does not hide the exchange of parameters.
+`time`: hosts of four kinds, on one island and on four; seconds of CPU for the search, and steps by its estimate.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from pathlib import Path
 from random import Random
 
 from shoal import cluster as clusters
+from shoal import job as jobs
 from shoal import registry
 from shoal.cluster import Cluster
 from shoal.errors import UserError
@@ -34,6 +35,7 @@ from shoal.graph import OpGraph
 from shoal.planners import Draft, Estimator, Problem
 from shoal.planners._placing import Placing
 from shoal.planners._units import units
+from shoal.predict.planners import candidates
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 from planners.graphs import random_chain, random_cluster, transformer, with_regions  # pyright: ignore[reportMissingImports]
@@ -96,7 +98,15 @@ CLUSTERS: dict[str, tuple[Boxes, str, str, int]] = {
     "1 A100, 4 T4": ([(1, A100), (4, T4)], "100 Gbps", "10 Gbps", 16),
 }
 """Hosts, the links inside and between them, and the model's blocks."""
-PLANNERS = ("megatron", "op-fence", "hexiscale")
+PLANNERS = ("megatron", "op-fence", "hexiscale", "zorse", "tag", "asa")
+JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
+SETTINGS = (
+    "data.sequence=2048",
+    "batch={size=64, micro=1}",
+    'mixing={name="all-reduce", bucket="256 MiB"}',
+    "plan.recompute=true",
+    "run.precision=bfloat16",
+)
 
 
 def cluster(boxes: Boxes, inside: str, between: str, islands: int = 1) -> Cluster:
@@ -107,7 +117,7 @@ def cluster(boxes: Boxes, inside: str, between: str, islands: int = 1) -> Cluste
     for n, (count, (speed, memory)) in enumerate(boxes):
         text += f'[[host]]\nname = "box{n}"\nisland = "i{n * islands // len(boxes)}"\n'
         text += f'[[device]]\nname = "card{n}"\nhost = "box{n}"\ncount = {count}\nkind = "cuda"\n'
-        text += f'speed = "{speed / 2} TFLOP/s"\nmemory = "{memory} GiB"\n'
+        text += f'speed = "{speed / 2} TFLOP/s"\nmemory = "{memory} GiB"\nmemory_bandwidth = "1000 GB/s"\n'
     return clusters.parse(text)
 
 
@@ -119,24 +129,30 @@ def gpt(blocks: int, width: int) -> OpGraph:
 def table(count: int) -> Iterator[str]:
     yield f"{'':28}" + "".join(f"{name:>12}" for name in PLANNERS) + "   least / megatron"
     for label, (boxes, inside, between, blocks) in list(CLUSTERS.items())[:count]:
-        where, graph = cluster(boxes, inside, between), gpt(blocks, 4096 if blocks == 32 else 2560)
-        problem, steps = Problem(graph=graph, cluster=where, batch=64, micro=1, recompute=True), list[float]()
-        for name in PLANNERS:
-            found = plan(name, problem)
-            steps.append(math.inf if found is None else Estimator(problem)(found).step_s)
+        width = 4096 if blocks == 32 else 2560
+        job = jobs.load(JOB, [*SETTINGS, f"model.args={{layers={blocks}, width={width}, heads=32}}"])
+        found = candidates(job, cluster(boxes, inside, between), PLANNERS).all
+        known = {each.planner: each.prediction.step_s for each in found}
+        steps = [known.get(name, math.inf) for name in PLANNERS]
         yield f"{label:28}" + "".join(f"{step:10.4g} s" for step in steps) + f"{steps[0] / min(steps):8.2f} x"
 
 
 def planning_time(count: int) -> Iterator[str]:
     for devices in (16, 64, 256, 1024)[:count]:
-        boxes = [((8, A100), (8, A800), (4, RTX4090), (4, RTX3090))[n % 4] for n in range(devices // 6 + 1)]
-        where = cluster(boxes, "400 Gbps", "25 Gbps", islands=4 if devices > 16 else 1)
-        problem = Problem(graph=gpt(32, 4096), cluster=where, batch=2 * devices, micro=1, recompute=True)
-        began = time.process_time()
-        found = plan("hexiscale", problem)
-        yield f"{len(where.peers):5} devices {time.process_time() - began:6.1f} s" + (
-            ", nothing fits" * (found is None)
-        )
+        boxes = [(4, A100), (4, A800), (4, RTX4090), (4, RTX3090)] * (devices // 16)
+        for islands in (1, 4):
+            where = cluster(boxes, "400 Gbps", "25 Gbps", islands)
+            problem = Problem(graph=gpt(32, 4096), cluster=where, batch=2 * devices, micro=1, recompute=True)
+            for name in ("hexiscale", "auto"):
+                began = time.process_time()
+                step_s = _step_s(name, problem)
+                took = time.process_time() - began
+                yield f"{devices:5} devices, {islands} islands, {name:10}{took:6.1f} s; a step {step_s:.3g} s"
+
+
+def _step_s(name: str, problem: Problem) -> float:
+    found = plan(name, problem)
+    return math.inf if found is None else Estimator(problem)(found).step_s
 
 
 def main() -> None:

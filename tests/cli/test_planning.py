@@ -11,8 +11,11 @@ import pytest
 
 from cli.conftest import Ran
 from shoal import recipes, toml
+from shoal.explain.recorded import recorded
 from shoal.job import load, validate_options
 from shoal.plan import Plan
+from shoal.planners import tried
+from shoal.worker import RunFolder
 
 Shoal = Callable[..., Ran]
 JOB = """
@@ -215,7 +218,9 @@ def test_predictions_as_json(shoal: Shoal, job: str) -> None:
     [
         (("--objective", "dollars"), "no prices"),
         (("--chart",), "no links to vary"),
-        (("--set", "plan.name=even"), "only data-parallel"),
+        (("--set", "plan.name=even", "--mixing", "gossip"), "only data-parallel"),
+        (("--planner", "zorze"), "zorse"),
+        (("--planner", "even", "--objective", "dollars"), "no prices"),
         (("--set", "mixing.topology=rign"), "ring"),
     ],
 )
@@ -285,3 +290,57 @@ def test_the_best_blocks_are_found_and_written_down(shoal: Shoal, job: str, tmp_
     kept = load(tmp_path / "runs/small-virtual/1/job.toml").mixing.bucket
     plan = Plan.from_json((tmp_path / "runs/small-virtual/1/plan.json").read_text())
     assert isinstance(kept, list) and len(kept) == len(plan.blocks)
+
+
+PRICED = """
+defaults.within_island = { latency = "1 ms", bandwidth = "100 Mbps" }
+device = [
+  { name = "fast", speed = "0.03 GFLOP/s", memory = "1 GiB", price_per_hour = "3 $/h" },
+  { name = "slow", count = 2, speed = "0.01 GFLOP/s", memory = "1 GiB", price_per_hour = "0.3 $/h" },
+]
+"""
+
+
+@pytest.fixture
+def unlike(job: str, tmp_path: Path) -> tuple[str, ...]:
+    (tmp_path / "cluster.toml").write_text(PRICED)
+    return job, "--cluster", str(tmp_path / "cluster.toml")
+
+
+def test_planners_side_by_side(shoal: Shoal, unlike: tuple[str, ...]) -> None:
+    """The job's own keeps its options, and the best of those that "auto" asks is what that finds."""
+    own = ("--set", 'plan={name="manual", devices=["fast", "slow-0"], cuts=["blocks.1"]}')
+    ran = shoal("plan", *unlike, "--compare", "--estimate", "--json", *own)
+    assert ran.status == 0, ran.err
+    rows = {row["planner"]: row for row in json.loads(ran.out)["planners"]}
+    assert rows.keys() == {"data-parallel", "manual", *tried(3)[0]}
+    assert rows["manual"]["dollars"] == pytest.approx(rows["manual"]["step_s"] * 3.3 / 3600)
+    assert rows["manual"]["learned"] is None and rows["tag"]["learned"]["low_s"] < rows["tag"]["learned"]["high_s"]
+    auto = json.loads(shoal("plan", *unlike, "--planner", "auto", "--estimate", "--json").out)
+    least = min(rows[name]["step_s"] for name in tried(3)[0])
+    assert auto["prediction"]["step_s"] == least == rows[auto["found_by"]]["step_s"]
+
+
+def test_who_has_no_plan_is_named_below_the_table(shoal: Shoal, unlike: tuple[str, ...]) -> None:
+    ran = shoal("plan", *unlike, "--compare", "--planner", "even", "--planner", "manual")
+    assert ran.status == 0, ran.err
+    assert "left out: manual: " in ran.out and 'least time: plan.name = "even", by rehearsal' in ran.out
+
+
+def test_routes_that_share_devices_are_shown_as_one_pipeline(shoal: Shoal, unlike: tuple[str, ...]) -> None:
+    ran = shoal("plan", *unlike, "--recipe", "zorse", "--set", "plan.groups=2", "--set", "plan.ministages=2")
+    assert ran.status == 0, ran.err
+    assert "route-" not in ran.out and "of stage 0, 2" in ran.out and re.search(r"slow-0 \d .*<", ran.out)
+
+
+def test_what_a_run_took_is_expected_next_time(shoal: Shoal, unlike: tuple[str, ...], tmp_path: Path) -> None:
+    slowed = ("--set", 'simulate={straggler="fast", slowdown=3.0}', "--set", "plan.name=megatron")
+    assert shoal("simulate", *unlike, "--timing", "--steps", "12", "--runs", tmp_path / "runs", *slowed).status == 0
+    (run,) = (tmp_path / "runs").glob("*/1")
+    for _ in range(2):
+        ran = shoal("plan", "--learn", run, "--out", tmp_path / "profile.json")
+        assert ran.status == 0 and "simulated: megatron" in ran.out, ran.err
+    assert len(json.loads((tmp_path / "profile.json").read_text())["cases"]) == 1
+    ran = shoal("plan", *unlike, "--compare", "--planner", "megatron", "--json", "--set", "plan.profile=profile.json")
+    took = recorded(RunFolder(run)).step_s
+    assert json.loads(ran.out)["best"]["learned"]["step_s"] == pytest.approx(took, rel=0.01)

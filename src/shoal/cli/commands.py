@@ -24,7 +24,7 @@ GROUPS = {
     "Lab": ("lab",),
 }
 FLAGS = {
-    "plan": {"--compare": "predict", "--layers": "graph", "--measure": "profile"},
+    "plan": {"--compare": "predict", "--layers": "graph", "--measure": "profile", "--learn": "learn"},
     "probe": {"--operators": "operators", "--from-run": "attained"},
 }
 """Command → its flags that stand for a command with options of its own."""

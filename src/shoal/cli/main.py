@@ -26,6 +26,7 @@ from shoal.cli import (
     files,
     joining,
     labs,
+    learning,
     listing,
     models,
     planning,
@@ -56,6 +57,7 @@ planning.add_to(app)
 predicting.add_to(app)
 models.add_to(app)
 speeds.add_to(app)
+learning.add_to(app)
 watching.add_to(app)
 runs.add_to(app)
 explaining.add_to(app)

@@ -27,7 +27,7 @@ Examples:
   shoal plan job.toml --planner op-fence --planner even
   shoal plan job.toml --explain
   shoal plan job.toml --json --out plan.json
-  shoal plan job.toml --compare      the same job under every mixing
+  shoal plan job.toml --compare      the same job under every mixing, or planner
 """
 
 
@@ -56,13 +56,16 @@ def plan(
     out: Annotated[Path | None, typer.Option("--out", help="Write the (fastest) plan here, as JSON.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object per plan.")] = False,
     compare: Annotated[
-        bool, typer.Option("--compare", help="How long a step takes under each mixing, and its price. See its --help.")
+        bool, typer.Option("--compare", help="Time and price under each mixing, or each planner. See its --help.")
     ] = False,
     layers: Annotated[
         bool, typer.Option("--layers", help="The model's layers, and what crosses between them. See its --help.")
     ] = False,
     measure: Annotated[
         bool, typer.Option("--measure", help="Time each layer on this machine, for plans to go by. See its --help.")
+    ] = False,
+    learn: Annotated[
+        bool, typer.Option("--learn", help="Keep what planners came to, for the next choice. See its --help.")
     ] = False,
 ) -> None:
     """Plan a job: which device computes which layers, the memory it takes, and the predicted time of a step.
@@ -89,7 +92,8 @@ def plan(
             lines += [bucket_line(made.plan, made.usual_s)]
         lines += remarks(made.before, made.job, made.cluster, made.plan)
         inputs = constants(made.plan, made.cluster) if explain else ()
-        typer.echo("\n".join([f"{made.planner}\n", *lines, *inputs, ""]))
+        by = f": {made.plan.found_by}" if made.plan.found_by else ""
+        typer.echo("\n".join([f"{made.planner}{by}\n", *lines, *inputs, ""]))
     best = min(found, key=lambda made: made.step_s)
     if len(found) > 1 and not as_json and best.plan.prediction is not None:
         for made in found:
@@ -124,16 +128,11 @@ class _Made:
 def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made:
     from shoal.job import AUTO
     from shoal.launch.prepare import located
-    from shoal.planners import planning
-    from shoal.predict import estimated, step_time
     from shoal.predict.buckets import USUAL, with_bucket
-    from shoal.rehearse import judge
+    from shoal.predict.planners import predicted
 
     def planned(job: Job) -> Plan:
-        plan = located(job, lambda: planning.plan(job, cluster, judge=judge if rehearse else None))
-        if plan.prediction is None and rehearse:
-            return replace(plan, prediction=step_time(job, cluster, plan, "rehearsal"))
-        return estimated(job, cluster, plan) if plan.prediction is None else plan
+        return located(job, lambda: predicted(job, cluster, rehearse=rehearse))
 
     job = settled(before, cluster, tell=tell)
     made = _Made(before=before, job=job, cluster=cluster, plan=planned(job))

@@ -1,4 +1,4 @@
-"""``shoal plan --compare``: how long a step would take under each mixing, and what it would cost."""
+"""``shoal plan --compare``: how long a step would take under each mixing or planner, and what it would cost."""
 
 from __future__ import annotations
 
@@ -7,14 +7,19 @@ import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from shoal.cli.completion import complete_toml
 from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Workers
-from shoal.cli.waiting import waiting
+from shoal.cli.waiting import settled, waiting
 from shoal.errors import UserError
+
+if TYPE_CHECKING:
+    from shoal.cluster import Cluster
+    from shoal.job import Job
+    from shoal.predict import forecast
 
 EXAMPLES = """\
 \b
@@ -24,6 +29,7 @@ Examples:
   shoal plan job.toml --compare --objective dollars --set simulate.jitter=exponential
   shoal plan job.toml --compare --mixing gossip --mixing choco --codec int8 --all
   shoal plan job.toml --compare --workers 8 --json
+  shoal plan job.toml --compare --planner auto      planners instead of mixings
 """
 
 
@@ -40,13 +46,19 @@ def _names() -> list[str]:
     return registry.names("mixing")
 
 
-def _check_names(mixings: Sequence[str], topologies: Sequence[str], codecs: Sequence[str]) -> None:
+def _check_names(
+    mixings: Sequence[str], topologies: Sequence[str], codecs: Sequence[str], planners: Sequence[str]
+) -> None:
     """Raises:
     UserError: there is none of a name; says which flag gave it.
     """
     from shoal import compress, registry
 
-    for flag, seam, names in (("--mixing", "mixing", mixings), ("--topology", "topology", topologies)):
+    for flag, seam, names in (
+        ("--mixing", "mixing", mixings),
+        ("--topology", "topology", topologies),
+        ("--planner", "planners", planners),
+    ):
         for name in names:
             try:
                 registry.strategy(seam, name)
@@ -101,11 +113,17 @@ def predict(
     everything: Annotated[
         bool, typer.Option("--all", help="Every topology, not only each mixing's fastest, and all that was left out.")
     ] = False,
+    planners: Annotated[
+        list[str] | None,
+        typer.Option("--planner", metavar="NAME", help="Compare planners: this one, or for auto all; repeatable."),
+    ] = None,
     overrides: Overrides = None,
     workers: Workers = None,
     as_json: AsJson = False,
 ) -> None:
     """Predict a data-parallel job under every mixing and topology: step time, bytes, price, and what hides.
+
+    A job whose planner cuts the model, and any with --planner, is predicted under every planner instead.
 
     Nothing is trained. Each line says whether its step time is rehearsed or by formula. Ctrl-C ends the search, and
     shows what has been found.
@@ -117,7 +135,7 @@ def predict(
     from shoal.report.predicting import crossover_lines, forecast_lines
     from shoal.text import to_json
 
-    _check_names(mixings or (), topologies or (), codecs or ())
+    _check_names(mixings or (), topologies or (), codecs or (), planners or ())
     wanted = Wanted(
         mixings=mixings or (),
         topologies=topologies or (),
@@ -125,16 +143,19 @@ def predict(
         lighter=None if codecs else LIGHTER,
         rows=rows,
     )
-    with waiting("predicting", silent=as_json) as tell:
-        asked, there = load(job, overrides or [], cluster_file or cluster, workers)
-        if asked.plan.name != "data-parallel":
-            mend = "use `shoal plan`, or --set plan.name=data-parallel"
+    asked, there = load(job, overrides or [], cluster_file or cluster, workers)
+    least = objective.value if objective else asked.plan.objective
+    if planners or asked.plan.name != "data-parallel":
+        if mixings or topologies or codecs or chart or rows or everything:
+            mend = "leave out what chooses mixings; or --planner, with --set plan.name=data-parallel"
             raise asked.error("plan.name", "only data-parallel jobs are predicted by mixing", mend=mend)
+        _by_planner(asked, there, planners or (), least, rehearse=rehearse, as_json=as_json)
+        return
+    with waiting("predicting", silent=as_json) as tell:
         base = Choice(mixing="all-reduce").job(asked)  # the plan's own mixing does not matter
         plan = located(asked, lambda: planning.plan(base, there))
         found = forecasts_of(asked, there, plan, rehearse=rehearse, wanted=wanted, progress=tell)
         table = crossover(asked, there, plan, progress=tell) if chart and not found.left else None
-    least = objective.value if objective else asked.plan.objective
     if as_json:
         alone = found.alone.get(least)
         told = {
@@ -147,9 +168,36 @@ def predict(
         }
         typer.echo(to_json(told))
         raise typer.Exit(130 if found.left else 0)
-    columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-    lines = forecast_lines(found, asked, least, workers=len(plan.peers), everything=everything, columns=columns)
+    lines = forecast_lines(found, asked, least, workers=len(plan.peers), everything=everything, columns=_columns())
     typer.echo("\n".join([*lines, *(["", *crossover_lines(table)] if table else [])]))
-    if found.left:
-        typer.echo(f"stopped: {found.left} more were not looked at", err=True)
+    _end(found.left)
+
+
+def _by_planner(
+    job: Job, cluster: Cluster, names: Sequence[str], least: forecast.Objective, *, rehearse: bool, as_json: bool
+) -> None:
+    from shoal.predict.planners import candidates
+    from shoal.report.planners import candidate_lines
+    from shoal.text import to_json
+
+    with waiting("planning", silent=as_json) as tell:
+        job = settled(job, cluster, tell=tell)
+        found = candidates(job, cluster, names, rehearse=rehearse, progress=tell)
+    if as_json:
+        ranked = [each.to_json() for each in found.ranked(least)]
+        refused = {name: error.problem for name, error in found.refused.items()}
+        told = {"objective": least, "best": ranked[0], "planners": ranked, "left_out": refused, "not_asked": found.slow}
+        typer.echo(to_json(told))
+    else:
+        typer.echo("\n".join(candidate_lines(found, job, least, columns=_columns())))
+    _end(found.left)
+
+
+def _columns() -> int | None:
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
+
+
+def _end(left: int) -> None:
+    if left:
+        typer.echo(f"stopped: {left} more were not looked at", err=True)
         raise typer.Exit(130)

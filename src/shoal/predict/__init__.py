@@ -2,7 +2,7 @@
 
 `step_time` says how long a step of a plan takes, `forecasts` looks at all mixings, `settle` chooses one, `crossover`
 says where decentralised mixing begins to win, and `advice` what else to look at when a job goes from all-reduce to
-gossip.
+gossip. `shoal.predict.planners` puts planners side by side in the same way.
 """
 
 from shoal.predict.advice import Suggestion, advice

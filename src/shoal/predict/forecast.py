@@ -150,8 +150,7 @@ class Forecasts:
         if objective == "dollars":
             fit = [each for each in fit if each.dollars is not None]
             if not fit:
-                mend = "write price_per_hour at hosts or devices, or price at links, into the cluster file"
-                raise UserError("the cluster has no prices", key="plan.objective", value=objective, mend=mend)
+                raise no_prices()
         return min(fit, key=lambda each: each.cost(objective))
 
 
@@ -339,11 +338,17 @@ def _forecast(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) 
         compute_s=alone.compute_s,
         sent_bytes=sum(ways.values()),
         every=rhythm(plan)[1],
-        dollars=_dollars(cluster, plan, prediction.step_s, ways),
+        dollars=dollars_of(cluster, plan, prediction.step_s, ways),
     )
 
 
-def _dollars(cluster: Cluster, plan: Plan, step_s: float, ways: Mapping[tuple[Peer, Peer], float]) -> float | None:
+def no_prices() -> UserError:
+    """For whoever asks for the least dollars then."""
+    mend = "write price_per_hour at hosts or devices, or price at links, into the cluster file"
+    return UserError("the cluster has no prices", key="plan.objective", value="dollars", mend=mend)
+
+
+def dollars_of(cluster: Cluster, plan: Plan, step_s: float, ways: Mapping[tuple[Peer, Peer], float]) -> float | None:
     """Of a step: its time at the devices' and hosts' prices, and its bytes at the links'."""
     rent = hourly(cluster, plan.peers) / 3600.0
     priced = any(cluster.link(a, b).price_per_byte for a in cluster.peers for b in cluster.peers if a != b)

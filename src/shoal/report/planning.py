@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -9,20 +10,28 @@ from typing import Any
 
 from shoal import registry, text
 from shoal.cluster import Cluster, Device
-from shoal.plan import Plan, Route, Segment
-from shoal.schedule import Action, Stages, Timed, draw, replay
+from shoal.plan import Plan, Route
+from shoal.schedule import Action, Stages, Timed, draw, in_turns, replay, shared_orders
 from shoal.state.layout import block_bytes
 
 COLUMNS = 72
+ROUTES = 8
+"""So many pipelines are shown."""
 
 
 def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str]:
     """Table, picture and totals of `plan`."""
-    lines: list[str] = []
-    for route in plan.routes:
-        lines += [*_table(plan, route, cluster), *_below(plan, route, cluster), ""]
+    lines = _shared(plan, cluster) if plan.shared else []
+    shown = plan.routes[:ROUTES] if plan.pipelined else plan.routes
+    for route in () if plan.shared else shown:
+        lines += [*_table(plan, route, cluster), *_below(plan, route.devices, cluster), ""]
         if len(route.segments) > 1:
             lines += [*_picture(plan, route, cluster), ""]
+    if not plan.shared and (more := len(plan.routes) - len(shown)):
+        lines.append(f"not shown: {more} of {len(plan.routes)} routes; --json has all")
+    if factored := [block for block in plan.blocks if block.rows]:
+        names, nbytes = tuple(piece.name for b in factored for piece in b.slices), sum(map(block_bytes, factored))
+        lines.append(f"factors travel instead of {text.size(nbytes)} of gradients: {_span(names)}")
     idle = [peer for peer in cluster.peers if peer not in plan.peers]
     if idle and unused:
         lines.append(f"left out, since it is faster without: {', '.join(idle)}")
@@ -68,6 +77,8 @@ def plan_json(plan: Plan, cluster: Cluster) -> dict[str, Any]:
             }
             for route in plan.routes
         ],
+        "found_by": plan.found_by or None,
+        "factors": [piece.name for block in plan.blocks if block.rows for piece in block.slices],
         "schedule": plan.schedule,
         "micro": plan.micro,
         "codecs": dict(plan.codecs),
@@ -108,10 +119,35 @@ def constants(plan: Plan, cluster: Cluster) -> list[str]:
 
 
 def _table(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
+    done = {name: "; ".join(_done(plan, route, name)) for name in dict.fromkeys(s.device for s in route.segments)}
+    return [f"{route.name}: {route.share} samples of a step", *_loads(plan, done, cluster)]
+
+
+def _shared(plan: Plan, cluster: Cluster) -> list[str]:
+    """Routes that share devices, as the one pipeline that they are."""
+    stages, done = [("stage", "layers", "samples of a step")], dict[str, list[str]]()
+    for k, segment in enumerate(plan.routes[0].segments):
+        samples = Counter[str]()
+        for route in plan.routes:
+            samples[route.segments[k].device] += route.share
+        stages.append((str(k), _span(segment.layers), ", ".join(f"{name}: {n}" for name, n in sorted(samples.items()))))
+        for name in sorted(samples):
+            done.setdefault(name, []).append(str(k))
+    lines = [*(f"  {line}" for line in text.aligned(stages)), ""]
+    lines += _loads(plan, {name: f"of stage {', '.join(own)}" for name, own in done.items()}, cluster)
+    lines += [*_below(plan, [*done], cluster), ""]
+    turns = in_turns([-(-route.share // plan.micro) for route in plan.routes])
+    schedule = registry.strategy("schedule", plan.schedule or "1f1b")
+    if order := _rehearsed(plan, shared_orders(schedule, [*map(Stages.of_route, plan.routes)], turns)):
+        lines += [*(f"  {line}" for line in draw(order, columns=COLUMNS).splitlines()), ""]
+    return lines
+
+
+def _loads(plan: Plan, done: Mapping[str, str], cluster: Cluster) -> list[str]:
+    """A table of these devices, and the layers that they compute."""
     prediction = plan.prediction
     rows = [("device", "layers", "memory", "of", "compute", "send", "sent", "idle")]
-    for device in dict.fromkeys(segment.device for segment in route.segments):
-        layers = "; ".join(_done(plan, route, device))
+    for device, layers in done.items():
         has = text.size(cluster.device(device).memory_bytes)
         if prediction is None:
             rows.append((device, layers or "all", "–", has, "–", "–", "–", "–"))
@@ -129,7 +165,7 @@ def _table(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
                 f"{prediction.bubble(device):.0%}",
             )
         )
-    return [f"{route.name}: {route.share} samples of a step", *(f"  {line}" for line in text.aligned(rows))]
+    return [f"  {line}" for line in text.aligned(rows)]
 
 
 def _done(plan: Plan, route: Route, device: str) -> Iterator[str]:
@@ -144,10 +180,10 @@ def _done(plan: Plan, route: Route, device: str) -> Iterator[str]:
         yield layers if own == segments or not flops[1] else f"{flops[0] / flops[1]:.0%} of {layers}"
 
 
-def _below(plan: Plan, route: Route, cluster: Cluster) -> Iterator[str]:
+def _below(plan: Plan, devices: Sequence[str], cluster: Cluster) -> Iterator[str]:
     """What devices do not hold all the time, where it is then, and how much longer that makes their computing."""
-    for device in route.devices:
-        own, there = [s for s in route.segments if s.device == device], cluster.device(device)
+    for device in devices:
+        own, there = plan.segments_of(device), cluster.device(device)
         name, options = registry.split(own[0].memory)[0], registry.options("memory", own[0].memory)
         place, parts, told = "its disk" if there.kind == "cpu" else "its host's memory", list[str](), list[str]()
         if name == "window":
@@ -161,11 +197,13 @@ def _below(plan: Plan, route: Route, cluster: Cluster) -> Iterator[str]:
         if any(s.recompute for s in own):
             told.append("activations are computed twice")
         if told:
-            yield f"  {device}: {'; '.join(told)}{_slower(plan, own, there, route.share)}"
+            yield f"  {device}: {'; '.join(told)}{_slower(plan, there)}"
 
 
-def _slower(plan: Plan, segments: Sequence[Segment], device: Device, samples: int) -> str:
-    alone = sum(device.seconds(*plan.work(s).cost(kind, samples)) for s in segments for kind in "FB")
+def _slower(plan: Plan, device: Device) -> str:
+    routes = plan.routes if plan.shared else [plan.route_of(device.name)]
+    own = [(s, route.share) for route in routes for s in route.segments if s.device == device.name]
+    alone = sum(device.seconds(*plan.work(s).cost(kind, samples)) for s, samples in own for kind in "FB")
     if plan.prediction is None or not alone:
         return ""
     return f": {plan.prediction.loads[device.name].compute_s / alone:.2g} × the time of computing"

@@ -52,9 +52,16 @@ def forecast_lines(
     scatter = job.simulate
     if scatter.jitter != "none":
         lines.append(f"with {scatter.jitter} jitter of {scatter.spread:.0%}; exposed time includes waiting for others")
+    return fitted(rows, lines, columns, DISPENSABLE)
+
+
+def fitted(
+    rows: Sequence[tuple[str, ...]], lines: Sequence[str], columns: int | None, dispensable: Sequence[str]
+) -> list[str]:
+    """A table, heads first, and the `lines` below it in so many `columns`, if need be without some of its own."""
     if columns is None:
         return [*text.aligned(rows), *lines]
-    fitting = _narrowed(rows, columns)
+    fitting = _narrowed(rows, columns, dispensable)
     if missing := [head for head in rows[0] if head not in fitting[0]]:
         lines = [f"no room for: {', '.join(missing)}; a wider terminal shows them, and --json", *lines]
     return [*text.aligned(fitting), *_wrapped(lines, columns)]
@@ -220,9 +227,9 @@ def _row(each: Forecast) -> tuple[str, ...]:
     )
 
 
-def _narrowed(rows: Sequence[tuple[str, ...]], columns: int) -> Sequence[tuple[str, ...]]:
-    """`rows`, heads first, without as many of the `DISPENSABLE` columns as it takes to fit."""
-    for head in DISPENSABLE:
+def _narrowed(rows: Sequence[tuple[str, ...]], columns: int, dispensable: Sequence[str]) -> Sequence[tuple[str, ...]]:
+    """`rows`, heads first, without as many of the `dispensable` columns as it takes to fit."""
+    for head in dispensable:
         if max(map(len, text.aligned(rows))) <= columns:
             break
         k = rows[0].index(head)

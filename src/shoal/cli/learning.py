@@ -1,0 +1,93 @@
+"""``shoal plan --learn``: what planners came to in runs and rehearsals, for the next choice between them."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from shoal.cli.models import NAME
+from shoal.cli.options import AsJson, ClusterFile, Overrides, Workers, check_target
+from shoal.cli.waiting import Tell, settled, waiting
+
+if TYPE_CHECKING:
+    from shoal.cluster import Cluster
+    from shoal.job import Job
+    from shoal.planners._cases import Case
+
+EXAMPLES = """\
+\b
+Examples:
+  shoal plan --learn runs/job/1 runs/job/2
+  shoal plan --learn job.toml --cluster cluster.toml
+  shoal plan job.toml --planner metainf --set plan.profile=profile.json
+"""
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command(hidden=True, epilog=EXAMPLES)(learn)
+
+
+def learn(
+    sources: Annotated[list[Path], typer.Argument(metavar="RUN_OR_JOB...", help="Folders of runs, or job files.")],
+    cluster: ClusterFile = None,
+    overrides: Overrides = None,
+    workers: Workers = None,
+    out: Annotated[
+        Path, typer.Option("--out", help="Where to write, or add to (default: profile.json).", show_default=False)
+    ] = Path(NAME),
+    as_json: AsJson = False,
+) -> None:
+    """Keep what a step took in these runs, and what it takes under each planner in rehearsals of these jobs.
+
+    The planner "metainf" chooses by it, and `shoal plan --compare` shows what it expects. A run has its own cluster and
+    settings; the options are for jobs.
+    """
+    from shoal.launch.prepare import load
+    from shoal.planners._profile import Profile, read
+    from shoal.probe.profile import save
+
+    check_target(out)
+    if out.exists():
+        read(out)  # nothing is rehearsed in vain
+    with waiting("learning", silent=as_json) as tell:
+        cases = [
+            _of_run(path) if path.is_dir() else _of_job(*load(path, overrides or [], cluster, workers), tell)
+            for path in sources
+        ]
+    save(Profile.of(cases=cases), out)
+    if as_json:
+        typer.echo(json.dumps({"out": str(out), "cases": [case.model_dump() for case in cases]}))
+        return
+    for path, case in zip(sources, cases, strict=True):
+        told = ", ".join(f"{name} {slower:.3g} ×" for name, slower in case.slower.items() if slower)
+        typer.echo(f"{path}, {'measured' if case.measured else 'simulated'}: {told} what computing alone takes")
+    typer.echo(f"\nwrote {out}\n\nfor the choice of a planner to go by it, write into a job:\n")
+    typer.echo(f'[plan]\nname = "metainf"\nprofile = {json.dumps(str(out))}')
+
+
+def _of_run(path: Path) -> Case:
+    from shoal.explain.recorded import recorded
+    from shoal.planners import planning
+    from shoal.planners._experience import case_of
+    from shoal.report.measured import run_folder
+
+    run = recorded(run_folder(path))
+    job, cluster, plan = run.prepared.job, run.prepared.cluster, run.prepared.plan
+    steps = {plan.found_by or job.plan.name: run.step_s}
+    return case_of(planning.problem_of(job, cluster), steps, measured=not run.simulated)
+
+
+def _of_job(job: Job, cluster: Cluster, tell: Tell) -> Case:
+    from shoal.planners import planning
+    from shoal.planners._experience import case_of
+    from shoal.predict.planners import candidates
+
+    job = settled(job, cluster, tell=tell)
+    found = candidates(job, cluster, progress=tell)
+    if found.left:
+        raise KeyboardInterrupt
+    steps = {**dict.fromkeys(found.refused), **{each.planner: each.prediction.step_s for each in found.all}}
+    return case_of(planning.problem_of(job, cluster), steps)
