@@ -1,7 +1,7 @@
 """dPRO: is a run replayed as it was, does "what if" say what the changed run takes, and is a planted fault found?
 
     python benchmarks/claims/dpro.py          # in virtual time, two rows in processes: a few minutes on two cores
-    python benchmarks/claims/dpro.py --lab    # the first table in the lab, with real processes: half an hour
+    python benchmarks/claims/dpro.py --lab    # the first table in the lab, with real processes: twelve minutes
 
 Four workers in two islands. First runs of different kinds, with the link between the islands twice as fast by
 `shoal explain --what-if` and in a run of its own. Then runs with one thing wrong: what `shoal explain` names first.

@@ -71,7 +71,7 @@ def predicted(planner: str) -> tuple[float, str]:
 
 def main(arguments: Sequence[str]) -> int:
     quick = "--quick" in arguments
-    planners = [name for name in arguments if name != "--quick"] or ["megatron", "op-fence"]
+    planners = [name for name in arguments if name != "--quick"] or ["megatron", "hexiscale", "zorse"]
     found: dict[str, list[tuple[float, float]]] = {planner: [] for planner in planners}
     for _ in range(1 if quick else ROUNDS):
         for planner in planners:
