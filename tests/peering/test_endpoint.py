@@ -11,6 +11,8 @@ import torch
 
 from peering.ends import End, Rude, begin, ends, run
 from shoal.errors import PeerLost, UserError
+from shoal.peering.calling import FIRST_PAUSE
+from shoal.peering.connection import Connection
 from shoal.transport import URGENT
 from shoal.transport.reader import Reader
 from soak import some
@@ -70,6 +72,24 @@ def test_who_was_lost_is_told_once_and_found_again() -> None:
             assert (await b.frames.get())[0] == "a"
             assert a.told.empty() and a.links.heard("b") == 0
 
+    run(test())
+
+
+def test_who_is_closing_lets_nobody_in(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whoever seeks it calls again at once, and would meet it and lose it a second time."""
+    close = Connection.close
+
+    async def slowly(self: Connection, grace: float) -> None:
+        await close(self, grace)
+        await asyncio.sleep(3 * FIRST_PAUSE + 0.2)
+
+    async def test() -> None:
+        async with ends("a", "b") as peers:
+            await peers["b"].links.close(5.0)
+            assert await peers["a"].told.get() == ("lost", "b", "its connection closed")
+            assert peers["a"].told.empty()
+
+    monkeypatch.setattr(Connection, "close", slowly)
     run(test())
 
 

@@ -72,6 +72,7 @@ class Endpoint:
         self._why: dict[Peer, str] = {}  # the last connection to a peer has ended
         self._seen: list[str] = []
         self._closing = False
+        self._answering: asyncio.Task[None] | None = None
         self._tasks = set[asyncio.Task[None]]()
 
     async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
@@ -100,7 +101,7 @@ class Endpoint:
         answering = Answering(
             self._engine, self._door, calls, connected=self._connections.get, agreed=self._stand, note=self._note
         )
-        self._keep(answering.run(), "answer")
+        self._answering = self._keep(answering.run(), "answer")
 
     @property
     def address(self) -> str:
@@ -172,6 +173,8 @@ class Endpoint:
             self._keep_task(task)
             task.cancel()
         self._closing = True
+        if self._answering is not None:  # whoever seeks me calls again as soon as our connection has closed
+            self._answering.cancel()
         until = asyncio.get_running_loop().time() + grace
         forwarded = [peer for peer in self._connections if self.way(peer).through is not None]
         for peers in (forwarded, list(self._connections)):  # who forwards for others is needed until these have closed
