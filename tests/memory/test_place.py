@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,14 +18,25 @@ def private_mb() -> float:
     return int(said.partition("RssAnon:")[2].split()[0]) / 1e3
 
 
-@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="Linux says what a process has")
-def test_memory_that_is_let_go_returns_to_the_system(tmp_path: Path) -> None:
-    """Also where something smaller lies between two tensors."""
-    Disk(tmp_path)
+def returned_mb(folder: Path) -> float:
+    """Of a hundred tensors of 1 MiB, with something smaller between any two."""
+    Disk(folder)
     large, small = [], []
     for _ in range(100):
         large.append(torch.ones(1 << 18))
         small.append(torch.ones(1 << 15))
     full = private_mb()
     large.clear()
-    assert full - private_mb() > 85
+    return full - private_mb()
+
+
+@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="Linux says what a process has")
+def test_memory_that_is_let_go_returns_to_the_system(tmp_path: Path) -> None:
+    """In a new process, as a worker is one: here tensors would first fill the holes that other tests have left."""
+    done = subprocess.run([sys.executable, __file__, tmp_path], capture_output=True, text=True, check=True, timeout=120)
+    assert float(done.stdout) > 95
+
+
+if __name__ == "__main__":
+    torch.ones(1 << 22)  # once so much was let go, malloc by itself keeps what is smaller
+    sys.stdout.write(str(returned_mb(Path(sys.argv[1]))))
