@@ -134,8 +134,8 @@ def refused(job: Job, where: Cluster) -> str:
 def test_a_profile_that_is_not_there(make: Callable[..., Job]) -> None:
     said = refused(make("plan.profile=gone.json"), cluster([1e9]))
     assert (
-        said
-        == "--set plan.profile=gone.json: plan.profile: no such file, got 'gone.json'; `shoal plan --measure` writes it"
+        said == "--set plan.profile=gone.json: plan.profile: no such file, got 'gone.json'; "
+        "`shoal plan --measure` writes it, or `shoal probe --operators`"
     )
 
 
