@@ -68,6 +68,13 @@ def test_a_slow_link_is_what_was_waited_for(shoal: Shoal, simulated: Callable[..
     assert "what would help most:\n1. slow link" in text and "0 % off" in text
 
 
+def test_links_that_were_faster_than_written_are_warned_of(shoal: Shoal, simulated: Callable[..., str]) -> None:
+    run, asked = simulated("100 Mbps"), ("--what-if", "device 0 at 2x")
+    assert "do not go by" not in shoal("explain", run, *asked).out
+    Path(run, "cluster.toml").write_text(CLUSTER.format(between="1 Mbps"))
+    assert "do not go by these gains" in shoal("explain", run, *asked).out
+
+
 def test_a_question_that_makes_no_sense_is_one_line(shoal: Shoal, simulated: Callable[..., str]) -> None:
     run = simulated()
     for question, said in (

@@ -14,6 +14,9 @@ SHOWN = 3
 LEAST = 0.01
 """Of a step; what took less is not told."""
 
+DOUBTFUL = 1.15
+"""A replay has the run's own computations: if it takes more than so many times as long, its links are wrong."""
+
 
 def explanation_lines(found: Explanation) -> list[str]:
     """The answers to what was asked, then where the time went and what would help."""
@@ -58,7 +61,13 @@ def _answer(answer: Answer, found: Explanation) -> str:
 def _how_sure(found: Explanation) -> str:
     assert found.replayed_s is not None
     off = abs(found.replayed_s / found.step_s - 1.0)
-    return f"by running it again in virtual time; unchanged, that is {show_share(off)} off"
+    said = f"by running it again in virtual time; unchanged, that is {show_share(off)} off"
+    if found.replayed_s <= DOUBTFUL * found.step_s:
+        return said
+    return (
+        f"{said}\ndo not go by these gains: the run's links were faster than its cluster file says. `shoal probe` "
+        "measures links, and on one machine `shoal train --world lab` makes them as slow as they are written"
+    )
 
 
 def cause_text(cause: Cause) -> str:
