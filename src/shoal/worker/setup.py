@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,7 +15,6 @@ import shoal
 from shoal import ingredients as loading
 from shoal import optim, registry, topology
 from shoal.errors import UserError
-from shoal.graph.slicing import sliced
 from shoal.ingredients import Ingredients
 from shoal.job import Job
 from shoal.mixing import Context, Groups, Mixing
@@ -26,6 +25,7 @@ from shoal.worker.expert_trainer import ExpertTrainer
 from shoal.worker.flow_trainer import FlowTrainer
 from shoal.worker.handshake import Hello
 from shoal.worker.keeping import Keeping
+from shoal.worker.partition import partition
 from shoal.worker.pipeline import Pipeline
 from shoal.worker.residents import Residents, elsewhere, let_go
 from shoal.worker.trainer import Trainer
@@ -140,45 +140,15 @@ def _load(
     specs = [spec for spec in plan.blocks if spec.name in names or not cut]
     if plan.experts is not None:
         specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
-    captured = _captured(job, plan, ingredients) if ingredients is not None and cut else None
     if ingredients is None or keeping is None:
-        return None, described, captured, _shapes(world, plan, specs)
-    if captured is not None:
-        ingredients = replace(ingredients, model=_pruned(ingredients.model, captured, mine, specs))
+        return None, described, None, _shapes(world, plan, specs)
+    ingredients, captured = partition(job, plan, ingredients, mine, specs) if cut else (ingredients, None)
     if plan.experts is not None and any(keeping.home(spec) is not None for spec in specs):
         raise job.error("memory.name", "experts on many machines stay on their devices", mend='write "resident"')
     for expert in elsewhere(plan, ingredients.model, world.me):
         let_go(expert)
     keeping.arrange(ingredients.model, specs)
     return ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
-
-
-def _pruned(model: nn.Module, captured: Captured, mine: Sequence[Segment], specs: Sequence[BlockSpec]) -> nn.Module:
-    """`model` without what only other devices need, so that it can be larger than any device.
-
-    What stays keeps its name; a tied parameter stays wherever it is used.
-    """
-    ops = [op for segment in mine for op in segment.ops]
-    parameters = captured.parameters(ops) | {piece.name for spec in specs for piece in spec.slices}
-    buffers, model = captured.buffers(ops), sliced(model, parameters)
-    stay = {id(p) for name, p in model.named_parameters() if name in parameters}
-    for path, module in model.named_modules():
-        for name, p in list(module._parameters.items()):
-            if p is not None and id(p) not in stay:
-                module._parameters[name] = None
-        for name, b in list(module._buffers.items()):
-            if b is not None and f"{path}.{name}".removeprefix(".") not in buffers:
-                module._buffers[name] = None
-    return model
-
-
-def _captured(job: Job, plan: Plan, ingredients: Ingredients) -> Captured:
-    captured = loading.capture(job, ingredients).split(plan.splits)
-    if captured.graph.digest() != plan.graph_digest:
-        raise UserError(
-            "the model's graph is not the one that was planned", mend="install one version of torch everywhere"
-        )
-    return captured
 
 
 def _owners(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:
