@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-WINDOWS = "Shoal runs on Linux and macOS; on Windows use WSL: type wsl --install, and install Shoal there"
+WINDOWS = "Shoal runs on Linux; on Windows use WSL: type wsl --install, and install Shoal there"
 """Said before anything is imported that Windows does not have."""
 
 
