@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from shoal import compress, data, models, registry
+from shoal import data, models
 from shoal.costs import Loss
 from shoal.data.packing import Packed
 from shoal.data.tokenizer import file_of, load_tokenizer
@@ -166,15 +166,6 @@ def _first_cause(error: BaseException) -> BaseException:
     return error
 
 
-def policy(job: Job) -> compress.Policy:
-    """What chooses the codecs of the links between stages, as the job's ``[compress]`` table says."""
-    if job.compress.policy == "adaptive":
-        values = compress.values_of(job.options)
-        return partial(compress.by_slowness, factor=job.compress.factor, values=values)
-    codec = registry.strategy("compress", job.compress.name)(job.options.get("compress") or registry.NoOptions())
-    return lambda _, nbytes: compress.uniform(codec, nbytes)
-
-
 _captured: dict[str, Captured] = {}  # of the last job: a simulation's workers share it
 
 
@@ -201,21 +192,6 @@ def capture(job: Job, loaded: Ingredients) -> Captured:
         _captured.clear()
         _captured[key] = found
     return _captured[key]
-
-
-def gradient_codec(job: Job) -> compress.Codec | None:
-    """The codec of the gradients that come back between stages; None: that of the values.
-
-    Raises:
-        UserError: the job names one that does not exist.
-    """
-    if job.compress.gradients is None:
-        return None
-    try:
-        return compress.parse(job.compress.gradients)
-    except ValueError as error:
-        mend = 'write one of `shoal list compress`, with its options: "int4/64/random"'
-        raise job.error("compress.gradients", str(error), mend=mend) from error
 
 
 def load_corpus(job: Job) -> data.Corpus:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from shoal import cluster as clusters
-from shoal import ingredients
+from shoal import ingredients, link_codecs
 from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import Draft, planning
@@ -100,6 +100,6 @@ def test_gradients_have_a_codec_of_their_own(job_file: Path) -> None:
 
 def test_codecs_that_do_not_exist_are_refused(job_file: Path) -> None:
     with pytest.raises(UserError, match=r"compress\.gradients"):
-        ingredients.gradient_codec(load(job_file, (*BASE, 'compress.gradients="int5"')))
+        link_codecs.gradient_codec(load(job_file, (*BASE, 'compress.gradients="int5"')))
     with pytest.raises(UserError, match="at the elements that were sent"):
         load(job_file, (*BASE, 'compress={name="top-k", gradients="int4"}'))

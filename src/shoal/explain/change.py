@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from shoal import compress, registry, toml
+from shoal import compress, link_codecs, registry, toml
 from shoal import job as jobs
 from shoal.cluster import Cluster, Host, Link
 from shoal.errors import UserError
@@ -175,7 +175,7 @@ def with_codec(case: Case, name: str) -> Change:
     if plan.pipelined:
         job = job.model_copy(update={"compress": type(job.compress).model_validate({"name": name})})
         micro = plan.micro or job.batch.micro
-        plan = replace(plan, codecs=planning.codecs(job, case.cluster, plan.routes, micro))
+        plan = replace(plan, codecs=link_codecs.codecs(job, case.cluster, plan.routes, micro))
         return Change(
             what=f"codec {name}",
             case=replace(case, job=job, plan=plan, same=False),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from shoal import costs, ingredients, registry
+from shoal import costs, ingredients, link_codecs, registry
 from shoal.cluster import Cluster
 from shoal.data.text import TextCorpus
 from shoal.graph import OpGraph
 from shoal.graph.slicing import sliced
 from shoal.ingredients import Ingredients
 from shoal.job import AUTO, Job
-from shoal.plan import BlockSpec, Costs, Load, Plan, Prediction, Route, Segment
+from shoal.plan import BlockSpec, Costs, Load, Plan, Prediction, Segment
 from shoal.planners import _late, _profile, data_parallel, sync
 from shoal.planners._assemble import routes_of
 from shoal.planners._blocks import blocks_of, in_blocks, with_pages
@@ -26,7 +26,7 @@ from shoal.planners._check import DoesNotFit, check, check_below
 from shoal.planners._durations import durations, whole
 from shoal.planners._estimate import Estimator
 from shoal.planners._pages import pages_of
-from shoal.planners._protocol import Coded, Draft, Link, Problem, Score, Took
+from shoal.planners._protocol import Draft, Problem, Score, Took
 from shoal.planners._split import over
 from shoal.planners._spread import elsewhere, spread
 from shoal.planners._teams import as_run
@@ -252,7 +252,7 @@ def _problem(job: Job, cluster: Cluster, graph: OpGraph, **more: Any) -> Problem
         micro=job.batch.micro,
         state_bytes_per_element=max(map(state_bytes_per_element, job.by_mixing)),
         arriving_bytes_per_element=max(map(arriving_bytes_per_element, job.by_mixing)),
-        codecs=coded_bytes(job, cluster),
+        codecs=link_codecs.coded_bytes(job, cluster, graph),
         recompute=job.plan.recompute,
         queue=job.plan.queue,
         refuses=lambda chosen, kind: refusal(job, chosen, kind) is not None,
@@ -305,7 +305,7 @@ def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: 
         made,
         schedule=problem.schedule,
         micro=draft.micro,
-        codecs=codecs(job, cluster, routes, draft.micro),
+        codecs=link_codecs.codecs(job, cluster, routes, draft.micro),
         flows=draft.flows,
         graph_digest=graph.digest(),
         prediction=prediction(score, "estimate"),
@@ -329,41 +329,3 @@ def prediction(score: Score, source: str) -> Prediction:
         for device in sorted(score.compute_s)
     }
     return Prediction(step_s=score.step_s, source=source, loads=loads)
-
-
-def codecs(job: Job, cluster: Cluster, routes: Sequence[Route], micro: int) -> dict[str, str]:
-    """Link → codec of what travels between stages, by the job's ``[compress]`` table; dense links are left out. The
-    codec of gradients is for links on which no values go."""
-    nbytes = {link: n for route in routes for link, n in route.link_bytes(min(micro, route.share)).items()}
-    chosen = ingredients.policy(job)(_seconds(cluster, nbytes), nbytes)
-    if (back := ingredients.gradient_codec(job)) is not None:
-        chosen |= dict.fromkeys(chosen.keys() - _ahead(routes), back)
-    return {">".join(link): codec.name for link, codec in sorted(chosen.items()) if not codec.lossless}
-
-
-def coded_bytes(job: Job, cluster: Cluster) -> Callable[[Mapping[Link, float]], Coded] | None:
-    """What the job's ``[compress]`` table makes of messages, for `Problem.codecs`."""
-    policy, returning, anywhere = ingredients.policy(job), ingredients.gradient_codec(job), ("", "")
-    if returning is None and policy({anywhere: 1.0}, {anywhere: 4.0})[anywhere].lossless:
-        return None
-
-    def codecs_for(dense: Mapping[Link, float]) -> Coded:
-        chosen = policy(_seconds(cluster, dense), dense)
-
-        def coded(link: Link, nbytes: float, back: bool = False, /) -> float:
-            codec = returning if back and returning is not None else chosen[link]
-            return float(codec.nbytes(round(nbytes / 4), 4))
-
-        return coded
-
-    return codecs_for
-
-
-def _ahead(routes: Sequence[Route]) -> set[Link]:
-    """The links on which values go."""
-    ways = ((route.segments, edge) for route in routes for edge in route.edges if edge.coded)
-    return {(segments[edge.source].device, segments[k].device) for segments, edge in ways for k in edge.targets}
-
-
-def _seconds(cluster: Cluster, nbytes: Mapping[Link, float]) -> dict[Link, float]:
-    return {link: n / cluster.link(*link).bandwidth_bytes_per_s for link, n in nbytes.items()}

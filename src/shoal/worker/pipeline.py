@@ -11,8 +11,7 @@ from functools import cache, partial
 import torch
 from torch import Tensor
 
-from shoal import ingredients as loading
-from shoal import registry
+from shoal import link_codecs, registry
 from shoal.errors import PeerLost
 from shoal.graph.capture import Captured
 from shoal.ingredients import Ingredients
@@ -80,7 +79,7 @@ class Pipeline:
         here = {src: codec for src in devices if (codec := plan.codec(src, me)) is not None}
         self.wire, self.adapting = Wire(world, there, here), None
         if job.compress.policy == "adaptive" and job.compress.every:
-            samples, policy = min(plan.micro, self.route.share), loading.policy(job)
+            samples, policy = min(plan.micro, self.route.share), link_codecs.policy(job)
             self.adapting = Adapting(
                 world, self.route, self.wire, samples=samples, policy=policy, every=job.compress.every
             )
