@@ -141,6 +141,37 @@ def test_a_gradient_at_other_elements_than_were_sent_is_refused() -> None:
         wire("none").unpack(message(body, "gradient"), (2, 60), edge(), Mask(torch.arange(12), parse("none")))
 
 
+@pytest.mark.parametrize("shape", [(2, 17, 64), (3, 1, 5), (7,), (), (0, 4)], ids=str)
+@pytest.mark.parametrize("codec", CODECS)
+def test_a_message_can_state_its_shape(codec: str, shape: tuple[int, ...]) -> None:
+    x, line = torch.randn(shape, generator=drawn(1)), wire(codec)
+    plain, _ = line.pack(x, "b", edge(), partial(drawn, 2))
+    shaped, _ = line.pack(x, "b", edge(), partial(drawn, 2), with_shape=True)
+    expected = line.unpack(message(plain), shape, edge())[0]
+    assert plain.codec in ("dense", codec) and shaped.nbytes == plain.nbytes
+    for known in (None, shape):
+        got = line.unpack(message(shaped), known, edge())[0]
+        assert got.shape == shape and torch.equal(got, expected)
+
+
+@pytest.mark.parametrize(
+    ("codec", "known", "said"),
+    [
+        ("int8/256", None, "without its shape"),
+        ("shaped/2x-60/int8/256", None, "not a shape"),
+        ("shaped/1x1x1x1x1x1x1x2x60/int8/256", None, "not a shape"),
+        ("shaped/3x40/int8/256", (2, 60), r"got shape \(3, 40\)"),
+        ("shaped/2x61/int8/256", None, "a packet of"),
+        ("shaped/40000x40000/top-k/1e-9", None, "too large"),
+        ("shaped/0x9999999999x9999999999/int8/256", None, "too large"),
+    ],
+)
+def test_a_wrong_shape_is_refused(codec: str, known: tuple[int, ...] | None, said: str) -> None:
+    body, _ = wire("int8/256").pack(torch.ones(2, 60), "b", edge(), partial(drawn, 0))
+    with pytest.raises(BadMessage, match=said):
+        wire("none").unpack(message(Payload(body.tensors, body.nbytes, codec)), known, edge())
+
+
 class Lying:
     """A world whose messages of one kind are replaced."""
 
