@@ -115,6 +115,17 @@ def test_a_run_that_has_saved_is_resumed_before_a_newer_one_that_has_not(job: Pa
     assert prepare(job, runs=runs, resume=True).folder == first.folder
 
 
+def test_a_resumed_run_keeps_the_defaults_it_saved_with(job: Path, tmp_path: Path) -> None:
+    runs, chosen = tmp_path / "runs", ["batch.micro=2", "run.precision=bfloat16"]
+    prepare(job, runs=runs, overrides=chosen)
+    assert prepare(job, runs=runs, resume=True).job.batch.micro == 8  # nothing was saved
+    first = prepare(job, runs=runs, overrides=chosen)
+    checkpoint.step_folder(first.folder.checkpoints, 1).mkdir()
+    checkpoint.commit(first.folder.checkpoints, 1, [], {})
+    assert prepare(job, runs=runs, resume=True).job == read(first.folder).job == first.job
+    assert prepare(job, runs=runs).job.batch.micro == 8
+
+
 def test_a_run_that_is_going_on_is_not_resumed_beside_itself(job: Path, tmp_path: Path) -> None:
     going = prepare(job, runs=tmp_path / "runs").folder
     before = going.job.read_bytes()

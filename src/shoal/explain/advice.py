@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from statistics import median
 
-from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.errors import ShoalError
 from shoal.explain.again import Replayer
@@ -22,6 +21,7 @@ from shoal.explain.change import (
     with_link,
     with_schedule,
 )
+from shoal.job.stored import load_stored
 from shoal.units import FLOPS, WrongValueError
 from shoal.world import Peer
 
@@ -175,7 +175,7 @@ def _kept(table: object) -> dict[str, object]:
 def _shared_out(replayer: Replayer, measured: dict[Peer, float]) -> Change:
     """Each worker gets as many of the samples as it is fast."""
     case, folder = replayer.as_it_was, replayer.recorded.prepared.folder
-    jobs.load(folder.job, [ADAPT])  # refuses what does not go with it
+    load_stored(folder.job, [ADAPT])  # refuses what does not go with it
     total = sum(route.share for route in case.plan.routes)
     all_of_them = sum(measured[route.devices[0]] for route in case.plan.routes)
     exact = [total * measured[route.devices[0]] / all_of_them for route in case.plan.routes]

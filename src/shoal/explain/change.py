@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from shoal import compress, link_codecs, registry, toml
-from shoal import job as jobs
 from shoal.cluster import Cluster, Host, Link
 from shoal.errors import UserError
 from shoal.explain.again import Case
 from shoal.job import Job
+from shoal.job.stored import load_stored
 from shoal.plan import Plan
 from shoal.planners import planning
 from shoal.predict import settle
@@ -212,7 +212,7 @@ def with_keys(case: Case, folder: RunFolder, overrides: Sequence[str], *, what: 
     Raises:
         UserError: they cannot be used.
     """
-    job = jobs.load(folder.job, overrides)
+    job = load_stored(folder.job, overrides)
     return Change(
         what=what or ", ".join(overrides),
         case=planned_anew(case, job),

@@ -169,9 +169,13 @@ def load(path: str | Path, overrides: Sequence[str] = ()) -> Job:
     Raises:
         UserError: names file, line, key, value and mend of every problem.
     """
-    source = Source.read(path, overrides=overrides)
+    return from_source(Source.read(path, overrides=overrides))
+
+
+def from_source(source: Source) -> Job:
+    """The job in a file that has been read. Errors as for `load`."""
     job = source.validate(Job)
-    folder = Path(path).parent / (job.folder if "folder" in job.model_fields_set else ".")
+    folder = Path(source.file).parent / (job.folder if "folder" in job.model_fields_set else ".")
     placed = job.model_copy(update={"folder": str(folder.resolve())})
     placed._source = source
     return placed

@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -15,6 +16,7 @@ from shoal.cluster import Cluster
 from shoal.errors import UserError
 from shoal.files import write_whole
 from shoal.job import Job
+from shoal.job.stored import load_stored, resumed
 from shoal.launch.devices import check_devices
 from shoal.launch.seats import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.plan import Plan
@@ -80,7 +82,8 @@ def prepare(
         cluster_file: instead of the one that the job names.
         workers: on this machine alone, without a cluster file; by default one for each GPU, or two.
         runs: the folder of all runs; a fresh run gets the next number under its job's name there.
-        resume: take the newest run of this job that has saved something; where there is no run, a fresh one.
+        resume: take the newest run of this job that has saved something; where there is no run, a fresh one. The
+            run keeps the defaults it began with (`shoal.job.stored`).
         world: where the workers will live.
         used: the highest number that a run in a folder has on any machine, where not all share this one's.
         seats: of the processes, where somebody else has started them; each is one device of the cluster.
@@ -91,7 +94,8 @@ def prepare(
     Raises:
         UserError: something a person wrote cannot be used.
     """
-    asked, cluster = load(job_file, overrides, cluster_file, workers, seats, names)
+    keep = partial(_as_stored, runs=runs, world=world) if resume else None
+    asked, cluster = load(job_file, overrides, cluster_file, workers, seats, names, keep=keep)
     taken = seats or on_this_machine(len(cluster.peers))
     if len(taken) != len(cluster.peers):
         raise UserError(
@@ -141,13 +145,19 @@ def load(
     workers: int | None,
     seats: Sequence[Seat] | None = None,
     names: Sequence[str] = (),
+    *,
+    keep: Callable[[Job], Job] | None = None,
 ) -> tuple[Job, Cluster]:
     """The job as it is written and the cluster that it is for, both checked. Arguments as for `prepare`.
+
+    Args:
+        keep: adds the settings of the run that is resumed.
 
     Raises:
         UserError: something in them cannot be used.
     """
     job = jobs.load(job_file, overrides)
+    job = keep(job) if keep else job
     cluster = here(names) if names else cluster_of(job, cluster_file, workers, seats)
     jobs.validate_options(job)
     job.check_peers(cluster.peers)
@@ -177,7 +187,7 @@ def read(folder: RunFolder) -> Prepared:
                 f"not a run: it has no {path.name}", file=str(folder.root), mend="name a folder like runs/job/1"
             )
     plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
-    return Prepared(job=jobs.load(folder.job), cluster=clusters.load(folder.cluster), plan=plan, folder=folder)
+    return Prepared(job=load_stored(folder.job), cluster=clusters.load(folder.cluster), plan=plan, folder=folder)
 
 
 def cluster_of(
@@ -246,16 +256,30 @@ def located(job: Job, make: Callable[[], Plan]) -> Plan:
 def _last_job(folder: RunFolder) -> Job | None:
     """The job that a run had until now, unless another version wrote it in a way that this one cannot read."""
     try:
-        return jobs.load(folder.job)
+        return load_stored(folder.job)
     except UserError:
         return None
+
+
+def _as_stored(job: Job, *, runs: Path, world: World) -> Job:
+    """`job` with the defaults that the run to be resumed began with. A closed run without a checkpoint starts over."""
+    try:
+        found = saved(runs, _run_name(job, world))
+    except OSError as error:
+        raise _cannot_write(error, runs) from error
+    stored = _last_job(found) if found and (world == "open" or committed(found.checkpoints)) else None
+    return job if stored is None else resumed(job, stored)
+
+
+def _run_name(job: Job, world: World) -> str:
+    return job.name if world == "processes" else f"{job.name}-{world}"
 
 
 def _folder(job: Job, runs: Path, *, resume: bool, world: World, used: Callable[[Path], int]) -> tuple[RunFolder, bool]:
     """The folder, and whether it is that of a run to go on with. torchrun starts the same command at the first time and
     after a loss, so with ``--resume`` there may be none yet.
     """
-    name = job.name if world == "processes" else f"{job.name}-{world}"
+    name = _run_name(job, world)
     try:
         found = saved(runs, name) if resume else None
         if found is not None:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from shoal.errors import BadMessage, UserError
 from shoal.job import Job
+from shoal.job.stored import with_implied
 from shoal.mixing import traits_of
 from shoal.settle import settle
 from shoal.state import checkpoint, merge, snapshot
@@ -239,6 +240,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     Returns:
         Whether workers mix as before. The options of two mixings are not compared.
     """
+    saved = with_implied(saved)
     before, after = saved.get("mixing", {}), now.get("mixing", {})
     name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
     if before.get("name") != name and traits_of(name, None).owns_optimizer:

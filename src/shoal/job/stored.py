@@ -1,0 +1,78 @@
+"""The job of a stored run keeps its meaning when Shoal's defaults change.
+
+`KEPT` lists the keys whose default may differ between versions or machines. Add a key to it when you change its
+default, or when a new key's default changes what older versions did.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from shoal import schema
+from shoal.errors import UserError
+from shoal.files import Source
+from shoal.job.job import Job, from_source
+
+KEPT: Mapping[str, Any] = {
+    "model.revision": None,
+    "model.adapt.frozen": None,
+    "data.encoding": None,
+    "batch.micro": None,
+    "plan.recompute": None,
+    "plan.execution": "graph",
+    "compress.name": None,
+    "run.precision": None,
+}
+"""Key → the value implied by a stored job from before the key existed; None if there is no such value."""
+
+
+def load_stored(path: str | Path, overrides: Sequence[str] = ()) -> Job:
+    """The job in a run's folder, as the version that wrote it meant it. Arguments and errors as for `load`."""
+    source = Source.read(path, overrides=overrides)
+    return from_source(replace(source, raw=with_implied(source.raw)))
+
+
+def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """The tables of a stored job, with the implied values of keys that are newer than they are."""
+    source = Source(raw=tables)
+    implied = {key: value for key, value in KEPT.items() if value is not None}
+    if source.value(("data", "source")) == "files" and source.value(("data", "pack")) is None:
+        implied["data.encoding"] = "bytes"  # versions without data.pack did not decode text
+    for key, value in implied.items():
+        path = tuple(key.split("."))
+        if schema.field_at(Job, path) and isinstance(source.value(path[:-1]), dict) and source.value(path) is None:
+            source = _with(source, {path: value})
+    return dict(source.raw)
+
+
+def resumed(job: Job, stored: Job) -> Job:
+    """`job` with the `stored` job's value for each key of `KEPT` that it leaves open. These keys then count as set.
+
+    A strategy's name brings the strategy's options along. A value that contradicts what `job` says is not taken.
+    """
+    for key in KEPT:
+        path = tuple(key.split("."))
+        if job.source.value(path) is not None or stored.source.value(path) is None:
+            continue
+        table = path[:-1]
+        paths = [(*table, name) for name in stored.source.value(table)] if path[-1] == "name" else [path]
+        values = {at: stored.source.value(at) for at in paths if job.source.value(at) is None}
+        origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}  # for error messages
+        with suppress(UserError):
+            job = from_source(replace(_with(job.source, values), flags=origins))
+    return job
+
+
+def _with(source: Source, values: Mapping[tuple[str, ...], Any]) -> Source:
+    raw = copy.deepcopy(dict(source.raw))
+    for (*tables, name), value in values.items():
+        table = raw
+        for part in tables:
+            table = table.setdefault(part, {})
+        table[name] = value
+    return replace(source, raw=raw)
