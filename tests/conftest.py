@@ -4,14 +4,14 @@ long wait where a name server loses a question, in any process that tests start.
 garbage again and again, which took a tenth of the time.
 
 What keeps `make test` quick is here and in soak.py: of tests whose every case is a run of several workers, a product of
-parameters is tried in a selection that has every value of each; and a model that was captured once stays captured."""
+parameters is tried in a selection that has every value of each; and the tests of a file share captured graphs."""
 
 from __future__ import annotations
 
 import gc
 import signal
 import sys
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -35,20 +35,12 @@ WHOLE_RUNS = {"dropin", "mixing", "worker"}
 CAPTURING = {"graph", "worker"}
 
 
-class _Kept(dict[str, Any]):
-    """Does not forget the captured graphs of other jobs."""
-
-    def clear(self) -> None:
-        pass
-
-
 def pytest_configure(config: pytest.Config) -> None:
     soak.thorough = "not slow" not in config.option.markexpr
     examples = 100 if soak.thorough else 30
     # A busy machine is not a failure, and the same examples every time leave nothing to chance.
     settings.register_profile("shoal", deadline=None, derandomize=True, database=None, max_examples=examples)
     settings.load_profile("shoal")
-    ingredients._captured = _Kept()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -90,3 +82,23 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(autouse=True)
 def _one_thread() -> None:
     torch.set_num_threads(1)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _graphs_of_this_file() -> dict[str, Any]:
+    """Graphs that earlier tests of the file have captured. Every file starts with an empty cache."""
+    ingredients._captured.clear()
+    return {}
+
+
+@pytest.fixture(autouse=True)
+def _graph_cache(request: pytest.FixtureRequest, _graphs_of_this_file: dict[str, Any]) -> Iterator[None]:
+    """Preload the product's graph cache, which then evicts as usual. A test that patches code, which the cache's key
+    cannot see, neither gets graphs nor leaves any."""
+    shared = {} if "monkeypatch" in request.fixturenames else _graphs_of_this_file
+    _graphs_of_this_file.update(ingredients._captured)  # from fixtures with a wider scope
+    ingredients._captured.clear()
+    ingredients._captured.update(shared)
+    yield
+    shared.update(ingredients._captured)
+    ingredients._captured.clear()

@@ -22,6 +22,9 @@ import socket
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NoReturn
+
+import pytest
 
 CLONE_NEWNET, _SIOCSIFFLAGS, _IFF_UP = 0x40000000, 0x8914, 1
 _ours: int | None = None  # one for the whole process: the engine's threads stay where they have begun
@@ -44,6 +47,13 @@ def offline() -> Iterator[bool]:
                 raise OSError(ctypes.get_errno(), "cannot leave the network of the test")
     finally:
         os.close(home)
+
+
+def unavailable(reason: str) -> NoReturn:
+    """Skip a test that needs network namespaces where there are none. In CI (``CI=true``) it fails instead."""
+    if os.environ.get("CI", "").lower() == "true":
+        pytest.fail(f"required in CI: {reason}", pytrace=False)
+    pytest.skip(reason)
 
 
 def _enter(libc: ctypes.CDLL) -> bool:

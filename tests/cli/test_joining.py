@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from forks import Program
-from offline import CLONE_NEWNET, offline
+from offline import CLONE_NEWNET, offline, unavailable
 
 Shoal = Callable[..., Any]
 INSIDE = """
@@ -80,7 +80,7 @@ def until(program: Program, kind: str) -> dict[str, Any]:
 def machines(tmp_path: Path) -> Iterator[Callable[[str], Machine]]:
     with offline() as inside:
         if not inside:
-            pytest.skip("needs a network of its own")
+            unavailable("needs a network namespace of its own")
         network = f"/proc/{os.getpid()}/task/{threading.get_native_id()}/ns/net"
         yield lambda name: Machine(tmp_path / name, network)
 

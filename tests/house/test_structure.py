@@ -1,10 +1,8 @@
-"""The house stands: floors, docs, and what belongs into the repository."""
+"""Every strategy, recipe and package is documented. (`make lint` checks the import contracts.)"""
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent.parent
@@ -18,13 +16,6 @@ PAGES = {
     "optim": "optimizers.md",
     "transport": "worlds.md",
 }
-
-
-def test_no_room_imports_upward() -> None:
-    """The contracts of pyproject.toml; `make lint` checks the same."""
-    program = Path(sys.executable).parent / "lint-imports"
-    done = subprocess.run([program], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout
 
 
 def test_every_strategy_is_on_the_page_of_its_seam() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 from pathlib import Path
 from typing import Any
 
@@ -208,12 +209,12 @@ def test_the_template_loads_and_says_the_defaults(tmp_path: Path) -> None:
 def test_every_line_of_the_template_is_a_key_that_can_be_used(tmp_path: Path) -> None:
     """Uncommenting an example must give a job, too."""
     lines = job.template().splitlines()
-    for n, line in enumerate(lines):
-        if line.startswith("# ") and line[2:].split(" = ")[0].isidentifier() and " = " in line:
-            text = "\n".join([*lines[:n], line[2:], *lines[n + 1 :]])
-            job.load(
-                write(tmp_path, text.replace('source = "stdlib"', 'source = "files"') if "files" in line else text)
-            )
+    examples = {n: line for n, line in enumerate(lines) if re.match(r"# \w+ = ", line)}
+    expected = sum(bool(known.examples) for table in schema.tables(Job) for known in table.keys.values())
+    assert len(examples) == expected > 0
+    for n, line in examples.items():
+        text = "\n".join([*lines[:n], line[2:], *lines[n + 1 :]])
+        job.load(write(tmp_path, text.replace('source = "stdlib"', 'source = "files"') if "files" in line else text))
 
 
 def test_the_template_explains_every_key() -> None:

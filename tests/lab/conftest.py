@@ -9,6 +9,7 @@ import pytest
 
 from cli.conftest import shoal, tiny_job
 from lab.hosts import make
+from offline import unavailable
 from shoal import lab as labs
 from shoal.errors import ShoalError
 from shoal.lab import Lab
@@ -32,7 +33,7 @@ def reason() -> str | None:
 def own_labs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A place for labs that nobody else sees; a lab that a test leaves is taken down."""
     if why := reason():
-        pytest.skip(why)
+        unavailable(why)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     yield
     for found in labs.running():

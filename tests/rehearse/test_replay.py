@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from shoal.errors import UserError
+from shoal.errors import Diverged, UserError
 from shoal.launch.logs import EventLog, last_session, read_events
 from shoal.launch.prepare import Prepared
 from shoal.rehearse import Recording, Rehearsal, rehearse, replay
@@ -194,10 +194,9 @@ def test_failure_of_the_run_itself_happens_again(prepared: Prepare) -> None:
     """A run that a defect of the model ended is replayed to the same end."""
     run = prepared("run.max_bad_steps=1", "optimizer.lr=1e30")
     recording, found = _record(run)
-    if found.error is None:
-        pytest.skip("this model stays finite even at such a rate")
+    assert isinstance(found.error, Diverged)
     again = replay(recording)
-    assert again.equal and type(again.error) is type(found.error)
+    assert again.equal and isinstance(again.error, Diverged) and str(again.error) == str(found.error)
 
 
 def _is(event: Event, peer: str, wanted: str, step: int) -> bool:
