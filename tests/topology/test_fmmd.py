@@ -147,3 +147,20 @@ def test_one_worker_and_too_few_links() -> None:
     assert settle("fmmd", base=Path(), peers=("a",), underlay=lambda: separate(("a",))) == {"name": "complete"}
     with pytest.raises(UserError, match="fewer than 8 links"):
         design(peers_of(9), separate(peers_of(9)), links=7)
+
+
+@pytest.mark.parametrize(("n", "links"), [(3, None), (4, 4), (4, None), (6, None), (9, 14), (12, None)])
+def test_a_design_does_not_depend_on_rounding(n: int, links: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Noise in the last bits gives other eigenvalues there, and another basis of each repeated eigenvalue's space."""
+    peers, eigh, noise = peers_of(n), np.linalg.eigh, np.random.default_rng(0)
+    expected = design(peers, separate(peers), links=links)
+
+    def perturbed(w: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        error = noise.normal(scale=2e-16, size=w.shape)
+        return eigh(w + error + error.T)
+
+    monkeypatch.setattr(np.linalg, "eigh", perturbed)
+    monkeypatch.setattr(np.linalg, "eigvalsh", lambda w: perturbed(w)[0])
+    for _ in range(2):
+        found = design(peers, separate(peers), links=links)
+        assert (found.pairs, found.weights) == (expected.pairs, expected.weights)

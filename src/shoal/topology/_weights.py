@@ -1,4 +1,8 @@
-"""Weights for the links of a given graph: simple rules, and those that agree fastest."""
+"""Weights for the links of a given graph: simple rules, and those that agree fastest.
+
+Eigenvalues differ in their last bits from one BLAS kernel to another, and a descent amplifies that. So whatever comes
+from them is rounded to a coarse grid before anything is decided by it, and every machine takes the same steps.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,13 @@ Pairs = Sequence[tuple[int, int]]
 OWN = 1e-3
 """What every peer keeps of its own value at least, so that no row is without its diagonal."""
 _SHARPNESS = (8.0, 32.0, 128.0, 512.0, 2048.0)
+_VALUE_GRID = 2.0**-32
+_GRADIENT_GRID = 2.0**-16
+
+
+def on_grid(value: float) -> float:
+    """`value`, of magnitude about 1, without the bits that depend on the machine."""
+    return round(value / _VALUE_GRID) * _VALUE_GRID
 
 
 def matrix_of(n: int, pairs: Pairs, weights: Sequence[float] | Array) -> Array:
@@ -68,17 +79,17 @@ def optimise(n: int, pairs: Pairs, *, start: Sequence[float] | None = None, step
     if n == 1 or not pairs:
         return []
     ends = np.array(pairs, dtype=np.int64)
-    starts = [metropolis(n, pairs), [best_constant(n, pairs)] * len(pairs), *([] if start is None else [start])]
+    constant = on_grid(best_constant(n, pairs))
+    starts = [metropolis(n, pairs), [constant] * len(pairs), *([] if start is None else [start])]
     tried = [_feasible(n, ends, np.array(candidate)) for candidate in starts]
-    best = min(tried, key=lambda a: rho(matrix_of(n, pairs, a)))
-    lowest = rho(matrix_of(n, pairs, best))
-    here = best
+
+    def reached(a: Array) -> float:
+        return on_grid(rho(matrix_of(n, pairs, a)))
+
+    path = [min(tried, key=reached)]
     for sharpness in _SHARPNESS:
-        here = _descend(n, pairs, ends, here, sharpness, steps)
-        reached = rho(matrix_of(n, pairs, here))
-        if reached < lowest:
-            best, lowest = here, reached
-    return best.tolist()
+        path.append(_descend(n, pairs, ends, path[-1], sharpness, steps))
+    return min(path, key=reached).tolist()
 
 
 def _descend(n: int, pairs: Pairs, ends: Ends, here: Array, sharpness: float, steps: int) -> Array:
@@ -109,8 +120,8 @@ def _smooth(n: int, pairs: Pairs, ends: Ends, a: Array, sharpness: float) -> tup
     shares = np.exp(sharpness * (size - size.max()))
     total = shares.sum()
     differences = (vectors[ends[:, 0]] - vectors[ends[:, 1]]) ** 2
-    gradient = -differences @ (np.sign(values) * shares / total)
-    return float(size.max() + math.log(total) / sharpness), gradient
+    gradient = -differences @ (np.sign(values) * (size > _VALUE_GRID) * shares / total)
+    return on_grid(size.max() + math.log(total) / sharpness), np.round(gradient / _GRADIENT_GRID) * _GRADIENT_GRID
 
 
 def _feasible(n: int, ends: Ends, a: Array) -> Array:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +17,14 @@ from shoal.topology._protocol import Peer
 from shoal.topology._relay import flows_of, relays
 from shoal.topology._rounds import OneRound, Round
 from shoal.topology._underlay import Underlay, separate
-from shoal.topology._weights import Array, matrix_of, optimise, rho
+from shoal.topology._weights import Array, matrix_of, on_grid, optimise, rho
 
 _NEAR = 0.8
 """Of pairs that differ nearly as much as the most different one, the one that loads the network least is taken."""
 _GROWTH = 1.25
 _SMALL = 1e-6
+_SAME_EIGENVALUE, _TIE = 1e-5, 1e-8
+"""Differences up to which eigenvalues, and what is computed from eigenvectors, count as equal: far above rounding."""
 
 
 class Options(registry.Options):
@@ -68,7 +70,8 @@ class Fmmd(OneRound):
 
     With `relay` a round's seconds are those of the best relaying that was found, for every number of links.
 
-    The design hangs on eigenvectors, which machines may compute differently, so a plan holds its outcome, as a graph.
+    Repeated eigenvalues and ties are resolved by the order of the peers, so the design does not depend on how a machine
+    rounds. A plan holds the outcome, as a graph.
     Asked directly it is for peers that share nothing, with one link each.
 
     Source: Sun, Nguyen and He, Communication Optimization for Decentralized Learning atop Bandwidth-limited Edge
@@ -101,7 +104,7 @@ def design(peers: Sequence[Peer], underlay: Underlay, *, links: int | None = Non
     if len(peers) < 2:
         return Design(pairs=(), weights=(), rho=0.0, seconds=0.0)
     found = designs(peers, underlay, links=links, relay=relay)
-    return min(found, key=lambda d: d.cost) if links is None else found[-1]
+    return min(found, key=lambda d: replace(d, rho=on_grid(d.rho)).cost) if links is None else found[-1]
 
 
 def designs(
@@ -160,13 +163,12 @@ def select(peers: Sequence[Peer], underlay: Underlay, count: int) -> list[tuple[
     w = np.eye(n)
     for step in range(1, 20 * count + 1):
         values, vectors = np.linalg.eigh(w - 1.0 / n)
-        extreme = int(np.abs(values).argmax())
         gamma = 2.0 / (step + 2)
         w *= 1.0 - gamma
-        if values[extreme] < 0.0:
+        if -values[0] > values[-1] + _TIE:
             w += gamma * np.eye(n)
             continue
-        i, j = _pair(vectors[:, extreme], peers, underlay, chosen, loads)
+        i, j = _pair(_direction(vectors[:, values > values[-1] - _SAME_EIGENVALUE]), peers, underlay, chosen, loads)
         w += gamma * matrix_of(n, [(i, j)], [1.0])
         if (i, j) not in chosen:
             chosen[i, j] = None
@@ -177,20 +179,28 @@ def select(peers: Sequence[Peer], underlay: Underlay, count: int) -> list[tuple[
     return list(chosen)
 
 
+def _direction(basis: Array) -> Array:
+    """A unit vector of the space that the orthonormal columns of `basis` span, the same for every basis of it: the
+    projection of the peer that lies closest to the space; of equally close peers, the last."""
+    closeness = (basis**2).sum(axis=1)
+    peer = np.flatnonzero(closeness > closeness.max() - _TIE)[-1]
+    return basis @ basis[peer] / math.sqrt(closeness[peer])
+
+
 def _pair(
     u: Array, peers: Sequence[Peer], underlay: Underlay, chosen: Mapping[tuple[int, int], None], loads: list[float]
 ) -> tuple[int, int]:
     """The pair with the largest (u_i - u_j)², or one nearly as good that loads the network less."""
     gaps = np.triu((u[:, None] - u[None, :]) ** 2, k=1)
-    i, j = divmod(int(gaps.argmax()), len(u))
+    i, j = divmod(int((gaps > gaps.max() - _TIE).argmax()), len(u))
     if (i, j) in chosen:
         return i, j
 
-    def cost(pair: tuple[int, int]) -> tuple[float, float, tuple[int, int]]:
+    def cost(pair: tuple[int, int]) -> tuple[float, int, tuple[int, int]]:
         seconds = max((loads[c] + more for c, more in _load(peers, underlay, *pair).items()), default=0.0)
-        return seconds, -round(float(gaps[pair]), 9), pair
+        return seconds, -round(float(gaps[pair]) / _TIE), pair
 
-    near = [(int(a), int(b)) for a, b in np.argwhere(gaps >= _NEAR * gaps[i, j])]
+    near = [(int(a), int(b)) for a, b in np.argwhere(gaps > _NEAR * gaps[i, j] - _TIE)]
     return min((pair for pair in near if pair not in chosen), key=cost)
 
 
