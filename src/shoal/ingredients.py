@@ -6,6 +6,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
@@ -15,16 +16,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from shoal import data, models
+from shoal import cgroups, data, models, placeholders
 from shoal.costs import Loss
 from shoal.data.packing import Packed
 from shoal.data.tokenizer import file_of, load_tokenizer
-from shoal.errors import ShoalError, UserError
+from shoal.errors import Notice, ShoalError, UserError
 from shoal.graph import weightless
 from shoal.graph.layers import module_layers
 from shoal.imports import call, explained, resolve
 from shoal.job import Job
-from shoal.models import local, lora
+from shoal.job.model import PRETRAINED
+from shoal.models import hugging_face, local, lora, weight_files
 from shoal.models.compact import compact
 from shoal.models.losses import masked_token
 from shoal.models.trained import digests
@@ -64,29 +66,76 @@ def load(
     Raises:
         UserError: the factory, the loss or the data cannot be used; names the job's key.
     """
-    made = _with_model(job, load_corpus(job), within)
+    made = skeleton(job, within=within)
+    placeholders.materialize(made.model, lambda tensor: tensor.to(device))
     return made if device is None else replace(made, model=made.model.to(device))
+
+
+def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None) -> Ingredients:
+    """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.placeholders`."""
+    return _with_model(job, load_corpus(job), within)
 
 
 def look(job: Job, find: Callable[[Ingredients], T]) -> T:
     """What `find` finds in the ingredients, where values do not matter.
 
-    A large model has no memory then, unless its own code looks at values.
+    A large model has no memory then. If its code needs values, it is built after a notice, provided that it fits.
 
     Raises:
         UserError: as `load`, and as `find`.
     """
-    corpus = load_corpus(job)
+    corpus, published = load_corpus(job), _has_placeholders(job)
+    seen, nbytes = None, 0
     with suppress(weightless.TooLarge):
-        small = _with_model(job, corpus, weightless.only_small())
-        return find(replace(small, most_flops=weightless.LARGE_FLOPS))
+        first = _with_model(job, corpus, None if published else weightless.only_small())
+        if not published or (_bytes_of(first.model) <= weightless.LARGE_BYTES and _has_weights(job)):
+            placeholders.materialize(first.model)
+            return find(replace(first, most_flops=weightless.LARGE_FLOPS))
+        seen = first
     try:
         with weightless.collecting_later():
-            return find(_with_model(job, corpus, weightless.mode()))
+            seen = seen or _with_model(job, corpus, None if published else weightless.mode())
+            if published:
+                weightless.strip(seen.model)
+            nbytes = _bytes_of(seen.model)
+            return find(seen)
     except Exception as error:
-        if isinstance(_first_cause(error), ShoalError):
+        cause = _first_cause(error)
+        if isinstance(cause, ShoalError):
             raise
-    return find(_with_model(job, corpus))
+        if published and nbytes > weightless.LARGE_BYTES and not weightless.needs_values(cause):
+            raise
+        _announce_building(job, nbytes, cause)
+    return find(load(job))
+
+
+def _announce_building(job: Job, nbytes: int, cause: BaseException) -> None:
+    """Say that the whole model will be built for planning. `nbytes` is 0 where its size is unknown.
+
+    Raises:
+        UserError: it would take more than half of this machine's memory.
+    """
+    why = f"{type(cause).__name__}: {str(cause).strip().partition(chr(10))[0][:160]}"
+    problem = f"the model cannot be planned from its shapes alone ({why})"
+    if nbytes > cgroups.memory_bytes() / 2:
+        mend = "plan on a machine with more memory, or remove what reads tensor values in Python"
+        raise UserError(f"{problem}, and its {nbytes / 1e9:.3g} GB do not fit here", key="model", mend=mend) from cause
+    if not 0 < nbytes <= weightless.LARGE_BYTES:
+        size = f" ({nbytes / 1e9:.3g} GB)" if nbytes else ""
+        warnings.warn(f"{problem}, so all of it is built{size}", Notice, stacklevel=3)
+
+
+def _bytes_of(model: nn.Module) -> int:
+    return sum(p.numel() * p.element_size() for p in model.parameters())
+
+
+def _has_placeholders(job: Job) -> bool:
+    quantised = job.model.adapt.frozen in ("int8", "nf4")
+    return job.model.factory == PRETRAINED and job.model.pretrained is not None and not quantised
+
+
+def _has_weights(job: Job) -> bool:
+    return bool(weight_files.files_in(job.base / (job.model.pretrained or "")))
 
 
 def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> Ingredients:
@@ -95,7 +144,10 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
     if job.model.pretrained is not None:
         _check_tokens(job, corpus)
         args["folder"], context["fresh"] = job.base / job.model.pretrained, job.model.fresh
-        context["as_saved"] = job.model.adapt.frozen != "float32"
+        if _has_placeholders(job):
+            context["skeleton"] = True
+        else:
+            context["as_saved"] = job.model.adapt.frozen != "float32"
     if job.model.local.wanted:
         context["tied"] = False  # the first part and the last would share the embedding
     with explained(job.model.factory, key="model.factory"):
@@ -129,7 +181,9 @@ def _begin(job: Job, corpus: data.Corpus, model: nn.Module) -> nn.Module:
     if adapt.name == "lora":
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets"})
         model = lora.adapt(model, **settings, freeze_a=adapt.average == "frozen-a")
-        model = model if adapt.frozen == "float32" else compact(model, adapt.frozen)
+        if adapt.frozen != "float32":
+            placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
+            model = compact(model, adapt.frozen)
     if job.model.local.wanted:
         _make_heads(job, corpus, model)
     return model
@@ -207,10 +261,29 @@ def load_corpus(job: Job) -> data.Corpus:
     return corpus
 
 
-def describe(model: nn.Module) -> list[tuple[str, str]]:
-    """(name, description) of every parameter and buffer, in order; the description ends with a digest of the values."""
+def describe(model: nn.Module, checkpoint: str = "") -> list[tuple[str, str]]:
+    """(name, description) of every parameter and buffer, in order; the description ends with a digest of the values.
+
+    Args:
+        checkpoint: the digest of the files that placeholders read, which stands for their values.
+    """
     named = [*model.named_parameters(), *model.named_buffers()]
-    return [(name, f"{tuple(t.shape)} {t.dtype} {digest_of([t])}") for name, t in named]
+    digests = [checkpoint if placeholders.is_placeholder(t) else digest_of([t]) for _, t in named]
+    return [(name, f"{tuple(t.shape)} {t.dtype} {digest}") for (name, t), digest in zip(named, digests, strict=True)]
+
+
+def checkpoint_digest(job: Job) -> str:
+    """A digest of the files that the placeholders of the job's `skeleton` read; empty if it has none.
+
+    Raises:
+        UserError: they are missing or damaged.
+    """
+    if not _has_placeholders(job):
+        return ""
+    folder = job.base / (job.model.pretrained or "")
+    if not (sources := hugging_face.sources_in(folder)):
+        raise hugging_face.no_weights(folder)
+    return weight_files.digest(sources)
 
 
 def digest_of(tensors: list[Tensor]) -> str:

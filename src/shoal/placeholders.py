@@ -7,7 +7,7 @@ fake tensors on the CPU, so a model with placeholders can be traced and measured
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 
 import torch
 from torch import Tensor, nn
@@ -39,7 +39,32 @@ def is_placeholder(tensor: Tensor) -> bool:
 
 def values(parameter: Tensor) -> Tensor:
     """The values of a parameter. Those of a placeholder are read, and not kept."""
-    return parameter.shoal_read() if is_placeholder(parameter) else parameter.detach()  # type: ignore[attr-defined]
+    if not is_placeholder(parameter):
+        return parameter.detach()
+    return parameter.shoal_read().to(parameter.dtype)  # type: ignore[attr-defined]
+
+
+def copy(parameter: Tensor) -> nn.Parameter:
+    """An independent parameter with the same values; that of a placeholder is a placeholder."""
+    if not is_placeholder(parameter):
+        return nn.Parameter(parameter.detach().clone(), parameter.requires_grad)
+    read = partial(values, parameter)
+    return placeholder(parameter.shape, parameter.dtype, read, requires_grad=parameter.requires_grad)
+
+
+def note_stored(parameter: Tensor, dtype: torch.dtype, read: Read) -> None:
+    """Record that the narrower `dtype` holds a placeholder's values exactly, and how to read them in it."""
+    parameter.shoal_stored = (dtype, read)  # type: ignore[attr-defined]
+
+
+def narrow(model: nn.Module) -> None:
+    """Give the frozen placeholders of `model` the dtype of their files; see `note_stored`."""
+
+    def narrowed(old: nn.Parameter) -> nn.Parameter:
+        stored = getattr(old, "shoal_stored", None)
+        return placeholder(old.shape, *stored) if stored is not None and is_given(old) else old
+
+    replace(model, narrowed)
 
 
 def materialize(model: nn.Module, place: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> None:
@@ -48,13 +73,18 @@ def materialize(model: nn.Module, place: Callable[[Tensor], Tensor] = lambda ten
     Args:
         place: moves a tensor to where it is kept, before the next one is read.
     """
+    replace(model, lambda old: nn.Parameter(place(values(old)), old.requires_grad) if is_placeholder(old) else old)
+
+
+def replace(model: nn.Module, make: Callable[[nn.Parameter], nn.Parameter]) -> None:
+    """Replace each parameter of `model` by what `make` returns for it. What was tied or given stays so."""
     made: dict[Tensor, nn.Parameter] = {}
     for module in model.modules():
         for name, old in module._parameters.items():
-            if old is None or not is_placeholder(old):
+            if old is None:
                 continue
             if old not in made:
-                made[old] = nn.Parameter(place(values(old)), requires_grad=old.requires_grad)
+                made[old] = make(old)
                 if is_given(old):
                     give(made[old])
             module._parameters[name] = made[old]

@@ -87,7 +87,8 @@ def test_a_model_that_looks_at_values_gets_them(folder: Path, monkeypatch: pytes
     job = written(folder, factory=f"{__name__}:{LooksAtValues.__name__}")
     whole = told(job)
     monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
-    assert told(job) == whole
+    with pytest.warns(UserWarning, match="all of it is built"):
+        assert told(job) == whole
 
 
 def test_what_a_model_refuses_is_refused(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from torch import nn
 
-from shoal import slices
+from shoal import placeholders, slices
 from shoal.slices import Slice
 from shoal.tensors import give, is_given
 
@@ -51,8 +51,14 @@ def _copied(module: M, cut: dict[int, tuple[Slice, ...]], made: dict[int, nn.Mod
 
 
 def _slice(p: nn.Parameter, piece: Slice) -> nn.Parameter:
-    values = p.detach().narrow(piece.dim, piece.start, piece.stop - piece.start)
-    found = nn.Parameter(values if p.requires_grad else values.clone(), requires_grad=p.requires_grad)
+    where = (piece.dim, piece.start, piece.stop - piece.start)
+    part = p.detach().narrow(*where)
+    if placeholders.is_placeholder(p):
+        found = placeholders.placeholder(
+            part.shape, p.dtype, lambda: placeholders.values(p).narrow(*where).clone(), requires_grad=p.requires_grad
+        )
+    else:
+        found = nn.Parameter(part if p.requires_grad else part.clone(), requires_grad=p.requires_grad)
     if is_given(p):
         give(found)
     return found

@@ -17,6 +17,8 @@ from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
+from shoal import placeholders
+
 LARGE_BYTES = 64 * 2**20
 """Of parameters."""
 LARGE_FLOPS = 3e10
@@ -95,8 +97,23 @@ def mode_of(model: nn.Module) -> AbstractContextManager[Any]:
 
 
 def is_weightless(model: nn.Module) -> bool:
-    """Was it built in `mode`?"""
+    """Was it built in `mode`, or has it placeholders?"""
     return any(isinstance(p, FakeTensor) for p in model.parameters())
+
+
+def strip(model: nn.Module) -> None:
+    """Drop the values that a model with placeholders does have, such as adapters, so that it can be run in its mode."""
+    fake = placeholders.mode().from_tensor
+    placeholders.replace(model, lambda p: p if isinstance(p, FakeTensor) else fake(p, static_shapes=True))  # type: ignore[arg-type, return-value]
+    for module in model.modules():
+        module._buffers.update({n: fake(b, static_shapes=True) for n, b in module._buffers.items() if b is not None})
+
+
+def needs_values(error: BaseException) -> bool:
+    """Did `error` arise because code read the values of a tensor that has none?"""
+    kinds = ("DataDependent", "DynamicOutputShape", "UnsupportedOperator")
+    texts = ("tensor subclass", "data pointer", "meta tensor", "data-dependent")
+    return any(kind in type(error).__name__ for kind in kinds) or any(text in str(error) for text in texts)
 
 
 def like(batch: tuple[Tensor, ...], model: nn.Module) -> tuple[Tensor, ...]:

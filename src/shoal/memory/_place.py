@@ -112,7 +112,7 @@ class Disk(Place):
         """A large parameter is below as soon as a module has it. It stays the same object."""
 
         def settle(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
-            if parameter is not None and is_large(parameter):
+            if type(parameter) is nn.Parameter and is_large(parameter):  # not one without memory
                 with torch.no_grad():
                     parameter.data = self.keep(parameter.data)
 

@@ -13,7 +13,11 @@ A module of one's own may return any other model of the library: losses read its
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+import pickle
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +25,10 @@ import torch
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensor
 
+from shoal import placeholders
 from shoal.errors import UserError
-from shoal.models import trained
+from shoal.models import trained, weight_files
+from shoal.models.deferred import Deferred
 
 MASK_AHEAD = 1
 """Ids that `masked` adds to the vocabulary: the one that stands for a masked token."""
@@ -57,6 +63,7 @@ def pretrained(
     sequence: int | None = None,
     fresh: Sequence[str] = (),
     as_saved: bool = False,
+    skeleton: bool = False,
     **config: Any,
 ) -> nn.Module:
     """The model that ``save_pretrained`` has written, in float32.
@@ -68,6 +75,7 @@ def pretrained(
         vocab, sequence: of the data, which the model must be able to read.
         fresh: patterns of parameters that begin anew.
         as_saved: in the dtype of the folder's weights instead.
+        skeleton: with placeholders for the folder's weights, which need not be there until they are read.
         config: keys of its configuration that are to be others.
 
     Raises:
@@ -89,30 +97,123 @@ def pretrained(
     for name, value in {"use_cache": False, **config}.items():
         setattr(known, name, value)
     _check_room(known.get_text_config(), vocab, sequence)
-    made = _class_of(library, known)
-    if isinstance(torch.empty(0), FakeTensor):  # whoever looks at shapes alone
-        return made._from_config(known, dtype=torch.float32)
+    with _no_kernel_downloads(library):
+        made = _class_of(library, known)
+        if isinstance(torch.empty(0), FakeTensor):  # whoever looks at shapes alone
+            return made._from_config(known, dtype=torch.float32).requires_grad_()
+        if sources := sources_in(folder):
+            model = _with_placeholders(library, made, known, sources, as_saved=as_saved, fresh=fresh, where=where)
+        else:
+            model = _from_config_alone(made, known, folder)
+    model.name_or_path = model.config.name_or_path = str(folder)
+    if model.can_generate() and (folder / "generation_config.json").is_file():
+        with suppress(OSError, ValueError):  # training does not use it
+            model.generation_config = library.GenerationConfig.from_pretrained(folder, local_files_only=True)
+    if not skeleton:
+        placeholders.materialize(model)
+    return model
+
+
+def sources_in(folder: Path) -> dict[str, weight_files.Source]:
+    """The tensors in the weight files of `folder`, unread; empty if it has no such files.
+
+    Raises:
+        UserError: a file is missing or damaged.
+    """
+    try:
+        return {name: s for file in weight_files.files_in(folder) for name, s in weight_files.index(file).items()}
+    except (OSError, ValueError, RuntimeError, EOFError, AttributeError, pickle.UnpicklingError) as error:
+        problem = f"its weights cannot be used: {_first_line(error)}"
+        raise UserError(problem, key="model.pretrained", value=str(folder)) from error
+
+
+def no_weights(folder: Path) -> UserError:
+    """For a folder with a configuration alone, which is enough only to plan."""
+    problem = f"its weights cannot be used: there is no {' or '.join(weight_files.FOLDER_FILES)}, whole or in shards"
+    return UserError(problem, key="model.pretrained", value=str(folder), mend="copy the weights into the folder")
+
+
+def _with_placeholders(
+    library: Any,
+    made: Any,
+    config: Any,
+    sources: dict[str, weight_files.Source],
+    *,
+    as_saved: bool,
+    fresh: Sequence[str],
+    where: dict[str, Any],
+) -> Any:
+    """The model as ``from_pretrained`` makes it, with a placeholder for each parameter that `sources` has."""
     bars = library.utils.logging
     shown = bars.is_progress_bar_enabled()
-    bars.disable_progress_bar()  # one for each worker
+    bars.disable_progress_bar()  # nothing is read yet
     try:
         model, said = made.from_pretrained(
-            folder,
-            config=known,
+            None,
+            config=config,
+            state_dict={name: Deferred.of(source) for name, source in sources.items()},
             dtype="auto" if as_saved else torch.float32,
             local_files_only=True,
             use_kernels=False,  # they would be downloaded, and run
             ignore_mismatched_sizes=True,
             output_loading_info=True,
         )
-    except (OSError, ValueError, RuntimeError) as error:
+    except (OSError, ValueError, RuntimeError, ImportError) as error:
         raise UserError(f"its weights cannot be used: {_first_line(error)}", **where) from error
     finally:
         if shown:
             bars.enable_progress_bar()
     unlike = {name: (there, here) for name, there, here in said["mismatched_keys"]}
     trained.check(set(said["missing_keys"]) - {*unlike}, said["unexpected_keys"], unlike, **where, fresh=fresh)
+
+    def placeholder(old: Any) -> nn.Parameter:
+        if not isinstance(old, Deferred):
+            return old
+        new = placeholders.placeholder(old.shape, old.dtype, old.node.read, requires_grad=old.requires_grad)
+        if (stored := old.node.stored_dtype()) != old.dtype:
+            placeholders.note_stored(new, stored, partial(old.node.read, stored))
+        return new
+
+    placeholders.replace(model, placeholder)
+    for module in model.modules():
+        module._buffers.update({name: b.node.read() for name, b in module._buffers.items() if isinstance(b, Deferred)})
     return model
+
+
+def _from_config_alone(made: Any, config: Any, folder: Path) -> Any:
+    """The same model for planning: its placeholders cannot be read, and its buffers are zero."""
+    stored = config.dtype
+
+    def read() -> torch.Tensor:
+        raise no_weights(folder)
+
+    def placeholder(old: nn.Parameter) -> nn.Parameter:
+        trains = old.is_floating_point()  # ``from_pretrained`` also unfreezes what the constructor has frozen
+        new = placeholders.placeholder(old.shape, old.dtype, read, requires_grad=trains)
+        if trains and stored in (torch.bfloat16, torch.float16):
+            placeholders.note_stored(new, stored, read)
+        return new
+
+    with torch.device("meta"):
+        model = made._from_config(config, dtype=torch.float32)
+    placeholders.replace(model, placeholder)
+    for module in model.modules():
+        buffers = module._buffers
+        buffers.update({name: torch.zeros_like(b, device="cpu") for name, b in buffers.items() if b is not None})
+    return model.eval()
+
+
+@contextmanager
+def _no_kernel_downloads(library: Any) -> Iterator[None]:
+    """Importing some architectures, such as GPT-Neo, downloads and runs attention kernels to see whether they exist,
+    even where ``USE_HUB_KERNELS`` forbids it."""
+    checks, name = library.utils.import_utils, "is_flash_attn_kernel_fallback_available"
+    usual = getattr(checks, name, None)
+    setattr(checks, name, lambda *args, **kwargs: False)
+    try:
+        yield
+    finally:
+        setattr(checks, name, usual)
 
 
 def _class_of(library: Any, config: Any) -> Any:
@@ -155,6 +256,7 @@ def _first_line(error: BaseException) -> str:
 
 
 def _library() -> Any:
+    os.environ.setdefault("USE_HUB_KERNELS", "NO")  # some layers fetch theirs when they are built or first run
     try:
         import transformers as library
     except ImportError as error:
@@ -175,4 +277,5 @@ def _build(auto: str, kind: str, vocab: int, sequence: int, config: dict[str, An
     longest = {key: sequence for key in ("max_position_embeddings", "n_positions") if key in known}
     no_text_ends = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))  # they need not be in our vocabulary
     made = {**longest, **no_text_ends, "use_cache": False, **config, "vocab_size": vocab}
-    return getattr(library, auto).from_config(library.AutoConfig.for_model(kind, **made))
+    with _no_kernel_downloads(library):
+        return getattr(library, auto).from_config(library.AutoConfig.for_model(kind, **made))

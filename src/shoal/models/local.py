@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal import placeholders
 from shoal.errors import UserError
 from shoal.models.losses import logits_of
 
@@ -227,7 +228,7 @@ def _untie(model: nn.Module, after: Sequence[str]) -> None:
             if parameter is None or first.setdefault(parameter, part) == part:
                 continue
             if (part, parameter) not in own:
-                own[part, parameter] = nn.Parameter(parameter.detach().clone(), parameter.requires_grad)
+                own[part, parameter] = placeholders.copy(parameter)
             module._parameters[name] = own[part, parameter]
             config: Any = getattr(model, "config", None)
             if getattr(config, "tie_word_embeddings", False):

@@ -43,6 +43,12 @@ class Keeping:
         """For the time in which the model is made."""
         return self._below[0][1].building() if self._below else nullcontext()
 
+    def place(self, tensor: Tensor) -> Tensor:
+        """Move a parameter that has just been read to the device, or below it; `arrange` has the last word."""
+        if not self._below:
+            return tensor.to(self._device)
+        return self._below[0][1].keep(tensor) if memory.is_large(tensor) else tensor
+
     def home(self, spec: BlockSpec) -> Home | None:
         """Of a block; None: it is where its parameters are."""
         keeper = self._keeper(spec)

@@ -18,6 +18,7 @@ from shoal.errors import UserError
 from shoal.ingredients import Ingredients
 from shoal.job import Job
 from shoal.mixing import Context, Groups, Mixing
+from shoal.placeholders import materialize
 from shoal.plan import BlockSpec, Plan, Segment
 from shoal.state import Block, Gate, make_blocks
 from shoal.tensors import is_given
@@ -134,8 +135,8 @@ def _load(
     world: World, job: Job, plan: Plan, mine: Sequence[Segment], keeping: Keeping | None
 ) -> tuple[Ingredients | None, list[tuple[str, str]], Captured | None, list[Block]]:
     """My part of the model, in blocks; `Parts.described`; and the graph, if the model is cut."""
-    ingredients = None if keeping is None else loading.load(job, within=keeping.building())
-    described = [] if ingredients is None else loading.describe(ingredients.model)
+    ingredients = None if keeping is None else loading.skeleton(job, within=keeping.building())
+    described = [] if ingredients is None else loading.describe(ingredients.model, loading.checkpoint_digest(job))
     names, cut = {name for segment in mine for name in segment.blocks}, bool(mine[0].ops)
     specs = [spec for spec in plan.blocks if spec.name in names or not cut]
     if plan.experts is not None:
@@ -147,6 +148,7 @@ def _load(
         raise job.error("memory.name", "experts on many machines stay on their devices", mend='write "resident"')
     for expert in elsewhere(plan, ingredients.model, world.me):
         let_go(expert)
+    materialize(ingredients.model, keeping.place)
     keeping.arrange(ingredients.model, specs)
     return ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
 

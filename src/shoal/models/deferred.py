@@ -1,0 +1,141 @@
+"""Tensors that record what is done to them and compute it on demand.
+
+``from_pretrained`` renames, transposes, splits and merges a checkpoint's tensors by rules that differ for each
+architecture. Given deferred tensors it does all that without reading anything, and each parameter ends up knowing how
+to compute itself from the files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from shoal.models import weight_files
+from shoal.models.weight_files import Source
+
+aten = torch.ops.aten
+_ALIASES = (aten.detach.default, aten.alias.default)
+_COPIES = (aten.cat.default, aten.stack.default, aten.clone.default, aten._unsafe_view.default, aten._to_copy.default)
+"""Operators other than views that only move values."""
+
+
+@dataclass(eq=False, slots=True)
+class Node:
+    """How to compute a tensor: from a `source`, or as output `index` of `operator`.
+
+    Args:
+        meta: its shape, strides and dtype.
+        arguments: positional and keyword ones, with nodes for deferred tensors.
+        value: once it has been written to, it is kept.
+    """
+
+    meta: Tensor
+    source: Source | None = None
+    operator: Any = None
+    arguments: Any = ()
+    index: int | None = None
+    value: Tensor | None = None
+
+    def read(self, dtype: torch.dtype | None = None) -> Tensor:
+        """The values in memory of their own. `dtype`: the `stored_dtype`, to skip widening."""
+        result = self._compute(dtype)
+        alone = result.is_contiguous() and result.untyped_storage().nbytes() == result.nbytes
+        shared = any(node.value is not None for node in self._nodes())
+        return result if alone and not shared else result.clone(memory_format=torch.contiguous_format)
+
+    def stored_dtype(self) -> torch.dtype:
+        """The files' dtype if that is narrower and holds the values exactly; else its own."""
+        nodes, own = [*self._nodes()], self.meta.dtype
+        moved = all(
+            node.value is None
+            and node.meta.dtype == own
+            and (node.operator is None or node.operator.is_view or node.operator in _COPIES)
+            and not any(isinstance(each, Tensor) for each in tree_leaves(node.arguments))
+            for node in nodes
+        )
+        dtypes = {node.source.dtype for node in nodes if node.source is not None}
+        return dtypes.pop() if moved and dtypes in ({torch.bfloat16}, {torch.float16}) else own
+
+    def _compute(self, dtype: torch.dtype | None = None) -> Tensor:
+        if self.value is not None:
+            return self.value
+        if self.source is not None:
+            return weight_files.read(self.source, dtype or self.meta.dtype)
+        args, kwargs = tree_map_only(Node, lambda node: node._compute(dtype), self.arguments)
+        result = self.operator(*args, **kwargs)
+        result = result if self.index is None else result[self.index]
+        return result.to(dtype or self.meta.dtype)
+
+    def _keep(self) -> None:
+        """Compute and keep the memory that this is a view of, which is about to be written to."""
+        if self.operator is not None and self.operator.is_view:
+            self.arguments[0][0]._keep()
+        else:
+            self.value = self._compute()
+
+    def _nodes(self) -> Iterator[Node]:
+        yield self
+        for each in tree_leaves(self.arguments):
+            if isinstance(each, Node):
+                yield from each._nodes()
+
+
+class Deferred(Tensor):
+    """A CPU tensor without memory, whose `node` computes its values."""
+
+    node: Node
+
+    @staticmethod
+    def __new__(cls: Any, node: Node) -> Deferred:
+        meta = node.meta
+        made: Any = Tensor._make_wrapper_subclass(
+            cls, meta.shape, strides=meta.stride(), dtype=meta.dtype, device=torch.device("cpu")
+        )
+        made.node = node
+        return made
+
+    def __init__(self, node: Node) -> None:
+        super().__init__()
+
+    @classmethod
+    def of(cls, source: Source) -> Deferred:
+        return cls(Node(torch.empty(source.shape, dtype=source.dtype, device="meta"), source))
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        arguments = tree_map_only(Deferred, lambda tensor: tensor.node, (args, kwargs or {}))
+        first, returns = arguments[0][0], func._schema.returns
+        if func in _ALIASES:
+            return cls(first)
+        if func is aten.equal.default and all(map(_is_unchanged, arguments[0])):
+            return weight_files.equal(*(node.source for node in arguments[0]))
+        if func._schema.is_mutable and isinstance(first, Node):
+            first._keep()
+        if func._schema.is_mutable or not all("Tensor" in str(each.type) for each in returns):
+            real_args, real_kwargs = tree_map_only(Node, Node._compute, arguments)
+            result = func(*real_args, **real_kwargs)
+            return args[0] if func._schema.is_mutable else result
+        meta_args, meta_kwargs = tree_map_only((Node, Tensor), _meta, arguments)
+        meta = func(*meta_args, **meta_kwargs | ({"device": "meta"} if "device" in meta_kwargs else {}))
+        source = first.source if _is_unchanged(first) else None
+        if func is aten._to_copy.default and source is not None and source.dtype == first.meta.dtype:
+            return cls(Node(meta, source))  # converted while it is read
+        if isinstance(meta, Tensor):
+            return cls(Node(meta, None, func, arguments))
+        return type(meta)(cls(Node(each, None, func, arguments, index)) for index, each in enumerate(meta))
+
+
+def _meta(value: Node | Tensor) -> Tensor:
+    return value.meta if isinstance(value, Node) else value.to("meta")
+
+
+def _is_unchanged(node: Any) -> bool:
+    """Is it a tensor as a file has it, except for its dtype?"""
+    return isinstance(node, Node) and node.source is not None and node.value is None

@@ -1,0 +1,242 @@
+"""Locates tensors in checkpoint files, and reads or writes them one at a time.
+
+Files are read into ordinary memory and never mapped: the libraries' private mappings count as a process's own memory,
+and the pages that were touched stay resident.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import zipfile
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from io import BufferedReader
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal.errors import UserError
+from shoal.files import writing
+from shoal.tensors import plain
+
+DTYPES = {
+    "F64": torch.float64,
+    "F32": torch.float32,
+    "F16": torch.float16,
+    "BF16": torch.bfloat16,
+    "I64": torch.int64,
+    "I32": torch.int32,
+    "I16": torch.int16,
+    "I8": torch.int8,
+    "BOOL": torch.bool,
+    "U64": torch.uint64,
+    "U32": torch.uint32,
+    "U16": torch.uint16,
+    "U8": torch.uint8,
+    "C64": torch.complex64,
+    "F8_E4M3": torch.float8_e4m3fn,
+    "F8_E5M2": torch.float8_e5m2,
+}
+"""By their names in a safetensors header."""
+FOLDER_FILES = ("model.safetensors", "pytorch_model.bin")
+"""What ``save_pretrained`` calls the weights, in order of preference. Shards are listed in ``NAME.index.json``."""
+SLICE = 1 << 21
+"""Elements that are converted or compared at a time."""
+SAMPLE, SAMPLES = 4096, 8
+"""Bytes per sample and samples per tensor of a `digest`."""
+_LONGEST_HEADER = 100_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """A tensor in a file.
+
+    Args:
+        offset: of its first element, in bytes.
+        stride: None if it is contiguous.
+    """
+
+    file: Path
+    offset: int
+    shape: torch.Size
+    dtype: torch.dtype
+    stride: tuple[int, ...] | None = None
+
+    def read(self, dtype: torch.dtype | None = None) -> Tensor:
+        """Its values in new, contiguous memory.
+
+        Raises:
+            UserError: the file has gone or become shorter.
+        """
+        if self.stride is None:
+            return self.elements(0, self.shape.numel(), dtype).view(self.shape)
+        span = 1 + sum((size - 1) * step for size, step in zip(self.shape, self.stride, strict=True))
+        return self.elements(0, span, dtype).as_strided(self.shape, self.stride).contiguous()
+
+    def elements(self, start: int, stop: int, dtype: torch.dtype | None = None) -> Tensor:
+        """Elements `start` to `stop` in the file's order, as a vector."""
+        result = torch.empty(stop - start, dtype=dtype or self.dtype)
+        try:
+            with self.file.open("rb") as content:
+                content.seek(self.offset + start * self.dtype.itemsize)
+                if result.dtype == self.dtype:
+                    return _fill(result, content)
+                buffer = torch.empty(min(SLICE, stop - start), dtype=self.dtype)
+                for part in result.split(SLICE):
+                    part.copy_(_fill(buffer[: len(part)], content))
+        except (OSError, EOFError) as error:
+            mend = "do not move or overwrite it while a run uses it"
+            raise UserError(f"the weights can no longer be read: {error}", file=str(self.file), mend=mend) from error
+        return result
+
+
+Source = Stored | Tensor
+"""A tensor itself only for the format of ``torch.save`` before PyTorch 1.6, which has to be read whole."""
+
+
+def read(source: Source, dtype: torch.dtype | None = None) -> Tensor:
+    """The values of `source` in new memory."""
+    if isinstance(source, Stored):
+        return source.read(dtype)
+    return source.detach().to(dtype or source.dtype, copy=True, memory_format=torch.contiguous_format)
+
+
+def equal(a: Source, b: Source) -> bool:
+    """Whether they have the same shape and values."""
+    if not (isinstance(a, Stored) and isinstance(b, Stored) and a.stride is b.stride is None):
+        return torch.equal(read(a), read(b))
+    count = a.shape.numel()
+    ranges = [(start, min(count, start + SLICE)) for start in range(0, count, SLICE)]
+    return a == b or (a.shape == b.shape and all(torch.equal(a.elements(*r), b.elements(*r)) for r in ranges))
+
+
+def files_in(folder: Path) -> list[Path]:
+    """The weight files of a folder that ``save_pretrained`` has written; empty if it has none.
+
+    Raises:
+        ValueError: the list of shards is malformed.
+    """
+    for name in FOLDER_FILES:
+        if (folder / name).is_file():
+            return [folder / name]
+        if (listed := folder / f"{name}.index.json").is_file():
+            return [folder / shard for shard in shards_of(listed)]
+    return []
+
+
+def shards_of(listed: Path) -> list[str]:
+    """The file names in an ``index.json``.
+
+    Raises:
+        ValueError: it is malformed, or names a file in another folder.
+    """
+    try:
+        names = sorted({*json.loads(listed.read_bytes())["weight_map"].values()})
+        if all(Path(name).name == name for name in names):
+            return names
+    except (ValueError, LookupError, TypeError, AttributeError):
+        pass
+    raise ValueError(f"{listed.name} is not a list of the shards beside it")
+
+
+def index(file: Path) -> Any:
+    """The content of a safetensors or ``torch.save`` file with a `Source` for each tensor; usually name → `Source`.
+
+    Nothing in the file is executed.
+
+    Raises:
+        OSError: it cannot be opened.
+        ValueError, RuntimeError, EOFError: it is damaged.
+        pickle.UnpicklingError: it holds objects other than tensors.
+    """
+    if file.suffix == ".safetensors":
+        return _safetensors_index(file)
+    if not zipfile.is_zipfile(file):
+        return torch.load(file, map_location="cpu", weights_only=True)
+
+    def located(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: located(each) for name, each in value.items()}
+        if not isinstance(value, Tensor):
+            return value
+        offset = value.untyped_storage()._checkpoint_offset + value.storage_offset() * value.itemsize  # type: ignore[attr-defined]
+        return Stored(file, int(offset), value.shape, value.dtype, None if value.is_contiguous() else value.stride())
+
+    return located(torch.load(file, map_location="meta", weights_only=True))
+
+
+def _safetensors_index(file: Path) -> dict[str, Stored]:
+    size, found = file.stat().st_size, dict[str, Stored]()
+    with file.open("rb") as content:
+        length = int.from_bytes(content.read(8), "little")
+        if length > min(size - 8, _LONGEST_HEADER):
+            raise ValueError(f"{file.name} is not a safetensors file")
+        header = content.read(length)
+    try:
+        for name, entry in json.loads(header).items():
+            if name == "__metadata__":
+                continue
+            (start, stop), shape, dtype = entry["data_offsets"], torch.Size(entry["shape"]), DTYPES[entry["dtype"]]
+            if not 0 <= start <= stop <= size - 8 - length or stop - start != shape.numel() * dtype.itemsize:
+                raise ValueError(f"{name} is incomplete")
+            found[name] = Stored(file, 8 + length + start, shape, dtype)
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        raise ValueError(f"{file.name} is damaged: {error}") from error
+    return found
+
+
+def digest(sources: Mapping[str, Source]) -> str:
+    """Identifies a checkpoint by names, shapes and samples of each tensor, whatever its format and sharding."""
+    result = hashlib.sha256()
+    for name, source in sorted(sources.items()):
+        result.update(f"{name} {tuple(source.shape)} {source.dtype}".encode())
+        count, length = source.shape.numel(), SAMPLE // source.dtype.itemsize
+        flat = source if isinstance(source, Stored) and source.stride is None else read(source).view(-1)
+        for start in range(0, count, max(length, math.ceil(count / SAMPLES))):
+            stop = min(count, start + length)
+            result.update(_bytes(flat.elements(start, stop) if isinstance(flat, Stored) else flat[start:stop]))
+    return result.hexdigest()[:16]
+
+
+def write(
+    file: Path,
+    tensors: Mapping[str, Any],
+    values: Callable[[Any], Tensor],
+    metadata: Mapping[str, str] | None = None,
+) -> None:
+    """Write a safetensors file, whole or not at all, with one tensor in memory at a time.
+
+    Args:
+        tensors: by name, anything with a `shape` and a `dtype`.
+        values: gives the values of one of them.
+    """
+    names, header, end = {dtype: name for name, dtype in DTYPES.items()}, dict[str, Any](), 0
+    ordered = sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize)  # so that all are aligned
+    for name, tensor in ordered:
+        start, end = end, end + nbytes([tensor])
+        header[name] = {"dtype": names[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [start, end]}
+    text = json.dumps({"__metadata__": {"format": "pt", **(metadata or {})}, **header}).encode()
+    text += b" " * (-len(text) % 8)
+    with writing(file, durable=True) as aside, aside.open("wb") as content:
+        content.write(len(text).to_bytes(8, "little") + text)
+        for _, tensor in ordered:
+            content.write(_bytes(plain(values(tensor)).to("cpu", tensor.dtype).contiguous()))
+
+
+def nbytes(tensors: Iterable[Any]) -> int:
+    """The total size of things with a `shape` and a `dtype`."""
+    return sum(tensor.shape.numel() * tensor.dtype.itemsize for tensor in tensors)
+
+
+def _bytes(tensor: Tensor) -> memoryview:
+    return tensor.view(-1).view(torch.uint8).numpy().data if tensor.numel() else memoryview(bytearray())
+
+
+def _fill(tensor: Tensor, content: BufferedReader) -> Tensor:
+    if content.readinto(_bytes(tensor)) != tensor.nbytes:
+        raise EOFError("the file ends early")
+    return tensor
