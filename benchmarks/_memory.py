@@ -95,7 +95,7 @@ def run(
         stderr=subprocess.STDOUT,
         text=True,
         errors="replace",
-        preexec_fn=limit,
+        preexec_fn=None if cap is None else limit,  # noqa: PLW1509 - it takes no lock
     )
 
     def read() -> None:
