@@ -99,7 +99,11 @@ class MeanValues:
         def place() -> tuple[float, float]:
             for name, piece in block.pieces(mean):
                 self.parameters[name].data.copy_(piece)
-            return _square(block.x.detach() - mean), _square(mean)
+            distance = norm = 0.0
+            size = 1 << 20  # in chunks, because the difference and its float64 copy take three times the memory
+            for mine, part in zip(block.x.detach().split(size), mean.split(size), strict=True):
+                distance, norm = distance + _square(mine - part), norm + _square(part)
+            return distance, norm
 
         return await self._world.run(place, work, timing=(0.0, 0.0))
 
