@@ -183,7 +183,7 @@ def _begin(job: Job, corpus: data.Corpus, model: nn.Module) -> nn.Module:
         model = lora.adapt(model, **settings, freeze_a=adapt.average == "frozen-a")
         if adapt.frozen != "float32":
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
-            model = compact(model, adapt.frozen)
+            model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
     if job.model.local.wanted:
         _make_heads(job, corpus, model)
     return model

@@ -118,6 +118,11 @@ class Model(Table):
         pattern=ATTRIBUTE,
         description="The loss, as package.module:callable; loss(model, batch) gives (sum over targets, their number).",
     )
+    kernels: Literal["lean", "plain", "legacy"] = Field(
+        default="lean",
+        description='"lean": a pretrained model runs with fused operators that need less memory; "plain":'
+        ' with its own; "legacy" also leaves experts unquantised, as runs stored by earlier versions need it.',
+    )
     adapt: Adapt = Field(default_factory=Adapt)
     local: Local = Field(default_factory=Local)
 

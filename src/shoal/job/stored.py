@@ -21,6 +21,7 @@ from shoal.job.job import Job, from_source
 KEPT: Mapping[str, Any] = {
     "model.revision": None,
     "model.adapt.frozen": None,
+    "model.kernels": "legacy",
     "data.encoding": None,
     "batch.micro": None,
     "plan.recompute": None,

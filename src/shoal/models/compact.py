@@ -1,139 +1,290 @@
-"""Frozen matrices in fewer bytes: kept in bfloat16, or in 8 or 4 bits, and made whole for the moment of their use.
+"""Frozen weights in fewer bytes: as they were published, in bfloat16, or quantised to 8 or 4 bits.
 
-That is done anew in the forward and in the backward pass, so that one of them is whole at a time. In 8 and 4 bits,
-every 64 neighbours share a scale. Tables of words, and the layer that gives the logits, stay in bfloat16.
-
-Source of ``nf4``: Dettmers et al., "QLoRA: Efficient Finetuning of Quantized LLMs", NeurIPS 2023.
+They are widened only while they are used (`shoal.models.stored`). Embeddings and the output head are never quantised.
+Placeholders (`shoal.placeholders`) stay placeholders, and are converted when they are read.
 """
 
 from __future__ import annotations
 
+import dis
+import inspect
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
 from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
+from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional as F
 
+from shoal import placeholders
+from shoal.models.quantize import BLOCK as BLOCK
+from shoal.models.quantize import nf4_levels, quantize, shapes
+from shoal.models.stored import Stored
+from shoal.models.swapping import swap
 from shoal.tensors import give, is_given
 
-Kind = Literal["bfloat16", "int8", "nf4"]
-
-BLOCK = 64
-"""Neighbours that share a scale."""
-_HIGHEST = 127
-_NF4 = (
-    *(-1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453),
-    *(-0.28444138169288635, -0.18477343022823334, -0.09105003625154495, 0.0),
-    *(0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224),
-    *(0.44070982933044434, 0.5626170039176941, 0.7229568362236023, 1.0),
-)
-"""Shares of the largest in a block, which are equally likely where weights are normal."""
+Kind = Literal["published", "bfloat16", "int8", "nf4"]
+HALVES = (torch.bfloat16, torch.float16)
 
 
-def compact(model: nn.Module, kind: Kind) -> nn.Module:
-    """`model`, whose given matrices (see `shoal.tensors.give`) are kept as `kind` says, and all else in float32."""
-    head: Any = getattr(model, "get_output_embeddings", lambda: None)()
-    tables = [m for m in model.modules() if isinstance(m, nn.Embedding) and is_given(m.weight)]
-    linear: list[Any] = [m for m in model.modules() if _is_linear(m) and is_given(m.weight)]  # type: ignore[arg-type]
-    in_16_bits = {module.weight for module in (*tables, *linear) if module is head or module in tables}
-    matrices = {module.weight for module in (*tables, *linear)}
-    for tensor in (*model.parameters(), *model.buffers()):  # a folder may have them in 16 bits
-        if tensor.is_floating_point() and tensor not in matrices:
-            tensor.data = tensor.data.to(torch.float32)
-    made = {m: Matrix(m, "bfloat16" if m.weight in in_16_bits else kind) for m in linear}
+def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
+    """`model`, whose given matrices (see `shoal.tensors.give`) are kept as `kind` says, and all else in float32.
+
+    Args:
+        kind: "published" keeps 16-bit weights as they are, and computes what float32 copies of them would.
+        legacy: as the stored runs of earlier versions need it: experts and subclasses of ``nn.Linear`` stay in float32,
+            and ``torch.export`` records how a matrix is widened.
+    """
+    legacy = legacy and kind != "published"
+    kinds = _kinds(model, kind, legacy)
+    for tensor in (*model.parameters(), *model.buffers()):  # a checkpoint may have them in 16 bits
+        if tensor.is_floating_point() and tensor not in kinds:
+            _convert(tensor, torch.float32)
+    made: dict[nn.Module, Matrix] = {}
+    for module in list(model.modules()):
+        own: dict[str, Kind] = {
+            name: kinds[weight] for name in _matrices(module, legacy) if (weight := getattr(module, name)) in kinds
+        }
+        if not own:
+            continue
+        if is_linear(module):
+            made[module] = Matrix(module, own["weight"], legacy=legacy)
+        elif type(module) is nn.Embedding or (isinstance(module, nn.Embedding) and kind != "published"):
+            _store(module.weight, own["weight"])
+            module.register_forward_hook(_widened)
+        else:
+            _Viewing.install(module, own)
     for parent in list(model.modules()):
-        for name, child in list(parent.named_children()):
+        for name, child in list(parent._modules.items()):
             if child in made:
                 setattr(parent, name, made[child])
-    for module in tables:
-        module.weight.data = module.weight.data.to(torch.bfloat16)
-        module.register_forward_hook(_widened)
+        if _adapts_parameter(parent) and isinstance(parent.get_base_layer(), _Viewing):  # type: ignore[operator]
+            swap(parent, _Updating)
     return model
 
 
+def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
+    """How each weight that is not kept in float32 is stored."""
+    head: Any = getattr(model, "get_output_embeddings", lambda: None)()
+    read = set[str]().union(*map(_weights_read_by, {type(module) for module in model.modules()}))
+    found: dict[Tensor, Kind] = {}
+    wide, unquantised, users = set[Tensor](), set[Tensor](), set[Tensor]()
+    for path, module in model.named_modules():
+        matrices = _matrices(module, legacy)
+        for name, weight in module.named_parameters(recurse=False):
+            if name not in matrices or not is_given(weight):
+                wide.update([] if legacy else [weight])
+                continue
+            found[weight] = kind
+            shared = weight in users
+            if shared or module is head or isinstance(module, nn.Embedding) or "Router" in type(module).__name__:
+                unquantised.add(weight)
+            users.add(weight)
+            if kind == "published" and weight.dtype not in HALVES:
+                wide.add(weight)
+            if not legacy and path.replace(".base_layer", "").rpartition(".")[2] in read:
+                wide.update([weight] if kind == "published" or weight not in unquantised else [])
+    half: Kind = "published" if kind == "published" else "bfloat16"
+    return {weight: half if weight in unquantised else kind for weight in found if weight not in wide}
+
+
+def _matrices(module: nn.Module, legacy: bool) -> list[str]:
+    """Names of the parameters of `module` that it multiplies with or looks up in."""
+    if is_linear(module) or isinstance(module, nn.Embedding):
+        return ["weight"]
+    if legacy:
+        return []
+    if isinstance(module, nn.Linear):  # one without a forward pass of its own may only hold values that others read
+        return ["weight"] if type(module).forward is not nn.Linear.forward else []
+    stacks = module.named_parameters(recurse=False) if "Experts" in type(module).__name__ else ()
+    return [name for name, weight in stacks if weight.ndim == 3 and weight.is_floating_point()]
+
+
+@cache
+def _weights_read_by(kind: type) -> frozenset[str]:
+    """Every `child` for which a forward method of this class says ``child.weight``. It expects a float32 tensor."""
+    methods = [inspect.unwrap(f) for name in dir(kind) if "forward" in name and callable(f := getattr(kind, name))]
+    adapter = kind.__module__.startswith("peft.")  # its layers ask for their adapters' weights
+    codes = (
+        [] if adapter else [f.__code__ for f in methods if inspect.isfunction(f) and "weight" in f.__code__.co_names]
+    )
+    pairs = (pair for code in codes for pair in itertools.pairwise(dis.get_instructions(code)))
+    return frozenset(a.argval for a, b in pairs if a.opname == b.opname == "LOAD_ATTR" and b.argval == "weight")
+
+
 class Matrix(nn.Module):
-    """A linear layer of `layer`'s values. `weight` holds their codes, a row for each block.
+    """A linear layer of `layer`'s values. If they are quantised, `weight` holds the codes, a row for each block.
 
     Args:
         layer: is of no use afterwards.
+        legacy: see `compact`.
     """
 
-    def __init__(self, layer: Any, kind: Kind) -> None:
+    def __init__(self, layer: Any, kind: Kind, *, legacy: bool = False) -> None:
         super().__init__()
         self.kind: Kind = kind
-        self.transposed, self.shape = _is_transposed(layer), layer.weight.shape
+        self.transposed, self.shape, self.legacy = is_transposed(layer), layer.weight.shape, legacy
+        self.in_features, self.out_features = self.shape if self.transposed else self.shape[::-1]
         self.weight, self.bias = layer.weight, layer.bias
-        self.scale = self.levels = None
-        if kind == "bfloat16":
-            self.weight.data = self.weight.data.to(torch.bfloat16)
-            return
-        codes, scale = _coded(self.weight.data.to(torch.float32), kind)
-        self.weight.data, self.scale = codes, _frozen(scale)
-        if kind == "nf4":
-            byte = torch.arange(256)
-            self.levels = _frozen(torch.tensor(_NF4)[torch.stack([byte & 15, byte >> 4], 1)])
+        self.scale, self.levels = _store(self.weight, kind)
 
     def forward(self, x: Tensor) -> Tensor:
-        device = x.device.type
-        x = x.to(torch.get_autocast_dtype(device)) if torch.is_autocast_enabled(device) else x
-        product: Tensor = _Product.apply(x, self)  # type: ignore[assignment]
-        return product if self.bias is None else product + self.bias.to(x.dtype)
+        traced = self.legacy and torch.compiler.is_exporting()
+        product: Any = _Traced.apply(x, self) if traced else self.stored().T.times(x)
+        return product if self.bias is None else product + self.bias.to(product.dtype)
+
+    def stored(self) -> Stored:
+        """The weight, [out, in]."""
+        return Stored(self.weight, self.scale, self.levels, tuple(self.shape), flipped=self.transposed)
 
     def whole(self, dtype: torch.dtype) -> Tensor:
-        """The weight, [out, in]."""
-        if self.scale is None:
-            weight = self.weight.to(dtype)
-        else:
-            if self.levels is None:
-                shares = self.weight.to(dtype)
-            else:
-                shares = F.embedding(self.weight.view(torch.uint8).int(), self.levels.to(dtype)).flatten(1)
-            weight = (shares * self.scale.to(dtype)).view(-1)[: self.shape.numel()].view(self.shape)
-        return weight.T if self.transposed else weight
+        """The values of the weight, [out, in]."""
+        return self.stored().whole(dtype)
 
 
-class _Product(torch.autograd.Function):
-    """x·Wᵀ, which keeps nothing for the backward pass: it makes W anew."""
+class _Traced(torch.autograd.Function):
+    """The operators that stored plans of earlier versions name. ``torch.export`` records them and derives the rest."""
+
+    shoal_exact = True
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, matrix: Matrix) -> Tensor:
-        ctx.matrix = matrix
-        return F.linear(x, matrix.whole(x.dtype))
+        if matrix.scale is None:
+            weight = matrix.weight.to(x.dtype)
+        else:
+            if matrix.levels is None:
+                fractions = matrix.weight.to(x.dtype)
+            else:
+                fractions = F.embedding(matrix.weight.view(torch.uint8).int(), matrix.levels.to(x.dtype)).flatten(1)
+            weight = (fractions * matrix.scale.to(x.dtype)).view(-1)[: matrix.shape.numel()].view(matrix.shape)
+        return F.linear(x, weight.T if matrix.transposed else weight)
+
+
+class _Viewing(nn.Module):
+    """A module whose own forward pass sees `Stored` weights in place of its stored parameters."""
+
+    shoal_original: Any
+    shoal_sizes: dict[str, tuple[int, ...]]
+    shoal_updates: dict[str, tuple[Tensor, Tensor]]
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        (gradient,) = gradients
-        return gradient @ ctx.matrix.whole(gradient.dtype), None
+    def install(module: Any, kinds: dict[str, Kind]) -> None:
+        module.shoal_sizes, module.shoal_updates = {name: tuple(getattr(module, name).shape) for name in kinds}, {}
+        for name, kind in kinds.items():
+            scale, levels = _store(getattr(module, name), kind)
+            module.register_parameter(f"{name}_scale", scale)
+            module.register_parameter(f"{name}_levels", levels)
+        swap(module, _Viewing)
+
+    def stored(self, name: str) -> Stored:
+        data, scale, levels = (getattr(self, name + suffix) for suffix in ("", "_scale", "_levels"))
+        widest = (data if scale is None else scale).dtype  # float64 if the whole model was cast to it
+        dtype = torch.promote_types(widest, torch.float32)
+        return Stored(data, scale, levels, self.shoal_sizes[name], dtype, update=self.shoal_updates.get(name))
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        twin = object.__new__(self.shoal_original)
+        twin.__dict__.update(self.__dict__, **{name: self.stored(name) for name in self.shoal_sizes})
+        return self.shoal_original.forward(twin, *args, **kwargs)
 
 
-def _coded(weight: Tensor, kind: Kind) -> tuple[Tensor, Tensor]:
-    """Codes, int8 [blocks, bytes of a block], and scales [blocks, 1]."""
-    blocks = F.pad(weight.reshape(-1), (0, -weight.numel() % BLOCK)).view(-1, BLOCK)
-    largest = blocks.abs().amax(1, keepdim=True)
-    scale = (largest / _HIGHEST if kind == "int8" else largest).to(torch.bfloat16)
-    shares = blocks / torch.where(scale > 0, scale, 1).to(torch.float32)
-    if kind == "int8":
-        return shares.round_().clamp_(-_HIGHEST, _HIGHEST).to(torch.int8), scale
-    levels = torch.tensor(_NF4)
-    nearest = torch.bucketize(shares, (levels[1:] + levels[:-1]) / 2).to(torch.uint8)
-    return (nearest[:, ::2] | nearest[:, 1::2] << 4).view(torch.int8), scale
+class _Updating(nn.Module):
+    """peft's adapter of a bare parameter. Its factors are applied to the inputs, not added to the stored weight."""
+
+    def get_param(self: Any) -> Any:
+        base, name = self.get_base_layer(), self.parameter_name
+        return base.stored(name) if name in base.shoal_sizes else getattr(base, name)
+
+    @contextmanager
+    def _activate_lora(self: Any, active_adapters: list[str]) -> Iterator[None]:
+        base, name = self.get_base_layer(), self.parameter_name
+        if name not in base.shoal_sizes:
+            with super()._activate_lora(active_adapters):  # type: ignore[misc]
+                yield
+            return
+        (adapter,) = active_adapters
+        if len(base.shoal_sizes[name]) == 3:
+            left, right, scaling = self.get_delta_factors(adapter)
+        else:
+            left, right, scaling = self.lora_B[adapter].weight, self.lora_A[adapter].weight, self.scaling[adapter]
+        base.shoal_updates[name] = (left * scaling, right)
+        try:
+            yield
+        finally:
+            del base.shoal_updates[name]
 
 
-def _frozen(values: Tensor) -> nn.Parameter:
-    parameter = nn.Parameter(values, requires_grad=False)
-    give(parameter)
-    return parameter
+def _adapts_parameter(module: nn.Module) -> bool:
+    return type(module).__name__ == "ParamWrapper" and type(module).__module__.startswith("peft.")
+
+
+def _store(weight: Tensor, kind: Kind) -> tuple[nn.Parameter | None, nn.Parameter | None]:
+    """Convert `weight` in place. Returns its scales and its levels, where `kind` has them."""
+    if kind in ("published", "bfloat16"):
+        _convert(weight, weight.dtype if kind == "published" else torch.bfloat16)
+        return None, None
+    of_codes, of_scales = shapes(weight.numel(), kind)
+    if placeholders.is_placeholder(weight):
+        both = _Quantizing(weight.shoal_read, kind)  # type: ignore[attr-defined]
+        _redefine(weight, of_codes, torch.int8, partial(both.take, 0))
+        scale = placeholders.placeholder(of_scales, torch.bfloat16, partial(both.take, 1))
+        levels = placeholders.placeholder((256, 2), torch.float32, nf4_levels) if kind == "nf4" else None
+    else:
+        if is_fake(weight):
+            codes, scales = (
+                weight.new_empty(of_codes, dtype=torch.int8),
+                weight.new_empty(of_scales, dtype=torch.bfloat16),
+            )
+        else:
+            codes, scales = quantize(weight.data, kind)
+        weight.data, scale = codes, nn.Parameter(scales, requires_grad=False)
+        levels = nn.Parameter(nf4_levels(), requires_grad=False) if kind == "nf4" else None
+    for made in (scale, levels):
+        if made is not None:
+            give(made)
+    return scale, levels
+
+
+class _Quantizing:
+    """Reads a matrix once for both its codes and its scales."""
+
+    def __init__(self, read: Callable[[], Tensor], kind: Kind) -> None:
+        self._read, self._kind = read, kind
+        self._waiting: dict[int, Tensor] = {}
+
+    def take(self, which: int) -> Tensor:
+        if which not in self._waiting:
+            self._waiting = dict(enumerate(quantize(self._read(), self._kind)))
+        return self._waiting.pop(which)
+
+
+def _convert(tensor: Tensor, dtype: torch.dtype) -> None:
+    if tensor.dtype == dtype:
+        return
+    if placeholders.is_placeholder(tensor):
+        read = tensor.shoal_read  # type: ignore[attr-defined]
+        _redefine(tensor, tensor.shape, dtype, lambda: read().to(dtype))
+    else:
+        tensor.data = tensor.data.to(dtype)
+
+
+def _redefine(placeholder: Any, shape: Sequence[int], dtype: torch.dtype, read: placeholders.Read) -> None:
+    """In place, so that tied parameters stay tied."""
+    placeholder.data, placeholder.shoal_read = placeholder.data.new_empty(tuple(shape), dtype=dtype), read
 
 
 def _widened(module: nn.Module, inputs: Any, looked_up: Tensor) -> Tensor:
-    return looked_up.to(torch.float32) if looked_up.dtype == torch.bfloat16 else looked_up
+    return looked_up.to(torch.float32) if looked_up.dtype in HALVES else looked_up
 
 
-def _is_linear(module: Any) -> bool:
-    """And is it applied, not only a place for values that others read?"""
-    return type(module) is nn.Linear or _is_transposed(module)
+def is_linear(module: Any) -> bool:
+    """Is it a linear layer whose forward pass is known?"""
+    return type(module) is nn.Linear or is_transposed(module)
 
 
-def _is_transposed(module: nn.Module) -> bool:
+def is_transposed(module: nn.Module) -> bool:
     """Is it a linear layer as GPT-2 has them, whose weight is [in, out]?"""
     return f"{type(module).__module__}.{type(module).__name__}" == "transformers.pytorch_utils.Conv1D"
