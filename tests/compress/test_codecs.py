@@ -18,11 +18,12 @@ from shoal.compress.int8 import Int8
 from shoal.compress.low_rank import LowRank
 from shoal.compress.none import Dense
 from shoal.compress.random_k import RandomK
+from shoal.compress.rotated import Rotated
 from shoal.compress.sign import Sign
 from shoal.compress.top_k import TopK
 from shoal.compress.top_signs import TopSigns
 
-CLASSES: list[type[Codec]] = [Fp16, Int4, Int8, LowRank, Dense, RandomK, Sign, TopK, TopSigns]  # pyright checks them
+CLASSES: list[type[Codec]] = [Fp16, Int4, Int8, LowRank, Dense, RandomK, Rotated, Sign, TopK, TopSigns]
 NAMES = [
     "none",
     "fp16",
@@ -39,6 +40,9 @@ NAMES = [
     "top-k/1.0/fp16",
     "random-k/0.1",
     "random-k/0.1/plain",
+    "rotated/8",
+    "rotated/6",
+    "rotated/4",
     "sign",
     "top-signs/64",
     "top-signs/3/16",
@@ -101,7 +105,7 @@ def tensors(draw: st.DrawFn) -> Tensor:
 
 def test_the_registry_lists_the_codecs_each_with_a_line() -> None:
     entries = {entry.name: entry.summary for entry in registry.entries("compress")}
-    assert sorted(entries) == ["fp16", "int4", "int8", "low-rank", "none", "random-k", "sign", "top-k", "top-signs"]
+    assert " ".join(sorted(entries)) == "fp16 int4 int8 low-rank none random-k rotated sign top-k top-signs"
     assert [registry.strategy("compress", name) for name in sorted(entries)] == CLASSES
     assert all(summary.endswith(".") and len(summary) < 120 for summary in entries.values())
 
@@ -146,7 +150,9 @@ def test_what_is_not_finite_stays_visible(
     assert not bool(through(name, x).isfinite().all())
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if not name.startswith(("random-k", "top-k/0.", "top-signs"))])
+@pytest.mark.parametrize(
+    "name", [name for name in NAMES if not name.startswith(("random-k", "rotated", "top-k/0.", "top-signs"))]
+)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("value", [3.25, -3.25, 0.0, 2.0**-14])
 def test_tensors_of_one_value_are_exact(name: str, dtype: torch.dtype, value: float) -> None:

@@ -12,6 +12,7 @@ from shoal.compress import adaptive_top_k, parse
 DOC = (Path(__file__).parents[2] / "docs" / "compress.md").read_text(encoding="utf-8")
 NAMES = ["none", "fp16", "int8/256", "int4/256", "top-k/0.1", "top-k/0.1/fp16", "top-k/0.1/int8", "top-k/0.01"]
 NAMES += ["random-k/0.01", "random-k/0.01/plain", "sign", "top-signs/64/4096", "int8/256/random", "int4/256/random"]
+NAMES += ["rotated/8", "rotated/6", "rotated/4"]
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -33,6 +33,7 @@ CODECS = [
     "random-k/0.25",
     "int8/256",
     "int4/64",
+    "rotated/6",
     "sign",
     "fp16",
 ]
@@ -230,7 +231,13 @@ def test_a_peer_that_sends_nonsense_is_named(
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_timed_step_sends_what_a_computed_one_does(job_file: Path, codec: str, precision: str) -> None:
     name, *options = codec.split("/")
-    keys = {"top-k": ("ratio", "values"), "random-k": ("ratio",), "int8": ("block",), "int4": ("block",)}.get(name, ())
+    keys = {
+        "top-k": ("ratio", "values"),
+        "random-k": ("ratio",),
+        "int8": ("block",),
+        "int4": ("block",),
+        "rotated": ("bits",),
+    }.get(name, ())
     told = ", ".join(f"{k}={v}" if v[0].isdigit() else f'{k}="{v}"' for k, v in zip(keys, options, strict=False))
     compress = f'compress={{name="{name}"{", " + told if told else ""}}}'
     job = load(job_file, (*BASE, *PERCEPTRON, "batch={size=5, micro=2}", compress, f'run.precision="{precision}"'))
