@@ -28,6 +28,7 @@ from shoal.launch.torchrun import Make, assemble
 from shoal.rehearse import Rehearsal, planned, rehearse
 from shoal.report import Metrics, Progress, display, summarize, write_timeline
 from shoal.report.measured import pace_debts
+from shoal.report.planning import codec_lines
 from shoal.report.progress import json_line
 from shoal.report.summary import World
 from shoal.state.checkpoint import latest
@@ -60,7 +61,8 @@ class Watching:
         self._stack.enter_context(self._prepared.folder.claimed())
         self._stack.enter_context(self._metrics)
         self._stack.enter_context(self._display)
-        self._display.note(_decided(self._prepared))
+        for line in (_decided(self._prepared), *codec_lines(self._prepared.plan)):
+            self._display.note(line)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from shoal.compress import rotated
 from shoal.compress._protocol import Codec
 from shoal.compress.none import Dense
 from shoal.compress.top_k import Options, TopK, Values
@@ -50,16 +51,9 @@ def adaptive_top_k(
     Source: Tang et al., FusionLLM (2024): there link e keeps one element in max(1, 3 · factor · R_e / max R), a float32
     value and an 8-byte index being three times an element.
     """
-    if not (math.isfinite(factor) and factor >= 1):
-        raise UserError("not a compression ratio", key="compress.factor", value=factor, mend="write a number from 1 up")
-    for link, seconds in dense_s.items():
-        if not (math.isfinite(seconds) and seconds >= 0):
-            raise UserError(f"link {'>'.join(link)} cannot take this many seconds", value=seconds)
-    slowest = max(dense_s.values(), default=0.0)
     codec = TopK(Options(values=values))
     chosen: dict[Link, Codec] = {}
-    for link in sorted(dense_s):
-        fewer = factor * (dense_s[link] / slowest) if slowest else 1.0
+    for link, fewer in _ratios(dense_s, factor).items():
         share = codec.ratio_for(itemsize / fewer, numel, itemsize) if fewer > 1 else 1.0
         chosen[link] = TopK(Options(ratio=share, values=values)) if fewer > 1 else Dense()
     return chosen
@@ -75,8 +69,35 @@ def by_slowness(
     Args:
         nbytes: link → bytes of its dense messages; the most of them are a typical message.
     """
-    slower = {(src, dst): max(s, seconds.get((dst, src), 0.0)) for (src, dst), s in seconds.items()}
-    return adaptive_top_k(slower, factor, numel=int(max(nbytes.values(), default=4)) // 4, values=values)
+    return adaptive_top_k(_slower_way(seconds), factor, numel=int(max(nbytes.values(), default=4)) // 4, values=values)
+
+
+def adaptive_rotated(
+    seconds: Mapping[Link, float], nbytes: Mapping[Link, float], *, factor: float
+) -> dict[Link, Codec]:
+    """`by_slowness` for pretrained models: a link reaches its ratio, relative to float32, by fewer bits per element
+    instead of fewer elements. No link gets fewer than 4 bits."""
+
+    def codec(fewer: float) -> Codec:
+        bits = 8 if fewer <= 32 / 8 else 6 if fewer <= 32 / 6 else 4
+        return rotated.Rotated(rotated.Options(bits=bits)) if fewer > 1 else Dense()
+
+    return {link: codec(fewer) for link, fewer in _ratios(_slower_way(seconds), factor).items()}
+
+
+def _slower_way(seconds: Mapping[Link, float]) -> dict[Link, float]:
+    return {(src, dst): max(s, seconds.get((dst, src), 0.0)) for (src, dst), s in seconds.items()}
+
+
+def _ratios(dense_s: Mapping[Link, float], factor: float) -> dict[Link, float]:
+    """Link → factor · R_e / max R. Errors as for `adaptive_top_k`."""
+    if not (math.isfinite(factor) and factor >= 1):
+        raise UserError("not a compression ratio", key="compress.factor", value=factor, mend="write a number from 1 up")
+    for link, seconds in dense_s.items():
+        if not (math.isfinite(seconds) and seconds >= 0):
+            raise UserError(f"link {'>'.join(link)} cannot take this many seconds", value=seconds)
+    slowest = max(dense_s.values(), default=0.0)
+    return {link: factor * (dense_s[link] / slowest) if slowest else 1.0 for link in sorted(dense_s)}
 
 
 def values_of(options: Mapping[str, object]) -> Values:

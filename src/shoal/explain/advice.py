@@ -109,7 +109,8 @@ def _ideas(replayer: Replayer, causes: Sequence[Cause]) -> Iterator[Found]:
     if talking >= LEAST:
         for a, b in _ways(case.cluster, causes)[:3]:
             yield "slow link", lambda a=a, b=b: with_link(case, a, b, "2x")
-        yield "slow link", lambda: with_codec(case, "int8")
+        codec = "rotated" if case.plan.pipelined and case.job.model.pretrained else "int8"
+        yield "slow link", lambda: with_codec(case, codec)
     if case.plan.pipelined:
         for name in ("1f1b", "zero-bubble"):
             if name != case.plan.schedule:

@@ -80,6 +80,19 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
             return given
         return {**given, "data": {**data, "tokenizer": folder}}
 
+    @model_validator(mode="before")
+    @classmethod
+    def _compresses_as_the_model_tolerates(cls, given: Any) -> Any:
+        """The default codec of a pretrained model, whose activations have outliers that other codecs destroy."""
+        model, table = (given.get(name, {}) for name in ("model", "compress")) if isinstance(given, dict) else ({}, {})
+        pretrained = model.get("pretrained") if isinstance(model, dict) else getattr(model, "pretrained", None)
+        if pretrained is None or not isinstance(table, dict) or table.keys() & {"name", "gradients"}:
+            return given
+        if table.get("policy") != "adaptive":
+            return {**given, "compress": {**table, "name": AUTO}}
+        shared = {key: value for key, value in table.items() if key != "values"}  # an option of top-k alone
+        return {**given, "compress": {**shared, "name": "rotated"}}
+
     @model_validator(mode="after")
     def _auto_fits(self) -> Job:
         if self.mixing.name != AUTO:
@@ -209,7 +222,7 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
         ("compress", ("compress",), job.compress.chosen),
         ("topology", ("mixing", "topology"), job.mixing.topology),
     ):
-        if chosen is None or (seam in ("mixing", "memory") and registry.split(chosen)[0] == AUTO):
+        if chosen is None or (seam in ("mixing", "memory", "compress") and registry.split(chosen)[0] == AUTO):
             continue
         name, _ = registry.split(chosen)
         wrong = _name_problems(job, seam, ".".join(at if isinstance(chosen, str) else (*at, "name")), name)

@@ -260,7 +260,8 @@ class Compression(_Strategy):
     name: str = Field(
         default="none",
         min_length=1,
-        description='One of `shoal list compress`. "none" sends them as they are.',
+        description='One of `shoal list compress`. "none" sends them exactly. "auto", the default with'
+        ' model.pretrained: "rotated" on links that are slow compared with the computation, exact on the others.',
     )
     gradients: str | None = Field(
         default=None,
@@ -271,8 +272,9 @@ class Compression(_Strategy):
     )
     policy: Literal["uniform", "adaptive"] = Field(
         default="uniform",
-        description='"uniform": the same on all links; "adaptive": top-k, the more the slower a link is, and fast links'
-        ' as they are. Its `values = "int8"` loses far less at the same bytes.',
+        description='"uniform": the same on all links; "adaptive": the slower a link, the more it is compressed, by'
+        ' "top-k" or, with model.pretrained, by "rotated". With top-k, `values = "int8"` loses far less at the same'
+        " bytes.",
     )
     factor: float = Field(
         default=100.0,
@@ -295,15 +297,20 @@ class Compression(_Strategy):
 
     @model_validator(mode="after")
     def _policy_fits(self) -> Compression:
-        if self.policy == "adaptive" and self.name != "top-k":
+        if self.policy == "adaptive" and self.name not in ("top-k", "rotated"):
             raise WrongValueError(
-                f'policy = "adaptive" is made of top-k, not of {self.name}', "leave the key out", key="name"
+                f'policy = "adaptive" is made of top-k or rotated, not of {self.name}', "leave the key out", key="name"
             )
-        if self.policy == "adaptive" and "ratio" in self.extra:
-            raise WrongValueError("the policy chooses it", "write factor instead", key="ratio")
+        for key in ("ratio", "bits"):
+            if self.policy == "adaptive" and key in self.extra:
+                raise WrongValueError("the policy chooses it", "write factor instead", key=key)
+        for key in self.extra if self.name == AUTO else ():
+            raise WrongValueError("an option of which codec?", "name the codec in compress.name", key=key)
         if self.gradients is not None and self.name == "top-k":
             problem = "a gradient comes back at the elements that were sent"
             raise WrongValueError(problem, "leave it out, or name another codec", key="gradients")
+        if self.gradients is not None and self.policy == "adaptive":
+            raise WrongValueError("the policy chooses it", "leave it out", key="gradients")
         if self.every and self.policy != "adaptive":
             raise WrongValueError("nothing to adapt", 'write policy = "adaptive"', key="every")
         return self

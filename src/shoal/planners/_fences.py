@@ -65,7 +65,7 @@ class Fences:
 
     def looks(self, teams: Group) -> Hashable:
         """What cuts depend on: pipelines through other devices of the same kinds, as far apart, have the same ones."""
-        if self.problem.codecs is not None:  # a policy may look at names
+        if self.problem.codecs_see_names:
             return teams
         return tuple(self._like(team) for team in teams), self._ways([team[0] for team in teams])
 

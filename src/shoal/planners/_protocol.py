@@ -59,6 +59,7 @@ class Problem:
             before `efficiency`.
         codecs: what a route's links would carry dense → how many bytes really travel on one of them for so many dense
             ones. A policy may compress a link by how slow it is beside the others.
+        anonymous_codecs: `codecs` depends on speeds alone, not on devices' names, so results may be reused for others.
         recompute: forget activations and make them again.
         memory: what all segments get for their own, see `Segment.memory`; or "auto": a device that lacks memory gets
             what is fastest of all that fits.
@@ -83,6 +84,7 @@ class Problem:
     efficiency: Mapping[tuple[str, str], float] = field(default_factory=dict)
     durations: Mapping[tuple[str, str], Took] = field(default_factory=dict)
     codecs: Callable[[Mapping[Link, float]], Coded] | None = None
+    anonymous_codecs: bool = False
     recompute: bool = False
     memory: Chosen = "resident"
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False
@@ -93,6 +95,10 @@ class Problem:
     sharded: Sharded = field(default_factory=Sharded)
     linear: tuple[LinearMap, ...] = ()
     experience: tuple[Case, ...] = ()
+
+    @property
+    def codecs_see_names(self) -> bool:
+        return self.codecs is not None and not self.anonymous_codecs
 
 
 @dataclass(frozen=True, slots=True)

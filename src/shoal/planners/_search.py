@@ -74,7 +74,7 @@ class Search:
         """The score of a pipeline like one before is that one's, with other names."""
         names = pipe.devices
         repeats = len(names) > len({*names})
-        if repeats or len(names) > SHORT or self.problem.codecs is not None:  # a policy may look at names
+        if repeats or len(names) > SHORT or self.problem.codecs_see_names:
             return self.estimator.route(pipe.share, pipe.stages, micro)
         crossed, looks = self.estimator.alike.surroundings(names)
         key = looks, tuple(map(len, pipe.teams)), pipe.cuts, pipe.share, micro

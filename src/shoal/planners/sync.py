@@ -88,7 +88,7 @@ def check(job: Job, *, whole: bool, flows: bool = False, experts: bool = False, 
         problem, mend = "it needs whole matrices, and devices would hold parts of some", 'write "adamw"'
         raise job.error("optimizer.name", problem, mend=mend)
     batch, compress = job.batch, job.compress
-    if whole and (compress.name != "none" or compress.policy != "uniform"):
+    if whole and (compress.name not in ("none", AUTO) or compress.policy != "uniform"):
         key = "compress.policy" if compress.name == "none" else "compress.name"
         problem = "nothing travels between stages in a data-parallel plan"
         raise job.error(key, problem, mend='leave it out; for what workers exchange write mixing.codec = "int8"')

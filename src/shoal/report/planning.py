@@ -17,6 +17,8 @@ from shoal.state.layout import block_bytes
 COLUMNS = 72
 ROUTES = 8
 """So many pipelines are shown."""
+LINKS = 4
+"""So many links are named for each codec."""
 
 
 def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str]:
@@ -32,6 +34,7 @@ def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str
     if factored := [block for block in plan.blocks if block.rows]:
         names, nbytes = tuple(piece.name for b in factored for piece in b.slices), sum(map(block_bytes, factored))
         lines.append(f"factors travel instead of {text.size(nbytes)} of gradients: {_span(names)}")
+    lines += codec_lines(plan)
     idle = [peer for peer in cluster.peers if peer not in plan.peers]
     if idle and unused:
         lines.append(f"left out, since it is faster without: {', '.join(idle)}")
@@ -47,6 +50,18 @@ def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str
         order = f"; {plan.schedule}, micro-batches of {plan.micro}" if plan.schedule else ""
         lines.append(f"step: {text.clock(step)} ({samples / step:.3g} samples/s), by {plan.prediction.source}{order}")
     return lines
+
+
+def codec_lines(plan: Plan) -> list[str]:
+    """Which links between stages are compressed; nothing if all are exact."""
+    by_codec: dict[str, list[str]] = {}
+    for link, name in plan.codecs.items():
+        by_codec.setdefault(name, []).append(link.replace(">", " > "))
+    parts = [
+        f"{name} on {', '.join(links[:LINKS])}" + f" and {len(links) - LINKS} more" * (len(links) > LINKS)
+        for name, links in by_codec.items()
+    ]
+    return [f'lossy compression: {"; ".join(parts)} (compress = {{ name = "none" }} turns it off)'] if parts else []
 
 
 def bucket_line(plan: Plan, usual_s: float) -> str:
