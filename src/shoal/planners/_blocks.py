@@ -12,6 +12,7 @@ from shoal.job import Job
 from shoal.plan import BlockSpec, Experts, Route, Segment
 from shoal.planners import sync
 from shoal.planners._factors import by_input
+from shoal.planners._fragments import with_smaller_buckets
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem
 from shoal.state.layout import plan_blocks
@@ -53,6 +54,8 @@ def in_blocks(
         blocks.append(replace(spec, owners=tuple(owners) or None))
         for place in home:
             held.setdefault(place, []).append(spec.name)
+    if (finer := with_smaller_buckets(job, blocks, mixing)) is not None:
+        return in_blocks(finer, routes, graph, model, experts, factors)
     return tuple(_holding(route, n, held) for n, route in enumerate(routes)), tuple(blocks)
 
 
