@@ -12,7 +12,7 @@ import pytest
 from cli.conftest import Ran
 from shoal import recipes, toml
 from shoal.explain.recorded import recorded
-from shoal.job import load, validate_options
+from shoal.job import load
 from shoal.plan import Plan
 from shoal.planners import tried
 from shoal.worker import RunFolder
@@ -118,13 +118,6 @@ def test_a_pipeline_is_rehearsed_by_recipe(shoal: Shoal, job: str, tmp_path: Pat
     assert ran.status == 0, ran.err
     assert "2 of 2 steps" in ran.out
     assert "--recipe fusionllm --set" in ran.out.partition("next ")[2]  # else a resume would go on as another system
-
-
-@pytest.mark.parametrize("name", recipes.names())
-def test_every_recipe_makes_a_job(job: str, name: str) -> None:
-    recipe = recipes.load(name)
-    validate_options(load(job, recipe.overrides))
-    assert (Path(__file__).parents[2] / recipe.benchmark).is_file()
 
 
 @pytest.mark.parametrize("name", ["ppll", "protocol-models", "mapl"])

@@ -135,7 +135,7 @@ def host(
         prepared = begin(
             job,
             label=name or _this_machine(),
-            overrides=all_overrides(overrides, steps=steps, recipe=recipe),
+            overrides=all_overrides(job, overrides, steps=steps, recipe=recipe),
             workers=workers,
             runs=runs,
             resume=resume,

@@ -32,10 +32,19 @@ AsJson = Annotated[bool, typer.Option("--json", help="One JSON object.")]
 T = TypeVar("T")
 
 
-def all_overrides(overrides: list[str] | None, *, steps: int | None = None, recipe: str | None = None) -> list[str]:
-    """What is laid over a job: the recipe's keys, then what ``--set`` and ``--steps`` say."""
-    from shoal import recipes
+def all_overrides(
+    job: Path, overrides: list[str] | None, *, steps: int | None = None, recipe: str | None = None
+) -> list[str]:
+    """What is laid over a job: the recipe's keys, then what ``--set`` and ``--steps`` say.
 
+    Raises:
+        UserError: there is no such recipe, or it would replace the job's model.
+    """
+    from shoal import recipes
+    from shoal.cli.recipe_check import check_model_is_kept
+
+    if recipe:
+        check_model_is_kept(job, recipes.load(recipe), overrides or ())
     return [
         *(recipes.load(recipe).overrides if recipe else ()),
         *(overrides or []),

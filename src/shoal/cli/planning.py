@@ -77,7 +77,7 @@ def plan(
     from shoal.report.planning import bucket_line, constants, plan_json, plan_lines
     from shoal.report.predicting import remarks
 
-    settings = all_overrides(overrides, recipe=recipe)
+    settings = all_overrides(job, overrides, recipe=recipe)
     with waiting("planning", silent=as_json) as tell:
         asked = [[*settings, f"plan.name={name}"] for name in planner or ()] or [settings]
         found = [_make(*load(job, each, cluster, workers), rehearse=rehearse, tell=tell) for each in asked]

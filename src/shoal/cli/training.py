@@ -211,7 +211,7 @@ class _Asked:
         with waiting(PLANNING, silent=self.as_json) as tell:
             made = prepare(
                 self.job,
-                overrides=all_overrides(self.overrides, steps=self.steps, recipe=self.recipe),
+                overrides=all_overrides(self.job, self.overrides, steps=self.steps, recipe=self.recipe),
                 cluster_file=self.cluster,
                 workers=self.workers,
                 runs=self.runs,

@@ -1,0 +1,46 @@
+"""A few recipes bring a model architecture of their own. They may not replace the model that a job names."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from shoal.errors import Notice
+from shoal.files import Source
+from shoal.job.model import Model
+from shoal.recipes import Recipe
+from shoal.units import FILE
+
+
+def check_model_is_kept(job: Path, recipe: Recipe, overrides: Sequence[str]) -> None:
+    """Compare the job's ``[model]`` table with and without `recipe`; `overrides` apply to both.
+
+    Raises:
+        UserError: the recipe would replace the job's model, or drop its weights, adapters or loss.
+    """
+    source = Source.read(job, overrides=overrides)
+    own, combined = _model(source), _model(Source.read(job, overrides=[*recipe.overrides, *overrides]))
+    if own is None or combined is None or own.factory == combined.factory:
+        return
+    problem = f"--recipe {recipe.name} trains its own architecture from scratch ({combined.factory})"
+    if own.pretrained is not None:
+        mend = "choose another recipe for a pretrained model, such as fusionllm, or remove this key"
+        raise source.error("model.pretrained", problem, mend=mend)
+    default = Model()
+    replaced = [key for key, value in own if value not in (getattr(default, key), getattr(combined, key))]
+    for key in replaced:
+        if key != "args":
+            raise source.error(f"model.{key}", problem, mend="choose another recipe, or remove this key")
+    if replaced:
+        warnings.warn(f"{problem} and ignores model.args; set its sizes with --set model.args=…", Notice, stacklevel=2)
+
+
+def _model(source: Source) -> Model | None:
+    """None if the table is invalid, which loading the job reports."""
+    try:
+        return Model.model_validate(source.raw.get("model", {}), context=FILE)
+    except ValidationError:
+        return None

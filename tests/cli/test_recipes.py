@@ -1,0 +1,119 @@
+"""Every recipe plans and trains, and none replaces the job's model."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import miniature
+from cli.conftest import Ran
+from shoal import recipes
+from shoal.errors import Notice
+from shoal.job import load
+from shoal.plan import Plan
+
+Shoal = Callable[..., Ran]
+OWN_MODEL = ["learning-at-home", "mapl", "protocol-models"]
+SIZES = "model.args={layers=4, width=32, heads=4}"
+JOB = """
+cluster = "cluster.toml"
+data = { source = "files", files = ["text.txt"], sequence = 8, held_out = 0.2 }
+batch = { size = 8, micro = 2 }
+run = { steps = 2, log_every = 1, eval_batches = 1, threads = 1, sample = 0 }
+"""
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("recipes")
+    (folder / "text.txt").write_text(miniature.TEXT * 100)
+    miniature.write_cluster(folder, "50 Mbps", count=4, speed="0.1 GFLOP/s")
+    (folder / "job.toml").write_text(JOB)
+    return folder / "job.toml"
+
+
+@pytest.fixture(scope="module")
+def pretrained(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return miniature.write_job(tmp_path_factory.mktemp("pretrained"))
+
+
+def arguments(shoal: Shoal, job: Path, name: str) -> tuple[object, ...]:
+    if name == "operator-times" and not (job.parent / "profile.json").exists():
+        ran = shoal("plan", job, "--measure", "--set", SIZES, "--out", job.parent / "profile.json")
+        assert ran.status == 0, ran.err
+    return job, "--recipe", name, "--set", SIZES
+
+
+@pytest.mark.parametrize("name", recipes.names())
+def test_every_recipe_is_planned(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
+    assert (Path(__file__).parents[2] / recipes.load(name).benchmark).is_file()
+    ran = shoal("plan", *arguments(shoal, job, name), "--estimate", "--out", tmp_path / "plan.json")
+    assert ran.status == 0, ran.err
+    plan = Plan.from_json((tmp_path / "plan.json").read_text())
+    assert sum(route.share for route in plan.routes) == load(job, recipes.load(name).overrides).batch.size
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", recipes.names())
+def test_every_recipe_trains_two_steps(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
+    ran = shoal("simulate", *arguments(shoal, job, name), "--runs", tmp_path, "--json")
+    assert ran.status == 0, ran.err
+    reports = [json.loads(line) for line in ran.out.splitlines()]
+    losses = {kind: [r["loss"] for r in reports if r["kind"] == kind] for kind in ("step", "eval")}
+    assert (len(losses["step"]), len(losses["eval"])) == (2, 1)
+    assert all(abs(loss - math.log(256)) < 1 for loss in [*losses["step"], *losses["eval"]])
+
+
+def test_the_recipes_with_their_own_model_are_known() -> None:
+    assert [name for name in recipes.names() if "factory" in "".join(recipes.load(name).overrides)] == OWN_MODEL
+
+
+@pytest.mark.parametrize("name", OWN_MODEL)
+@pytest.mark.parametrize("key", ['pretrained = "model"', 'factory = "mine:Net"'])
+@pytest.mark.parametrize("command", ["plan", "simulate"])
+def test_a_recipe_does_not_replace_the_model(shoal: Shoal, tmp_path: Path, command: str, key: str, name: str) -> None:
+    (tmp_path / "job.toml").write_text(f"[model]\n{key}\n")
+    ran = shoal(command, tmp_path / "job.toml", "--recipe", name)
+    assert ran.status == 2
+    assert f"job.toml:2: model.{key.split()[0]}: --recipe {name} trains its own architecture" in ran.err
+
+
+@pytest.mark.parametrize("key", ['weights = "w.pt"', 'adapt.name = "lora"', 'loss = "mine:loss"'])
+def test_a_recipe_does_not_drop_what_the_job_says_of_its_model(shoal: Shoal, tmp_path: Path, key: str) -> None:
+    (tmp_path / "job.toml").write_text(f"[model]\n{key}\n")
+    ran = shoal("plan", tmp_path / "job.toml", "--recipe", "learning-at-home")
+    assert ran.status == 2 and f"model.{key.split()[0].removesuffix('.name')}: --recipe" in ran.err
+
+
+def test_ignored_sizes_are_reported(shoal: Shoal, job: Path) -> None:
+    sized = job.with_name("sized.toml")
+    sized.write_text(f"{JOB}\n{SIZES}\n")
+    with pytest.warns(Notice, match=r"ignores model\.args"):
+        assert shoal("plan", sized, "--recipe", "learning-at-home", "--estimate").status == 0
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ["--recipe", "streaming-diloco"],
+        ["--set", 'mixing={name="decoupled-diloco", fragments=4}'],
+        ["--set", 'mixing={name="hierarchical", between={name="diloco", fragments=4}}'],
+    ],
+    ids=["streaming", "decoupled", "between islands"],
+)
+def test_small_adapters_make_enough_fragments(
+    shoal: Shoal, pretrained: Path, tmp_path: Path, settings: list[str]
+) -> None:
+    ran = shoal("simulate", pretrained, *settings, "--set", "plan.name=data-parallel", "--runs", tmp_path)
+    assert ran.status == 0 and "2 of 2 steps" in ran.out, ran.err
+    assert 4 <= len(Plan.from_json(next(tmp_path.glob("*/1/plan.json")).read_text()).blocks) <= 6
+
+
+def test_fusionllm_keeps_top_k_for_models_trained_from_scratch(job: Path, pretrained: Path) -> None:
+    scratch, tuned = (load(path, recipes.load("fusionllm").overrides).compress for path in (job, pretrained))
+    assert (scratch.chosen, scratch.policy, scratch.factor) == ({"name": "top-k", "values": "int8"}, "adaptive", 4)
+    assert (tuned.chosen, tuned.policy, tuned.factor) == ({"name": "rotated"}, "adaptive", 4)
