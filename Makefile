@@ -8,7 +8,7 @@ READY := $(VENV)/.ready
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help train adapt test test-all gpu quick all lint style types format bench setup clean
+.PHONY: help train adapt test test-system test-all gpu quick all lint style types format bench setup clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -29,14 +29,24 @@ train: $(READY) ## train the example: four workers on two islands, no leader
 adapt: $(READY) ## adapt a small pretrained GPT to other text, on three unlike workers
 	@$(BIN)/python examples/adapt/adapt.py $(ARGS)
 
-test: $(READY) style ## everything that must pass before a change lands (about a quarter of an hour on two cores)
-	@$(MAKE) --no-print-directory -j2 types quick
+# $(call timed,COMMAND,BUDGET IN SECONDS): report a tier's time. Only a failure of the command fails it.
+timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
+	echo "make $@ took $$took s; its budget on two cores is $(2) s"; \
+	[ $$took -le $(2) ] || echo "Over budget: ARGS=--durations=20 lists the slowest tests"; exit $$status
 
-test-all: $(READY) style ## the slow checks too
+test: $(READY) ## lint, types, unit and simulated tests, a few real runs (under five minutes on two cores)
+	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
+
+test-system: $(READY) ## whole runs, real processes and networks, published models; CI runs it after make test
+	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not slow and not gpu' $(ARGS),2100)
+
+test-all: $(READY) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
 
+# Offline and with an empty model cache, so that a test which needs a published model fails on every machine.
 quick: $(READY)
-	@$(BIN)/python -m pytest -n auto $(ARGS)
+	@HF_HUB_OFFLINE=1 HF_HUB_CACHE=$(abspath $(VENV))/no-models \
+		$(BIN)/python -m pytest -n auto -m 'not system and not slow and not gpu' $(ARGS)
 
 all: $(READY)
 	@$(BIN)/python -m pytest -n auto -m 'not gpu' $(ARGS)

@@ -3,8 +3,9 @@ signals as in a terminal: under nohup or in a script's background, tests and wha
 long wait where a name server loses a question, in any process that tests start. Nor is all of torch searched for
 garbage again and again, which took a tenth of the time.
 
-What keeps `make test` quick is here and in soak.py: of tests whose every case is a run of several workers, a product of
-parameters is tried in a selection that has every value of each; and the tests of a file share captured graphs."""
+tiers.py divides the tests between `make test` and `make test-system`. What keeps both short is here and in soak.py: of
+tests whose every case is a run of several workers, a product of parameters is tried in a selection that has every value
+of each; and the tests of a file share captured graphs."""
 
 from __future__ import annotations
 
@@ -30,6 +31,7 @@ for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHU
 sys.path.insert(0, str(Path(__file__).parent))
 
 import soak  # noqa: E402 - it is in tests/
+import tiers  # noqa: E402
 
 WHOLE_RUNS = {"dropin", "mixing", "worker"}
 CAPTURING = {"graph", "worker"}
@@ -46,7 +48,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark as slow what a product of parameters has beyond a selection with every value of each; and let one process
-    have all tests of a file that captures models, or each would capture them."""
+    have all tests of a file that captures models, or each would capture them. Then assign the tiers."""
     for item in items:
         if item.path.parent.name in CAPTURING and item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name} {item.path.stem}"))
@@ -55,6 +57,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         cases = [(item, _chosen(item)) for item in group]
         for item in _beyond(cases):
             item.add_marker(pytest.mark.slow)
+    tiers.mark_system_tests(items)
 
 
 def _chosen(item: pytest.Item) -> set[Hashable]:

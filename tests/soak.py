@@ -1,4 +1,4 @@
-"""Soaks: the same test for many seeds, sizes, storms or strategies. `make test` tries a few, `make test-all` all."""
+"""Soaks: the same test for many seeds, sizes, storms or strategies. CI tries a few, `make test-all` all."""
 
 from __future__ import annotations
 

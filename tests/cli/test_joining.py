@@ -103,6 +103,7 @@ def started() -> Iterator[list[Program]]:
         program.kill()
 
 
+@pytest.mark.quick
 def test_a_friend_joins_with_one_line_and_leaves(
     anna: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
@@ -158,7 +159,6 @@ def test_everybody_knows_what_the_others_spend_their_time_on(
     assert [*workers(anna)] == peers
 
 
-@pytest.mark.slow
 def test_who_is_expelled_is_told_why_and_let_in_no_more(
     anna: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
@@ -184,7 +184,6 @@ def test_who_is_expelled_is_told_why_and_let_in_no_more(
         assert why in refused.communicate()[1] and refused.returncode == 2
 
 
-@pytest.mark.slow
 def test_no_machine_is_special(anna: Machine, machines: Callable[[str], Machine], started: list[Program]) -> None:
     """The first one is killed, another goes on; and who has left comes back."""
     bob = machines("bob")
@@ -215,7 +214,6 @@ def test_an_invitation_may_be_longer_than_a_name_of_a_file(shoal: Callable[..., 
     assert "the invitation is" in ran.err
 
 
-@pytest.mark.slow
 def test_a_relay_introduces_who_comes(
     anna: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:

@@ -124,6 +124,7 @@ def test_who_goes_from_all_reduce_to_gossip_is_told_what_else_to_try(shoal: Shoa
     assert "resume with --set" not in told.err and shoal(*far, "--json").err == ""
 
 
+@pytest.mark.quick
 def test_rehearsal_resumes_and_replays(shoal: Shoal, tiny_job: Path) -> None:
     assert shoal("train", tiny_job, "--world", "virtual").status == 0
     ran = shoal("train", tiny_job, "--world", "virtual", "--resume", "--steps", 9)
@@ -160,6 +161,7 @@ def test_failed_rehearsal_has_a_summary_a_timeline_and_one_line(shoal: Shoal, ti
     assert (summary["status"], summary["exit_status"]) == ("failed", 4) and summary["failures"]
 
 
+@pytest.mark.quick
 def test_train_in_processes_equals_the_rehearsal_and_replays(shoal: Shoal, tiny_job: Path) -> None:
     """One job, three ways, the same bits."""
     trained = _lines(shoal("train", tiny_job, "--json").out)[-1]

@@ -19,6 +19,7 @@ IN_TEXT = re.findall(r"`((?:shoal|make|torchrun|pip|source) [^`]*)`", README)
 ELSEWHERE = {
     "make setup": "it made the environment of this very run",
     "make test": "this very run",
+    "make test-system": "this very run",
     "make adapt": "a longer run of an example; tests/integrations runs it for two steps",
     "make train": "a longer run of the example; tests run its job for fewer steps",
     "pip install FOLDER": "the environment of this very run has it installed",
@@ -47,6 +48,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.xdist_group("readme")  # in order and in one process: they need each other's files
 @pytest.mark.parametrize("command", SHOAL)
+@pytest.mark.system
 def test_command(newcomer: Path, command: str) -> None:
     environment = {key: value for key, value in os.environ.items() if key not in {"RANK", "WORLD_SIZE"}}
     program = [sys.executable, "-m", "shoal", *command.split()[1:]]
@@ -62,6 +64,7 @@ def test_command(newcomer: Path, command: str) -> None:
 def test_make_train_and_ci_run_what_the_readme_says() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     assert "shoal train examples/first-light/job.toml" in makefile
-    assert "make test" in (ROOT / ".ci" / "run").read_text(encoding="utf-8")
+    ci = (ROOT / ".ci" / "run").read_text(encoding="utf-8")
+    assert re.findall(r"^make .*", ci, re.MULTILINE) == ["make test", "make test-system"]
     for command in (command for command in ELSEWHERE if command.startswith("make ")):
         assert re.search(rf"^{command.split()[1]}:", makefile, re.MULTILINE)

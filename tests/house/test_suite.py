@@ -15,3 +15,27 @@ def test_missing_network_namespaces_fail_in_ci_and_skip_elsewhere(
     with pytest.raises((pytest.fail.Exception, pytest.skip.Exception)) as raised:
         unavailable("no namespaces")
     assert raised.type is outcome
+
+
+def test_the_tiers_follow_folders_fixtures_and_markers(pytester: pytest.Pytester) -> None:
+    pytester.makeini("[pytest]\nmarkers =\n system\n quick\n slow")
+    pytester.makeconftest(
+        "import pytest, tiers\n"
+        "crowd = pytest.fixture(lambda: None, name='crowd')\n"
+        "def pytest_collection_modifyitems(items): tiers.mark_system_tests(items)"
+    )
+    tests = """
+        import pytest
+        def test_plain(): ...
+        def test_processes(crowd): ...
+        @pytest.mark.quick
+        def test_smoke(crowd): ...
+        @pytest.mark.quick(cases=1)
+        @pytest.mark.parametrize("n", [pytest.param(0, marks=pytest.mark.slow), 1, 2])
+        def test_cases(crowd, n): ...
+    """
+    pytester.makepyfile(**{"unit/test_unit": tests, "worker/test_runs": "def test_run(): ..."})
+    items, _ = pytester.inline_genitems("--import-mode=importlib")
+    assert len(items) == 7
+    quick = [item.name for item in items if not item.get_closest_marker("system")]
+    assert quick == ["test_plain", "test_smoke", "test_cases[1]"]

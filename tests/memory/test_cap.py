@@ -12,14 +12,15 @@ import pytest
 
 JOB = """
 name = "large"
-model.args = { layers = 10, width = 1024, heads = 8 }
+model.args = { layers = 12, width = 1024, heads = 8 }
 data = { source = "files", files = ["text.txt"], sequence = 16 }
 batch = { size = 2, micro = 1 }
 optimizer.clip = 1.0
 run = { steps = 2, threads = 1, eval_batches = 1, checkpoint_interval = "0 s" }
 """
-STATE = 16 * 10 * 12 * 1024**2
-"""Bytes: parameters, gradients and the two moments of AdamW, in float32."""
+STATE = 16 * 12 * 12 * 1024**2
+"""Bytes: parameters, gradients and the two moments of AdamW, in float32. A quarter of it leaves about 0.1 GB
+to spare, which the number of threads and the timing of allocations need."""
 
 
 def train(folder: Path, memory: str, limit: int | None = None) -> subprocess.CompletedProcess[str]:
@@ -28,7 +29,7 @@ def train(folder: Path, memory: str, limit: int | None = None) -> subprocess.Com
     command = [str(shoal), "train", "job.toml", "--workers", "1", "--set", f"memory.name={memory}"]
     allow = None if limit is None else lambda: resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     return subprocess.run(
-        command, cwd=folder, preexec_fn=allow, capture_output=True, text=True, check=False, timeout=1200
+        command, cwd=folder, preexec_fn=allow, capture_output=True, text=True, check=False, timeout=600
     )
 
 
@@ -39,8 +40,8 @@ def digest(folder: Path, number: int) -> str:
     return [event["digest"] for event in events if event["kind"] == "digest"][-1]
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
+@pytest.mark.system
+@pytest.mark.timeout(900)
 def test_four_times_the_memory(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text(JOB, encoding="utf-8")
     (tmp_path / "text.txt").write_text("fish swim in a shoal\n" * 200, encoding="utf-8")

@@ -30,6 +30,7 @@ PLANS = [
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan[5:60])
+@pytest.mark.quick(cases=1)
 def test_a_pipeline_trains_like_one_process(job_file: Path, plan: str) -> None:
     """Tied embedding across stages, a last micro-batch of one sample, clipping by the norm over all stages."""
     steps = Steps(job_file, (*BASE, plan), 3)
@@ -52,6 +53,7 @@ DROPOUT = "model.args={layers=2, width=16, heads=2, dropout=0.2}"
 
 
 @pytest.mark.parametrize("plan", [PLANS[0], PLANS[1], PLANS[3], ABA], ids=["1f1b", "gpipe", "zero-bubble", "aba"])
+@pytest.mark.quick(cases=1)
 def test_equal_to_the_bit_in_both_worlds(job_file: Path, crowd: Crowd, plan: str) -> None:
     steps = Steps(job_file, (*BASE, plan, DROPOUT, 'run.precision="float32"', "run.seed=1234"), 3)
     endings = crowd.run(steps, list(steps.plan().peers))

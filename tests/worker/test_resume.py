@@ -40,6 +40,7 @@ def digests(outcomes: dict[str, Outcome]) -> list[str]:
     "mixing", ['{name="all-reduce"}', '{name="gossip", topology="ring"}', '{name="none"}'], ids=["ar", "gossip", "none"]
 )
 @pytest.mark.parametrize("optimizer", ["accum-adamw", "adam", "sgd"])
+@pytest.mark.quick(cases=1)
 def test_cut_in_two_is_the_same_run(make_job: MakeJob, tmp_path: Path, mixing: str, optimizer: str) -> None:
     """Parameters, optimizer state in the middle of a window, mixing, data position and dropout all continue."""
     both = [*SHORT, f"mixing={mixing}", f"optimizer.name={optimizer!r}"]

@@ -7,9 +7,13 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
+import pytest
+
 from shoal.data import Drawn, Leases
 from shoal.plain import rebuilt
 from shoal.worker.standing import NEW, Course, Standing, Take, course, owed
+
+pytestmark = pytest.mark.quick
 
 SIZES = [100, 100, 100]
 SHARES = ((10, {"a": 2, "b": 2, "c": 2}),)

@@ -53,6 +53,7 @@ def test_disturbance_leaves_the_bits_alone(make_job: MakeJob, mixing: str) -> No
 
 @pytest.mark.parametrize("mixing", ["all-reduce", "direct-all-reduce"])
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
+@pytest.mark.quick
 def test_all_reduce_is_single_process_training_on_the_joined_batch(make_job: MakeJob, n: int, mixing: str) -> None:
     """Field case D13: the batch is global, so the number of workers does not change what is computed."""
     overrides = ["run.steps=8", 'run.precision="float64"', "model.args.dropout=0.0", 'optimizer.name="adamw"']
