@@ -302,12 +302,17 @@ class Experts:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Costs:
     """What one sample costs, and what an update costs per element; enough to give every computation a duration.
-    `memory_bytes` is the most that a device with the whole model holds, where that was measured."""
+    `memory_bytes` is the most that a device with the whole model holds, where that was measured; `smaller` has the
+    devices that hold less."""
 
     forward_flops: float
     backward_flops: float
     update_bytes_per_element: float = 32.0
     memory_bytes: float = 0.0
+    smaller: Mapping[str, float] = field(default_factory=dict)
+
+    def memory_of(self, device: str) -> float:
+        return self.smaller.get(device, self.memory_bytes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -436,7 +441,7 @@ class Plan:
     def digest(self) -> str:
         """Peers that were handed different plans must find out before the first exchange. What was measured of memory
         may differ."""
-        same = replace(self, costs=replace(self.costs, memory_bytes=0.0))
+        same = replace(self, costs=replace(self.costs, memory_bytes=0.0, smaller={}))
         return hashlib.sha256(same.to_json().encode()).hexdigest()[:16]
 
     def to_json(self) -> str:

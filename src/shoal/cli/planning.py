@@ -83,13 +83,14 @@ def plan(
         found = [_make(*load(job, each, cluster, workers), rehearse=rehearse, tell=tell) for each in asked]
     for made in found:
         if as_json:
-            typer.echo(json.dumps({"planner": made.planner, **plan_json(made.plan, made.cluster)}))
+            typer.echo(json.dumps({"planner": made.planner, **plan_json(made.plan, made.cluster), "notes": made.notes}))
             continue
         lines = plan_lines(made.plan, made.cluster)
         if made.plan.prediction is None:
             lines.append(f"no estimate: there is no formula for {made.job.mixing.name}; leave out --estimate")
         if made.usual_s is not None:
             lines += [bucket_line(made.plan, made.usual_s)]
+        lines += made.notes
         lines += remarks(made.before, made.job, made.cluster, made.plan)
         inputs = constants(made.plan, made.cluster) if explain else ()
         by = f": {made.plan.found_by}" if made.plan.found_by else ""
@@ -114,6 +115,7 @@ class _Made:
     cluster: Cluster
     plan: Plan
     usual_s: float | None = None
+    notes: tuple[str, ...] = ()
 
     @property
     def planner(self) -> str:
@@ -129,16 +131,17 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made
     from shoal.job import AUTO
     from shoal.launch.prepare import located
     from shoal.predict.buckets import USUAL, with_bucket
-    from shoal.predict.planners import predicted
+    from shoal.predict.planners import fitted, predicted
 
     def planned(job: Job) -> Plan:
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))
 
     job = settled(before, cluster, tell=tell)
-    made = _Made(before=before, job=job, cluster=cluster, plan=planned(job))
+    found = located(job, lambda: fitted(job, cluster, rehearse=rehearse))
+    made = _Made(before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes)
     if before.mixing.bucket != AUTO:
         return made
     with suppress(UserError):  # some mixings want more blocks than that
-        usual = planned(with_bucket(job, USUAL)).prediction
+        usual = planned(with_bucket(found.job, USUAL)).prediction
         made = replace(made, usual_s=usual and usual.step_s)
     return made

@@ -201,5 +201,6 @@ def _host(name: str, places: _Places, fastest: tuple[float, float], memory: floa
         up_bytes_per_s=(table and table.up) or fastest[0],
         down_bytes_per_s=(table and table.down) or fastest[1],
         memory_bytes=float((table and table.memory) or memory),
+        memory_assumed=not (table and table.memory),
         price_per_hour=table.price_per_hour if table else 0.0,
     )

@@ -58,7 +58,10 @@ class Device:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """A machine: its devices share its up- and downlink."""
+    """A machine: its devices share its up- and downlink, and its main memory.
+
+    `memory_assumed`: its memory is not known, and `memory_bytes` is the sum over its devices.
+    """
 
     name: str
     island: str
@@ -66,6 +69,7 @@ class Host:
     down_bytes_per_s: float
     memory_bytes: float
     price_per_hour: float = 0.0
+    memory_assumed: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

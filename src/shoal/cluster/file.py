@@ -120,7 +120,11 @@ class HostTable(_Table):
         default=None, gt=0, examples=["100 Mbps"], description="Its downlink (default: as fast as its fastest link)."
     )
     memory: ByteCount | None = Field(
-        default=None, gt=0, examples=["64 GiB"], description="Main memory (default: the sum over its devices)."
+        default=None,
+        gt=0,
+        examples=["64 GiB"],
+        description="Main memory, which its CPU devices and what its GPUs offload must fit into (default: unknown, so"
+        " that only each device's own limits apply).",
     )
     price_per_hour: PricePerHour = Field(default=0.0, ge=0, description='Its price in US dollars: "1.20 $/h".')
 

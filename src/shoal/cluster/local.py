@@ -76,6 +76,7 @@ def _cluster(
                 up_bytes_per_s=network.bandwidth_bytes_per_s,
                 down_bytes_per_s=network.bandwidth_bytes_per_s,
                 memory_bytes=sum(device.memory_bytes for device in devices if device.host == host),
+                memory_assumed=True,
             )
             for host in hosts
         },

@@ -131,7 +131,7 @@ def _host(host: Host) -> dict[str, Any]:
         "island": host.island,
         "up": BANDWIDTH.write(host.up_bytes_per_s),
         "down": BANDWIDTH.write(host.down_bytes_per_s),
-        "memory": BYTES.write(round(host.memory_bytes)),
+        **({} if host.memory_assumed else {"memory": BYTES.write(round(host.memory_bytes))}),
         "price_per_hour": PRICE_PER_HOUR.write(host.price_per_hour),
     }
 

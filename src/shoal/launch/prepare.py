@@ -4,16 +4,17 @@ worker starts."""
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypeVar
 
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.files import write_whole
 from shoal.job import Job
 from shoal.job.stored import load_stored, resumed
@@ -25,6 +26,7 @@ from shoal.state.checkpoint import committed
 from shoal.worker import RunFolder
 from shoal.worker.saving import refuse_to_resume
 
+T = TypeVar("T")
 World = Literal["processes", "virtual", "lab", "open"]
 """Runs of different worlds are kept apart, so that ``--resume`` never mistakes one for the other."""
 
@@ -109,7 +111,10 @@ def prepare(
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
         gpus = _gpus(cluster, taken, ours=not (seats or names) and _file(asked, cluster_file) is not None)
     job = settle(with_threads(asked, taken), cluster)
-    plan = located(job, lambda: planning.plan(job, cluster, judge=judge))
+    fitted = located(job, partial(planning.fit, job, cluster, judge=judge))
+    job, plan = fitted.job, fitted.plan
+    for note in fitted.notes:
+        warnings.warn(note, Notice, stacklevel=2)
     if seats and len(seats) != len(plan.peers):
         raise UserError(
             f"the plan uses {len(plan.peers)} of {len(seats)} devices",
@@ -243,7 +248,7 @@ def with_threads(job: Job, seats: Sequence[Seat]) -> Job:
     return job.model_copy(update={"run": job.run.model_copy(update={"threads": threads_each(seats)})})
 
 
-def located(job: Job, make: Callable[[], Plan]) -> Plan:
+def located(job: Job, make: Callable[[], T]) -> T:
     """What `make` makes; a planner's complaint about a key is pointed at the place in the job file."""
     try:
         return make()

@@ -6,6 +6,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from functools import cache
 from itertools import permutations
 
+from shoal.planners._memory import Memory
 from shoal.planners._protocol import Problem
 from shoal.planners._wires import Wires
 
@@ -45,13 +46,18 @@ class Alike:
 def _first_of_kind(problem: Problem) -> dict[str, str]:
     """Device → the first one that computes as fast, and has as much memory."""
     first: dict[Hashable, str] = {}
+    memory = Memory(problem.cluster, problem.overhead)
     measured = {device for _, device in problem.efficiency}
     return {
         device.name: first.setdefault(
             (
                 device.flops,
                 device.memory_bandwidth_bytes_per_s,
+                device.kind,
+                memory.room(device.name),
                 device.memory_bytes,
+                memory.room_below(device.name),
+                device.below_bandwidth_bytes_per_s,
                 device.name if device.name in measured else None,
             ),
             device.name,

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 
-from shoal.planners._check import check
+from shoal.planners._check import check, check_memory
+from shoal.planners._memory import Memory
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._split import over
 
@@ -34,5 +35,6 @@ def checked(problem: Problem, draft: Draft, score: Callable[[Draft], Score]) -> 
     """
     graph = over(problem, draft.splits).graph
     check(graph, problem.cluster, draft, batch=problem.batch, memory={})
-    check(graph, problem.cluster, draft, batch=problem.batch, memory=score(draft).memory)
+    found = score(draft)
+    check_memory(Memory(problem.cluster, problem.overhead), found.memory, found.stays)
     return draft

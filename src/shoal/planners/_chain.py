@@ -148,7 +148,12 @@ class Chain:
 
     def _kept(self, take: Take, largest: Bytes, peak: Bytes) -> Kept[Bytes]:
         saved, fixed, deferred = (take(self.sums[f"{kind}_bytes"]) for kind in ("saved", "saved_fixed", "deferred"))
+        saved, fixed, deferred, peak = map(self.padded, (saved, fixed, deferred, peak))
         return Kept(state=self._state(take), largest=largest, saved=saved, fixed=fixed, deferred=deferred, peak=peak)
+
+    def padded(self, activations: Any) -> Any:
+        """Bytes of activations with the allocator's slack."""
+        return activations * (1.0 + self.problem.overhead.slack)
 
     def handed(self, samples: float) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """What every run of layers is handed and hands out; row i, column j is of layers [i, j). In bytes: `inputs` and

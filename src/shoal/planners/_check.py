@@ -9,15 +9,24 @@ from shoal.cluster import Cluster
 from shoal.errors import UserError
 from shoal.graph import OpGraph
 from shoal.planners._fit import Stay
-from shoal.planners._memory import Memory
+from shoal.planners._memory import Memory, Shortage
 from shoal.planners._protocol import Draft, Stage
-from shoal.units import show_bytes
+from shoal.text import size
 
 KEY = "plan"
 
 
 class DoesNotFit(UserError):
-    """A device or a host would hold more than it has."""
+    """A device or a host would hold more than it has.
+
+    Args:
+        shortage: the largest one.
+        memory: of all devices, as in `Score`.
+    """
+
+    def __init__(self, problem: str, *, mend: str, shortage: Shortage, memory: Mapping[str, float]) -> None:
+        super().__init__(problem, key=KEY, mend=mend)
+        self.shortage, self.memory = shortage, memory
 
 
 def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory: Mapping[str, float]) -> None:
@@ -43,45 +52,30 @@ def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory:
         _check_layers(graph, stages, n)
         _check_order(graph, stages, n)
         _check_links(graph, cluster, stages)
-    check_memory(cluster, memory, TOO_SMALL if graph.whole else FEWER)
+    check_memory(Memory(cluster), memory)
 
 
-FEWER = "give it fewer layers, take smaller micro-batches, turn on recompute, or add devices"
-TOO_SMALL = 'take smaller micro-batches, or cut the model: plan.name = "op-fence"'
-
-
-def check_memory(cluster: Cluster, memory: Mapping[str, float], mend: str) -> None:
-    """No device holds more than it can, and no host more than its main memory, which its CPU devices share.
+def check_memory(limits: Memory, memory: Mapping[str, float], stays: Mapping[str, Stay] | None = None) -> None:
+    """No device, host or level below a device holds more than it can. `memory` and `stays` are as in `Score`.
 
     Raises:
-        DoesNotFit: names the device or host that lacks most.
+        DoesNotFit: names the one that lacks most; a device, if any does.
     """
-    found = Memory(cluster).shortages(memory)
+    found = limits.shortages(memory, stays)
     if not found:
         return
-    worst = max(sorted(found, key=lambda each: each.name), key=lambda each: each.lacking)
-    where = "" if worst.what == "device" else f" together, on its devices {', '.join(worst.devices)},"
-    raise DoesNotFit(
-        f"{worst.what} {worst.name!r} would hold {show_bytes(worst.held)}{where} and has {show_bytes(worst.has)}",
-        key=KEY,
-        mend=mend,
-    )
-
-
-def check_below(cluster: Cluster, stays: Mapping[str, Stay]) -> None:
-    """What does not fit on a device fits below it.
-
-    Raises:
-        DoesNotFit: names the device.
-    """
-    for name, stay in stays.items():
-        if stay.beneath > (has := cluster.device(name).below_bytes):
-            raise DoesNotFit(
-                f"{show_bytes(stay.beneath)} would have to live below device {name!r}, where there are"
-                f" {show_bytes(has)}",
-                key=KEY,
-                mend="if there is more, say so in the cluster file: below, for this device; else add devices",
-            )
+    worst = max(sorted(found, key=lambda each: each.name), key=lambda each: (each.what == "device", each.lacking))
+    held, has, devices = size(worst.held), size(worst.has), ", ".join(worst.devices)
+    if worst.what == "below":
+        problem = f"{held} would have to live below device {worst.name!r}, where there are {has}"
+    elif worst.what == "device":
+        problem = f"device {worst.name!r} would hold {held} and has {has}"
+    elif worst.offloaded:
+        problem = f"host {worst.name!r} would hold {held} with what is offloaded from {devices}, and has {has}"
+    else:
+        problem = f"host {worst.name!r} would hold {held} together, on its devices {devices}, and has {has}"
+    mend = "give it fewer layers, take smaller micro-batches, turn on recompute, or add devices"
+    raise DoesNotFit(problem, mend=mend, shortage=worst, memory=memory)
 
 
 def _check_shares(draft: Draft, batch: int, *, least: int) -> None:

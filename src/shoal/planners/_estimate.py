@@ -63,7 +63,7 @@ class Estimator:
         self.chain = Chain(problem)
         self.wires = Wires(problem.cluster)
         self.alike = Alike(problem, self.wires)
-        self.memory, self.teams = Memory(problem.cluster), Teams(self.chain, self.wires)
+        self.memory, self.teams = Memory(problem.cluster, problem.overhead), Teams(self.chain, self.wires)
         self.parts = Parts(self.teams, self.alike, self.memory)
         self._exchange = lru_cache(32)(partial(exchange, self.teams))
         self._over = cache(lambda splits, schedule: Estimator(over(problem, splits, schedule)))
@@ -97,13 +97,15 @@ class Estimator:
         more = self._exchange(Draft(routes=alike, micro=1, factors=draft.factors))
         below = {device for device, stay in passes.stays.items() if stay.blocks_below}
         memory = {d: n if d in below else n + more.memory.get(d, 0.0) for d, n in passes.memory.items()}
+        memory = {device: nbytes + self.memory.runtime[device] for device, nbytes in memory.items()}
+        shortages = self.memory.shortages(memory, passes.stays)
         return replace(
             passes,
             step_s=passes.step_s + more.step_s,
             send_s={d: s + more.send_s.get(d, 0.0) for d, s in passes.send_s.items()},
             sent_bytes={d: n + more.sent_bytes.get(d, 0.0) for d, n in passes.sent_bytes.items()},
             memory=memory,
-            overfull=tuple(sorted({name for each in self.memory.shortages(memory) for name in each.devices})),
+            overfull=tuple(sorted({name for each in shortages for name in each.devices})),
         )
 
     def _held(self, draft: Draft, routes: Sequence[RouteScore]) -> Loads:
@@ -221,7 +223,7 @@ class Estimator:
                 keeps = occupancy(schedule, at, traffic.returning, count, team=bool(stage.others))
                 handed = traffic.inputs[at], traffic.borders[at]
                 most_held = most(part.kept, *handed, keeps, recompute=recompute, micro=micro, share=share)
-                held[stage.device] += float(most_held) - recompute * self.problem.forgotten_bytes
+                held[stage.device] += float(most_held) - recompute * self.chain.padded(self.problem.forgotten_bytes)
             return held
         teams = tuple(stage.team for stage in stages)
         devices = Stages((stage.device for stage in stages), traffic.readers, traffic.returning, teams)
@@ -268,6 +270,7 @@ class Estimator:
                 count=share / micro,
                 flying=max(in_flight(problem.schedule, at, traffic.readers, count) for at in own),
                 arriving=arriving[name],
+                copies=sum(traffic.copies[at] for at in own),
             )
         return found
 

@@ -132,14 +132,14 @@ class Fences:
     def _fits(self, team: Team, keeps: Occupancy, share: int, micro: int) -> np.ndarray:
         """Of every run of layers: can the team hold it?"""
         if len(team) == 1:
-            return self._most(keeps, share, micro) <= self.problem.cluster.device(team[0]).memory_bytes
+            return self._most(keeps, share, micro) <= self.estimator.memory.capacity(team[0])
         return self._team_fits(self._like(team), keeps, share, micro)
 
     def _make_team_fits(self, team: Team, keeps: Occupancy, share: int, micro: int) -> np.ndarray:
         handed, fits = self._handed(micro), ~self.costs.impossible
         for kept, name in zip(self.estimator.teams.kept(team, runs, self.costs.kept), team, strict=True):
             held = self._count_most(keeps, share, micro, kept, handed)
-            fits = fits & (held <= self.problem.cluster.device(name).memory_bytes)
+            fits = fits & (held <= self.estimator.memory.capacity(name))
             handed = tuple(np.zeros_like(nbytes) for nbytes in handed)  # the first one alone is handed values
         return fits[self._here]
 

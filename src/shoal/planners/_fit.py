@@ -20,7 +20,7 @@ AUTO = "auto"
 """`Problem.memory`: what is cheapest, device by device."""
 
 FILLED = 0.9
-"""Up to this share of a device's memory what is left is given away: what a process itself takes is not counted."""
+"""Up to this share of a device's memory what is left is given away; the rest is a safety margin."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +57,7 @@ class Hold:
         arriving: of these, what arrives for its blocks.
         flying: micro-batches that wait for their backward pass, at most.
         updated: bytes that an update reads and writes.
+        pinned: of `held`, bytes that are not in `parts` and cannot be offloaded.
     """
 
     parts: tuple[tuple[Part, ...], ...]
@@ -65,6 +66,7 @@ class Hold:
     flying: int
     updated: float
     recompute: bool = False
+    pinned: float = 0.0
 
 
 def cheapest(
@@ -133,10 +135,12 @@ def _stay(device: Device, hold: Hold, chosen: Chosen) -> Stay:
     least, all_ = (memory.cost(each, parts, flying=hold.flying) for each in (chosen, "resident"))
     times = memory.times(made.streams(parts), hold.parts, there)
     slower = 1.0 / there.update - 1.0 / device.memory_bandwidth_bytes_per_s
+    # `parts` count the activations of all stages at once, which may be more than the schedule ever holds
+    saving = min(all_.device_bytes, hold.held - hold.arriving - hold.pinned) - least.device_bytes
     return Stay(
         memory=chosen,
         recompute=hold.recompute,
-        held=hold.held - made.updates_below * hold.arriving + least.device_bytes - all_.device_bytes,
+        held=hold.held - made.updates_below * hold.arriving - (0.0 if least == all_ else saving),
         beneath=least.below_bytes,
         forward=times.forward,
         backward=times.backward,

@@ -81,14 +81,18 @@ class Parts:
         count: float,
         flying: int,
         arriving: float,
+        copies: float,
     ) -> Stay:
         """Where the tensors of a device are that computes these stages alone.
 
         Args:
             held: for each of `recomputing` the most that it holds if everything is on it, but for what is `arriving`.
             count, flying: its micro-batches of a step, and those that wait for their backward pass at most.
+            copies: bytes of other stages' parameters that it holds.
         """
         problem, name = self.problem, own[0].device
+        layers = [problem.graph.layers[k] for stage in own for k in stage.layers]
+        working = self.chain.padded(micro * max(layer.peak_bytes - layer.saved_bytes for layer in layers))
         holds = [
             Hold(
                 parts=tuple(self._pieces(stage, micro, recompute=recompute) for stage in own),
@@ -97,10 +101,11 @@ class Parts:
                 flying=1 if recompute else flying,
                 updated=UPDATE_BYTES_PER_ELEMENT * sum(map(self.elements, own)),
                 recompute=recompute,
+                pinned=copies + working + max(layer.largest_bytes for layer in layers),
             )
             for recompute, nbytes in held.items()
         ]
-        device = problem.cluster.device(name)
+        device = replace(problem.cluster.device(name), below_bytes=self.memory.room_below(name))
         stay = cheapest(device, self.memory.room(name), holds, count, problem.memory, problem.refuses)
         return replace(stay, held=stay.held - (0.0 if stay.blocks_below else arriving))
 
@@ -115,7 +120,7 @@ class Parts:
             return tuple(
                 replace(
                     part,
-                    saved=part.saved * kept,
+                    saved=self.chain.padded(part.saved * kept),
                     forward_s=part.forward_s * forward,
                     backward_s=part.backward_s * backward,
                 )
@@ -130,7 +135,7 @@ class Parts:
                 state=layer.trainable_numel * self.problem.state_bytes_per_element
                 + layer.parameter_bytes
                 - self.chain.trained_bytes[k],
-                saved=micro * layer.saved_bytes + layer.saved_fixed_bytes,
+                saved=self.chain.padded(micro * layer.saved_bytes + layer.saved_fixed_bytes),
                 forward_s=forward * layer.flops / total,
                 backward_s=backward * layer.flops / total,
                 unit=0 if recompute else None,

@@ -249,7 +249,7 @@ class Placing:
             largest, held, room = (
                 make(),
                 list[tuple[int, float]](),
-                self.problem.cluster.device(self.devices[d]).memory_bytes,
+                self.estimator.memory.capacity(self.devices[d]),
             )
             for u in self.numbers:
                 kept = self.parts[u, d].kept

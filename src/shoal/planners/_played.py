@@ -62,22 +62,34 @@ class _Step:
         """As `Parts.stay` asks for it."""
         kept = {at: self.parts.part(stage).kept for at, stage in self.own[device].items()}
         mine = [(route, each) for route, each in zip(self.routes, self.traffic, strict=True) if device in route]
-        inputs, borders, copies = self.traffic[0].inputs, [0.0] * len(self.routes[0]), 0.0
+        inputs, borders, copies = self.traffic[0].inputs, [0.0] * len(self.routes[0]), self._copies(device)
         for at in kept:
             borders[at] = max(each.borders[at] for route, each in mine if route[at] == device)
-            copies += max(each.copies[at] for route, each in mine if route[at] == device)
         order = self.orders[device]
         return {
             again: copies + most_by_order(order, kept, inputs, borders, recompute=again, micro=self.micro)
             for again in self.parts.recomputing
         }
 
+    def _copies(self, device: str) -> float:
+        """Bytes of other devices' parameters that it holds."""
+        routes = list(zip(self.routes, self.traffic, strict=True))
+        return sum(max(each.copies[at] for route, each in routes if route[at] == device) for at in self.own[device])
+
     def _stay(self, device: str, held: Mapping[bool, float]) -> Stay:
         own, order = self.own[device], self.orders[device]
         count = sum(action.kind == "F" for action in order) / len(own)
         change = {"F": 1, "B": -1, "I": -1, "W": 0}
         flying = min(max(accumulate(change[a.kind] for a in order if a.stage == at)) for at in own)
-        return self.parts.stay([*own.values()], held, micro=self.micro, count=count, flying=flying, arriving=0.0)
+        return self.parts.stay(
+            [*own.values()],
+            held,
+            micro=self.micro,
+            count=count,
+            flying=flying,
+            arriving=0.0,
+            copies=self._copies(device),
+        )
 
     def _seconds(self, device: str, stay: Stay | None) -> dict[tuple[str, int], float]:
         """(Kind of action, stage) → seconds for a sample."""

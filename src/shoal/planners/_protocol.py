@@ -14,6 +14,7 @@ from shoal.graph.opgraph import LinearMap
 from shoal.plan import Experts, Page
 from shoal.planners._cases import Case
 from shoal.planners._fit import Stay
+from shoal.planners._overhead import Overhead
 from shoal.registry import Chosen
 
 Link = tuple[str, str]
@@ -71,6 +72,7 @@ class Problem:
         sharded: what of `state_bytes_per_element` those who hold the same parameters share out.
         linear: the maps whose gradients may travel as their factors.
         experience: what planners came to in the user's own runs and rehearsals.
+        overhead: the memory that a worker needs in addition to its tensors.
     """
 
     graph: OpGraph
@@ -95,6 +97,7 @@ class Problem:
     sharded: Sharded = field(default_factory=Sharded)
     linear: tuple[LinearMap, ...] = ()
     experience: tuple[Case, ...] = ()
+    overhead: Overhead = field(default_factory=Overhead)
 
     @property
     def codecs_see_names(self) -> bool:
@@ -156,7 +159,8 @@ class Draft:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Score:
-    """What a draft would come to. `memory` is the most that each device holds; `overfull` the devices that cannot.
+    """What a draft would come to. `memory` is each device's peak, with `Problem.overhead`; `overfull` are the devices
+    that exceed a limit: their own, their host's, or that of the level below them.
 
     `stays` says where the tensors of a device are, unless everything is on it.
     """

@@ -88,7 +88,7 @@ class Search:
         return self.weigh(self.estimator.together(state.draft, routes))
 
     def weigh(self, score: Score) -> Cost:
-        lacking = sum(each.lacking for each in self.estimator.memory.shortages(score.memory))
+        lacking = sum(each.lacking for each in self.estimator.memory.shortages(score.memory, score.stays))
         return lacking, score.step_s
 
     def begin(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from torch import nn
@@ -11,6 +11,7 @@ from shoal.cluster import Cluster
 from shoal.errors import UserError
 from shoal.models.mixture import Mixture
 from shoal.plan import ExpertLayer, Experts
+from shoal.planners._protocol import Draft, Problem
 
 
 def spread(experts: Experts, model: nn.Module, cluster: Cluster) -> Experts:
@@ -48,6 +49,19 @@ def spread(experts: Experts, model: nn.Module, cluster: Cluster) -> Experts:
 def elsewhere(model: nn.Module, devices: int) -> int:
     """Parameters of experts that one of so many devices does without."""
     return sum(_numel(layer) for _, layer in _layers(model)) * (devices - 1) // devices
+
+
+def with_experts(problem: Problem, draft: Draft, experts: Experts, memory: Mapping[str, float]) -> dict[str, float]:
+    """`memory`, estimated for equal shares of the experts and one micro-batch at a time, for the experts that each
+    device really holds and the micro-batches that it has in flight."""
+    equal = sum(layer.numel * len(layer.homes) for layer in experts.layers) / len(problem.cluster.peers)
+    passing = problem.graph.layers[0].saved_fixed_bytes * (1.0 + problem.overhead.slack)
+    found = {}
+    for share, (stage,) in draft.routes:
+        own = sum(layer.numel * layer.homes.count(stage.device) for layer in experts.layers)
+        more = min(experts.ahead, -(-share // draft.micro)) - 1
+        found[stage.device] = memory[stage.device] + (own - equal) * problem.state_bytes_per_element + more * passing
+    return found
 
 
 def _layers(model: nn.Module) -> Iterator[tuple[str, Mixture]]:

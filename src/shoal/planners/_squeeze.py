@@ -38,7 +38,7 @@ def squeezed(fences: Fences, share: int, micro: int) -> Iterator[tuple[tuple[str
 
 
 def _pipeline(fences: Fences, depth: int, share: int, micro: int) -> tuple[list[int], tuple[int, ...]] | None:
-    room = [fences.problem.cluster.device(name).memory_bytes for name in fences.problem.cluster.peers]
+    room = [fences.estimator.memory.capacity(name) for name in fences.problem.cluster.peers]
     start = np.arange(fences.chain.count + 1) == 0
     sizes: list[dict[Set, Ends]] = [{frozenset(): start}]
     fits: list[list[np.ndarray]] = []

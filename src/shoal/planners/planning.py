@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -18,17 +19,21 @@ from shoal.graph.slicing import sliced
 from shoal.ingredients import Ingredients
 from shoal.job import AUTO, Job
 from shoal.plan import BlockSpec, Costs, Load, Plan, Prediction, Segment
-from shoal.planners import _late, _profile, data_parallel, sync
+from shoal.planners import _fitting, _late, _profile, data_parallel, sync
+from shoal.planners._alone import faster_alone
 from shoal.planners._assemble import routes_of
 from shoal.planners._blocks import blocks_of, in_blocks, with_pages
 from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
-from shoal.planners._check import DoesNotFit, check, check_below
+from shoal.planners._check import DoesNotFit, check, check_memory
 from shoal.planners._durations import durations, whole
 from shoal.planners._estimate import Estimator
+from shoal.planners._memory import Memory
+from shoal.planners._overhead import overhead_of
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Draft, Problem, Score, Took
+from shoal.planners._refusal import explained
 from shoal.planners._split import over
-from shoal.planners._spread import elsewhere, spread
+from shoal.planners._spread import elsewhere, spread, with_experts
 from shoal.planners._teams import as_run
 from shoal.registry import Chosen
 from shoal.streaming import refusal
@@ -38,6 +43,15 @@ if TYPE_CHECKING:
 
 Judge = Callable[[Job, Cluster, Plan], Plan]
 """Gives a plan a prediction."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fitted:
+    """A plan, the job that it is for, and lines for the user about what was chosen and what would be faster."""
+
+    job: Job
+    plan: Plan
+    notes: tuple[str, ...] = ()
 
 
 def plan(job: Job, cluster: Cluster, *, loaded: Ingredients | None = None, judge: Judge | None = None) -> Plan:
@@ -50,22 +64,76 @@ def plan(job: Job, cluster: Cluster, *, loaded: Ingredients | None = None, judge
     Raises:
         UserError: there is none, the model cannot be captured, or ingredients cannot be used.
     """
-    whole, spreads = _says(job, "whole"), _says(job, "spreads")
-    sync.check(job, whole=whole)
-    for kind in {device.kind for device in cluster.devices} if job.memory.name != AUTO else ():
-        if (refused := refusal(job, job.memory.chosen, kind)) is not None:
-            raise refused
-    pose_it = partial(_pose_whole if whole else _pose_cut, job, cluster)
-    seen, problem = ingredients.look(job, pose_it) if loaded is None else pose_it(loaded)
-    problem = replace(problem, sharded=sharded(job, seen.model))
-    judge = None if whole else judge
-    try:
-        made = _best(job, problem, seen.model, judge)
-    except DoesNotFit:
-        if problem.memory != "resident" or job.memory.name != AUTO or spreads:
-            raise
-        made = _best(job, _with_memory(job, cluster, seen, problem, AUTO), seen.model, judge)
-    return replace(made, tokens_per_sample=seen.corpus.tokens_per_sample)
+    return _Attempts(job, cluster, loaded, judge).first_to_fit([job], [job])[1]
+
+
+def fit(job: Job, cluster: Cluster, *, judge: Judge | None = None) -> Fitted:
+    """As `plan`, but ``batch.micro`` and ``plan.recompute`` are chosen to fit into memory if `job` does not set them.
+    Offloading is the last resort."""
+    attempts = _Attempts(job, cluster, None, judge)
+    sizes = _fitting.smaller(job, attempts.loaded.model, _micro(job, cluster) if attempts.whole else job.batch.micro)
+    again = [] if attempts.spreads else [each for size in sizes for each in _fitting.checkpointed(size)]
+    found, made = attempts.first_to_fit([*sizes, *again], sizes)
+    return Fitted(found, made, (*_fitting.chosen(job, found), *faster_alone(attempts.posed(found), made)))
+
+
+class _Attempts:
+    """Plans of one job with different memory settings; the model is built once."""
+
+    def __init__(self, job: Job, cluster: Cluster, loaded: Ingredients | None, judge: Judge | None) -> None:
+        self.whole, self.spreads = _says(job, "whole"), _says(job, "spreads")
+        sync.check(job, whole=self.whole)
+        for kind in {device.kind for device in cluster.devices} if job.memory.name != AUTO else ():
+            if (refused := refusal(job, job.memory.chosen, kind)) is not None:
+                raise refused
+        self._job, self._cluster, self._judge = job, cluster, None if self.whole else judge
+        self._pose = _pose_whole if self.whole else _pose_cut
+        pose_it = partial(self._pose, job, cluster)
+        seen, problem = ingredients.look(job, pose_it) if loaded is None else pose_it(loaded)
+        self.loaded = replace(seen, most_flops=math.inf)
+        self._workers = {"sharded": sharded(job, seen.model), "overhead": overhead_of(job, seen.model)}
+        self._known = {(job.batch.micro, job.plan.recompute): replace(problem, **self._workers)}
+
+    def posed(self, job: Job) -> Problem:
+        key = job.batch.micro, job.plan.recompute
+        if key not in self._known:
+            self._known[key] = replace(self._pose(job, self._cluster, self.loaded)[1], **self._workers)
+        return self._known[key]
+
+    def first_to_fit(self, jobs: Sequence[Job], offloading: Sequence[Job]) -> tuple[Job, Plan]:
+        """The first of `jobs` that has a plan; else, if memory is left to "auto", the first of `offloading`.
+
+        Raises:
+            UserError: none has; a refusal for memory is that of the most frugal one.
+        """
+        if self._job.memory.name != AUTO or self.spreads:
+            offloading = ()
+        refused = None
+        for job, problem in self._worth_trying(jobs, offloading):
+            try:
+                made = _best(job, problem, self.loaded.model, self._judge)
+            except DoesNotFit as error:
+                refused = error, job, problem
+            else:
+                return job, replace(made, tokens_per_sample=self.loaded.corpus.tokens_per_sample)
+        assert refused is not None
+        raise explained(*refused)
+
+    def _worth_trying(self, jobs: Sequence[Job], offloading: Sequence[Job]) -> Iterator[tuple[Job, Problem]]:
+        """The last one always is: if nothing fits, it tells how much is lacking."""
+        possible = _fitting.state_fits(self.posed(self._job))
+        for job in jobs:
+            last = job is jobs[-1] and not offloading
+            if last or (possible and (job is jobs[0] or self._may_fit(job, jobs))):
+                yield job, self.posed(job)
+        possible = bool(offloading) and _fitting.state_fits(replace(self.posed(self._job), memory=AUTO))
+        for job in offloading if possible else offloading[-1:]:
+            yield job, _with_memory(job, self._cluster, self.loaded, self.posed(job), AUTO)
+
+    def _may_fit(self, job: Job, jobs: Sequence[Job]) -> bool:
+        largest = next(each for each in jobs if each.plan.recompute == job.plan.recompute)
+        samples = _micro(largest, self._cluster) if self.whole else largest.batch.micro
+        return _fitting.may_fit(replace(self.posed(largest), micro=samples), min(samples, job.batch.micro))
 
 
 def _says(job: Job, what: str) -> bool:
@@ -168,14 +236,15 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
     Raises:
         UserError: that cannot be done.
     """
-    return ingredients.look(job, partial(_pose_cut, job, cluster))[1]
+    loaded, problem = ingredients.look(job, partial(_pose_cut, job, cluster))
+    return replace(problem, overhead=overhead_of(job, loaded.model))
 
 
 def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
     captured = ingredients.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
     problem = pose(job, cluster, captured)
-    return loaded, problem if job.memory.name == AUTO else replace(problem, memory=job.memory.chosen)
+    return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
 
 
 def _largest_id(loaded: Ingredients) -> int:
@@ -277,9 +346,11 @@ def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: 
     graph, cluster, digest = problem.graph, problem.cluster, ingredients.model_digest(model)
     if graph.splits:
         model = sliced(model, [name for op in graph.ops for name in op.parameters])
-    check(graph, cluster, draft, batch=problem.batch, memory=score.memory)
-    check_below(cluster, score.stays)
+    check(graph, cluster, draft, batch=problem.batch, memory={})
     experts = None if draft.experts is None else spread(draft.experts, model, cluster)
+    memory = score.memory if experts is None else with_experts(problem, draft, experts, score.memory)
+    check_memory(Memory(cluster, problem.overhead), memory, score.stays)
+    most = max(memory.values()) if graph.whole else 0.0
     routes, blocks = in_blocks(job, routes_of(problem, draft, score.stays), graph, model, experts, draft.factors)
     if score.stays:
         routes = tuple(with_pages(problem, route, blocks, model) for route in routes)
@@ -293,7 +364,8 @@ def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: 
         costs=Costs(
             forward_flops=sum(layer.forward_flops for layer in graph.layers),
             backward_flops=sum(layer.backward_flops for layer in graph.layers),
-            memory_bytes=max(score.memory.values()) if graph.whole else 0.0,
+            memory_bytes=most,
+            smaller={device: nbytes for device, nbytes in sorted(memory.items()) if nbytes < most},
         ),
         model_digest=digest,
         experts=experts,

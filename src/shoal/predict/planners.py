@@ -96,7 +96,17 @@ def predicted(job: Job, cluster: Cluster, *, rehearse: bool = True) -> Plan:
     Raises:
         UserError: there is no plan.
     """
-    plan = planning.plan(job, cluster, judge=judge if rehearse else None)
+    return with_prediction(job, cluster, planning.plan(job, cluster, judge=judge if rehearse else None), rehearse)
+
+
+def fitted(job: Job, cluster: Cluster, *, rehearse: bool = True) -> planning.Fitted:
+    """As `predicted`, with the memory settings that a run would choose."""
+    found = planning.fit(job, cluster, judge=judge if rehearse else None)
+    return replace(found, plan=with_prediction(found.job, cluster, found.plan, rehearse))
+
+
+def with_prediction(job: Job, cluster: Cluster, plan: Plan, rehearse: bool) -> Plan:
+    """`plan` with a prediction, unless it has one."""
     if plan.prediction is not None:
         return plan
     return (
@@ -146,12 +156,12 @@ def _planned_by(job: Job, name: str) -> Job:
     """The job's own planner keeps its options."""
     if name == job.plan.name:
         return job
-    table = job.plan.model_dump(exclude={*job.plan.extra}) | {"name": name}
+    table = job.plan.model_dump(exclude={*job.plan.extra}, exclude_unset=True) | {"name": name}
     return job.model_copy(update={"plan": type(job.plan).model_validate(table)})
 
 
 def _candidate(job: Job, cluster: Cluster, guess: Guess | None, *, rehearse: bool) -> Candidate:
-    plan = predicted(job, cluster, rehearse=rehearse)
+    plan = fitted(job, cluster, rehearse=rehearse).plan
     if (told := plan.prediction) is None:
         raise UserError(f"there is no formula for {job.mixing.name}", mend="leave out --estimate")
     return Candidate(

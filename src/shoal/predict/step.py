@@ -54,7 +54,7 @@ def step_time(job: Job, cluster: Cluster, plan: Plan, how: How, *, made: Formula
             compute_s=sum(work.micros[peer]),
             send_s=sending[peer],
             sent_bytes=sent[peer],
-            memory_bytes=plan.costs.memory_bytes,
+            memory_bytes=plan.costs.memory_of(peer),
         )
         for peer in work.peers
     }

@@ -49,7 +49,7 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan) -> Prediction:
             compute_s=sum(s.stop - s.start for s in computing) / steps,
             send_s=length(union((s.start, s.stop) for s in spans if s.lane == "send")) / steps,
             sent_bytes=sum(s.args["bytes"] for s in sent) / steps,
-            memory_bytes=estimated.memory_bytes if estimated else plan.costs.memory_bytes,
+            memory_bytes=estimated.memory_bytes if estimated else plan.costs.memory_of(peer),
         )
         if plan.pipelined:
             computed += [span for span in computing if span.start >= ends[-2]]
