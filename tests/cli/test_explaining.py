@@ -68,11 +68,19 @@ def test_a_slow_link_is_what_was_waited_for(shoal: Shoal, simulated: Callable[..
     assert "what would help most:\n1. slow link" in text and "0 % off" in text
 
 
-def test_links_that_were_faster_than_written_are_warned_of(shoal: Shoal, simulated: Callable[..., str]) -> None:
-    run, asked = simulated("100 Mbps"), ("--what-if", "device 0 at 2x")
-    assert "do not go by" not in shoal("explain", run, *asked).out
-    Path(run, "cluster.toml").write_text(CLUSTER.format(between="1 Mbps"))
-    assert "do not go by these gains" in shoal("explain", run, *asked).out
+@pytest.mark.parametrize(("real", "written"), [("100 Mbps", "1 Mbps"), ("2 Mbps", "100 Mbps")])
+def test_a_replay_has_the_links_that_the_run_had(
+    shoal: Shoal, simulated: Callable[..., str], real: str, written: str
+) -> None:
+    run, asked = simulated(real, "--set", "plan.name=even", "--set", "batch.micro=3"), ("--what-if", "device 0 at 2x")
+    truth = json.loads(shoal("explain", run, *asked, "--json").out)
+    Path(run, "cluster.toml").write_text(CLUSTER.format(between=written))
+    found = json.loads(shoal("explain", run, *asked, "--json").out)
+    assert (truth["links_measured"], found["links_measured"]) == (False, True)
+    assert found["replayed_s"] == pytest.approx(found["step_s"], rel=0.05)
+    assert found["what_if"][0]["step_s"] == pytest.approx(truth["what_if"][0]["step_s"], rel=0.05)
+    said = shoal("explain", run).out
+    assert "the speeds that the run had" in said and "do not go by" not in said
 
 
 def test_a_question_that_makes_no_sense_is_one_line(shoal: Shoal, simulated: Callable[..., str]) -> None:

@@ -14,6 +14,7 @@ from statistics import fmean
 from shoal.cluster import Cluster
 from shoal.explain.causes import graph_of
 from shoal.explain.handling import Handling
+from shoal.explain.links import with_measured_links
 from shoal.explain.recorded import Recorded, ends_of, mean_step
 from shoal.job import Job
 from shoal.plan import Plan
@@ -23,6 +24,8 @@ from shoal.world import Peer, Work
 from shoal.worlds.speed import Seconds
 
 FOREVER_S = 1e9
+EXPLAINED = 0.08
+"""A replay that is off by no more than this fraction confirms the links of the cluster file."""
 Key = tuple[str, str]
 """Lane and name of a computation."""
 
@@ -52,13 +55,26 @@ class Replayer:
         prepared = recorded.prepared
         self.as_it_was = Case(job=prepared.job, cluster=prepared.cluster, plan=prepared.plan)
         self._durations = {peer: self._of(peer) for peer in recorded.spans}
-        self._handling = Handling() if recorded.simulated else Handling.of(graph_of(recorded), prepared.cluster.seconds)
+        self._graph, self._handling = graph_of(recorded), Handling()
         self._sums: dict[tuple[Peer, Key], list[float]] = defaultdict(lambda: [0.0, 0.0])
         self._by_name: float | None = None
-        self.step_s = self(self.as_it_was)
+        self.step_s = self._replay_on(prepared.cluster)
         """Of a step of the run as it was, by the replay."""
+        self.links_measured = False
+        """Whether links are as the run's messages showed them, since the cluster file does not explain the run."""
+        if (off := abs(self.step_s - recorded.step_s)) > EXPLAINED * recorded.step_s:
+            step_s = self._replay_on(with_measured_links(prepared.cluster, self._graph.transfers))
+            self.links_measured = abs(step_s - recorded.step_s) < off
+            self.step_s = step_s if self.links_measured else self._replay_on(prepared.cluster)
         self.pace = {at: measured / predicted for at, (measured, predicted) in self._sums.items() if predicted}
         """(peer, (lane, name)) → how many times longer computations took than the cluster file says."""
+
+    def _replay_on(self, cluster: Cluster) -> float:
+        """Take `cluster` for that of the run; seconds of a step."""
+        self.as_it_was = replace(self.as_it_was, cluster=cluster)
+        self._handling = Handling() if self.recorded.simulated else Handling.of(self._graph, cluster.seconds)
+        self._sums.clear()
+        return self(self.as_it_was)
 
     def longer(self, peer: Peer, *, passes: bool) -> float:
         """How many times longer than by the cluster file the model's passes took, or else what is done to blocks; 1

@@ -46,6 +46,7 @@ class Explanation:
             only told how they spend their time.
         causes: what the pieces of `path` add up to in a step, the largest first.
         advice: what would help, the most first.
+        links_measured: the replay has the link speeds that the run's messages showed, not those of its cluster file.
     """
 
     folder: str
@@ -59,6 +60,7 @@ class Explanation:
     workers: Sequence[Worker]
     advice: Sequence[Advice]
     answers: Sequence[Answer]
+    links_measured: bool = False
 
     def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
@@ -69,6 +71,7 @@ class Explanation:
             "steps": {"first": self.steps[0], "last": self.steps[-1], "count": len(self.steps)},
             "step_s": self.step_s,
             "replayed_s": self.replayed_s,
+            "links_measured": self.links_measured,
             "clock_error_s": self.clock_error_s,
             "waited_for": [
                 {"kind": c.kind, "peer": c.peer, "to": c.target, "step_s": c.seconds, "share": c.seconds / seconds}
@@ -134,6 +137,7 @@ def explain(
         workers=workers_of(run, steps),
         advice=found,
         answers=answers,
+        links_measured=again is not None and again.links_measured,
     )
 
 

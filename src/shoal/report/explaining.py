@@ -14,8 +14,8 @@ SHOWN = 3
 LEAST = 0.01
 """Of a step; what took less is not told."""
 
-DOUBTFUL = 1.15
-"""A replay has the run's own computations: if it takes more than so many times as long, its links are wrong."""
+DOUBTFUL = 0.15
+"""A replay that is off by more than this fraction gets a warning."""
 
 
 def explanation_lines(found: Explanation) -> list[str]:
@@ -62,12 +62,12 @@ def _how_sure(found: Explanation) -> str:
     assert found.replayed_s is not None
     off = abs(found.replayed_s / found.step_s - 1.0)
     said = f"by running it again in virtual time; unchanged, that is {show_share(off)} off"
-    if found.replayed_s <= DOUBTFUL * found.step_s:
-        return said
-    return (
-        f"{said}\ndo not go by these gains: the run's links were faster than its cluster file says. `shoal probe` "
-        "measures links, and on one machine `shoal train --world lab` makes them as slow as they are written"
-    )
+    if found.links_measured:
+        said += (
+            "\nthe links were not as the cluster file says, so the replay has the speeds that the run had. `shoal "
+            "probe` measures links, and on one machine `shoal train --world lab` makes them as slow as they are written"
+        )
+    return said if off <= DOUBTFUL else f"{said}\ndo not go by these gains: the replay does not match the run"
 
 
 def cause_text(cause: Cause) -> str:
