@@ -26,7 +26,7 @@ from shoal.graph.layers import module_layers
 from shoal.imports import call, explained, resolve
 from shoal.job import Job
 from shoal.job.model import PRETRAINED
-from shoal.models import hugging_face, local, lora, weight_files
+from shoal.models import hugging_face, lean, local, lora, weight_files
 from shoal.models.compact import compact
 from shoal.models.losses import masked_token
 from shoal.models.trained import digests
@@ -186,6 +186,7 @@ def _begin(job: Job, corpus: data.Corpus, model: nn.Module) -> nn.Module:
             model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
     if job.model.local.wanted:
         _make_heads(job, corpus, model)
+    lean.apply(model, fused=job.model.pretrained is not None and job.model.kernels == "lean")
     return model
 
 

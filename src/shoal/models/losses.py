@@ -9,6 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from shoal.errors import UserError
+from shoal.models.lean.head import Logits, deferring
 
 _MASKED_PERCENT = 15
 IGNORE = -100
@@ -25,8 +26,9 @@ def next_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
             from one sample to another.
     """
     inputs, targets = batch[:2]
-    logits = logits_of(_apart(model, inputs, batch[2]) if len(batch) > 2 else model(inputs))
-    return _cross_entropy(logits.flatten(0, -2), targets.flatten())
+    with deferring(model):
+        logits = logits_of(_apart(model, inputs, batch[2]) if len(batch) > 2 else model(inputs))
+    return _of_tokens(logits, targets)
 
 
 def _apart(model: nn.Module, inputs: Tensor, positions: Tensor) -> Any:
@@ -59,9 +61,9 @@ def masked_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, T
     mixed = (inputs + 1) * 2_654_435_761 + (inputs.roll(1, 1) + 1) * 2_246_822_519 + place * 3_266_489_917
     chosen = (mixed >> 7) % 100 < _MASKED_PERCENT
     vocab = vocabulary(model)
-    logits = logits_of(model(inputs.masked_fill(chosen, vocab - 1)))
-    targets = inputs.masked_fill(~chosen, IGNORE)
-    return _cross_entropy(logits.flatten(0, -2), targets.flatten())
+    with deferring(model):
+        logits = logits_of(model(inputs.masked_fill(chosen, vocab - 1)))
+    return _of_tokens(logits, inputs.masked_fill(~chosen, IGNORE))
 
 
 def vocabulary(model: nn.Module) -> int:
@@ -77,9 +79,9 @@ def vocabulary(model: nn.Module) -> int:
     return size
 
 
-def logits_of(output: Tensor | Any) -> Tensor:
+def logits_of(output: Tensor | Any) -> Any:
     """What a model returned, if it is a tensor, or its `logits`, as Hugging Face's models have them."""
-    return output if isinstance(output, Tensor) else output.logits
+    return output if isinstance(output, Tensor | Logits) else output.logits
 
 
 def classification(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
@@ -115,6 +117,12 @@ def regression(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
     valid = ~targets.isnan()
     error = torch.where(valid, predictions - targets.where(valid, 0), 0)
     return error.square().sum(), valid.sum()
+
+
+def _of_tokens(logits: Tensor | Logits, targets: Tensor) -> tuple[Tensor, Tensor]:
+    if isinstance(logits, Logits) and not logits.is_computed:
+        return logits.cross_entropy(targets, IGNORE), (targets != IGNORE).sum()
+    return _cross_entropy(logits.flatten(0, -2), targets.flatten())
 
 
 def _cross_entropy(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional as F
-from torch.utils._pytree import tree_map_only
 
+from shoal.models.lazy import LazyTensor
 from shoal.models.quantize import BLOCK, dequantize
 
 CPU_TILE = 2**21
@@ -24,7 +24,7 @@ GPU_TILE = 2**25
 
 
 @dataclass(frozen=True, eq=False)
-class Stored:
+class Stored(LazyTensor):
     """A frozen matrix, or a stack of them, that a module's own code can use like a float32 tensor.
 
     Products and lookups read the stored form. Any other operation gets the whole tensor, widened.
@@ -102,11 +102,6 @@ class Stored:
         update = None if self.update is None else (self.update[0][k], self.update[1][k])
         return replace(self, size=self.size[1:], first=k * self.size[1], update=update)
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        return getattr(self.whole(), name)
-
     @classmethod
     def __torch_function__(
         cls, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -127,17 +122,7 @@ class Stored:
                 return weight.times(x, kwargs["offs"])
             if name == "embedding" and weight.scale is None and weight.update is None and not weight.flipped:
                 return F.embedding(x, weight.data, *args[2:], **kwargs).to(weight.dtype)
-        args, kwargs = tree_map_only(Stored, Stored.whole, (args, kwargs))
-        return func(*args, **(kwargs or {}))
-
-
-def _on_whole(name: str) -> Callable[..., Any]:
-    return lambda stored, *args: getattr(stored.whole(), name)(*args)
-
-
-for _name in ("add", "sub", "mul", "truediv", "matmul", "pow"):  # Python does not ask __getattr__ for operators
-    setattr(Stored, f"__{_name}__", _on_whole(f"__{_name}__"))
-    setattr(Stored, f"__r{_name}__", _on_whole(f"__r{_name}__"))
+        return super().__torch_function__(func, types, args, kwargs)
 
 
 def compute_dtype(x: Tensor) -> torch.dtype:
@@ -145,6 +130,11 @@ def compute_dtype(x: Tensor) -> torch.dtype:
     device = x.device.type
     lowered = torch.is_autocast_enabled(device) and x.dtype != torch.float64
     return torch.get_autocast_dtype(device) if lowered else x.dtype
+
+
+def accumulate(total: Tensor, left: Tensor, right: Tensor, factor: float = 1.0) -> Tensor:
+    """``total += factor * left @ right``, outside autograd. torch has no FLOP formula for ``addmm_``."""
+    return torch.addmm(total, left, right, alpha=factor, out=total)
 
 
 def multiply(x: Tensor, matrix: Stored) -> Tensor:
@@ -156,9 +146,9 @@ def multiply(x: Tensor, matrix: Stored) -> Tensor:
         y = x.new_zeros((*x.shape[:-1], matrix.shape[-1])) if y is None else y
         into = y.view(-1, y.shape[-1])
         if matrix.flipped:
-            into[:, rows].addmm_(flat, tile.T)
+            torch.mm(flat, tile.T, out=into[:, rows])
         else:
-            into.addmm_(flat[:, rows], tile)
+            accumulate(into, flat[:, rows], tile)
     assert y is not None
     return y
 

@@ -17,4 +17,13 @@ def swap(module: nn.Module, mixin: type) -> None:
 @cache
 def _mixed(mixin: type, original: type) -> Any:
     """It keeps the original's name, by which transformers and peft recognise modules."""
-    return type(original.__name__, (mixin, original), {"__module__": original.__module__, "shoal_original": original})
+
+    def reduce(module: nn.Module, protocol: int) -> Any:  # pickle would look the class up by that name
+        return _blank, (mixin, original), module.__getstate__()
+
+    members = {"__module__": original.__module__, "__reduce_ex__": reduce, "shoal_original": original}
+    return type(original.__name__, (mixin, original), members)
+
+
+def _blank(mixin: type, original: type) -> nn.Module:
+    return object.__new__(_mixed(mixin, original))

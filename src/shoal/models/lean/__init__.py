@@ -1,0 +1,25 @@
+"""A faster training step that saves fewer activations, for models of the Hugging Face library.
+
+A module gets a fused forward pass only if it is shown to compute what the fused one does. It keeps its parameters and
+hooks, and runs its own forward pass under ``torch.export`` and wherever a condition of the fused one does not hold.
+"""
+
+from __future__ import annotations
+
+from torch import nn
+
+from shoal.models.lean import adapter, attention, gated, head, norm
+
+
+def apply(model: nn.Module, *, fused: bool = True) -> None:
+    """Change `model` in place.
+
+    Args:
+        fused: False only keeps attention on CUDA from storing its score matrices.
+    """
+    attention.install(model, by_segments=fused)
+    if fused:
+        head.install(model)
+        for module in model.modules():
+            for kernel in (adapter, gated, norm):
+                kernel.install(module)

@@ -1,0 +1,38 @@
+"""What the fused kernels ask before they run, and how they look at a module's own forward pass."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor, nn
+
+from shoal.models.compact import Matrix, is_linear, is_transposed
+from shoal.models.stored import Stored
+
+
+def is_observed(*modules: nn.Module) -> bool:
+    """Would somebody miss the call of one of them: a hook, or a replacement of its forward pass?"""
+    everywhere: Any = nn.modules.module
+    return bool(everywhere._global_forward_hooks or everywhere._global_forward_pre_hooks) or any(
+        m._forward_hooks or m._forward_pre_hooks or m._backward_hooks or m._backward_pre_hooks or "forward" in vars(m)
+        for m in modules
+    )
+
+
+def is_plain_linear(module: nn.Module) -> bool:
+    return is_linear(module) or type(module) is Matrix
+
+
+def weight_of(layer: Any) -> Stored:
+    """The present weight, [out, in], of a layer for which `is_plain_linear` held."""
+    if isinstance(layer, Matrix):
+        return layer.stored()
+    weight: Tensor = layer.weight
+    return Stored(weight, None, None, tuple(weight.shape), flipped=is_transposed(layer))
+
+
+def twin(module: nn.Module, **replaced: Any) -> Any:
+    """A shallow copy of `module` with some other attributes."""
+    made = object.__new__(type(module))
+    vars(made).update(vars(module), **replaced)
+    return made

@@ -1,0 +1,89 @@
+"""A frozen linear layer and its LoRA branch as one operator: each pass writes one full-size tensor."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.models.lean import gated
+from shoal.models.lean._common import is_observed, is_plain_linear, weight_of
+from shoal.models.stored import Stored, accumulate, compute_dtype, multiply
+from shoal.models.swapping import swap
+
+
+def install(module: Any) -> None:
+    """For peft's own linear layer around a layer that is known."""
+    kind = type(module)
+    if (kind.__module__, kind.__name__) == ("peft.tuners.lora.layer", "Linear") and is_plain_linear(module.base_layer):
+        swap(module, _Fused)
+
+
+class _Fused(nn.Module):
+    def forward(self: Any, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        name = None if args or kwargs or torch.compiler.is_exporting() else _only_adapter(self)
+        if name is None:
+            return super().forward(x, *args, **kwargs)
+        base, dropped = self.base_layer, self.lora_dropout[name](x)
+        a, b = self.lora_A[name].weight, self.lora_B[name].weight
+        branch = None if dropped is x else dropped
+        return _Adapted.apply(x, branch, a, b, weight_of(base), base.bias, self.scaling[name])  # type: ignore[return-value]
+
+
+def _only_adapter(layer: Any) -> str | None:
+    """Its name, if the layer adds one ordinary adapter to frozen weights."""
+    names, base = layer.active_adapters, layer.base_layer
+    if len(names) != 1 or layer.disable_adapters or layer.merged or layer.lora_variant or names[0] not in layer.lora_A:
+        return None
+    a, b = layer.lora_A[names[0]], layer.lora_B[names[0]]
+    trained = base.weight.requires_grad or (base.bias is not None and base.bias.requires_grad)
+    ordinary = type(a) is type(b) is nn.Linear and b.bias is None and is_plain_linear(base)
+    return names[0] if ordinary and not trained and not is_observed(base, a, b) else None
+
+
+class _Adapted(torch.autograd.Function):
+    """x·Wᵀ + bias + scaling · branch·Aᵀ·Bᵀ, where `branch` is x after dropout, or None for x itself."""
+
+    shoal_exact = True
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        x: Tensor,
+        branch: Tensor | None,
+        a: Tensor,
+        b: Tensor,
+        weight: Stored,
+        bias: Tensor | None,
+        scaling: float,
+    ) -> Tensor:
+        dtype, read = compute_dtype(x), x if branch is None else branch
+        cast = x.to(dtype)
+        low = (cast if branch is None else branch.to(dtype)).reshape(-1, x.shape[-1]) @ a.to(dtype).T
+        y = multiply(cast, weight.T)
+        accumulate(y.view(-1, y.shape[-1]), low, b.to(dtype).T, scaling)
+        ctx.layout, ctx.scaling = {"size": weight.size, "flipped": weight.flipped}, scaling
+        ctx.dropped, ctx.shape = branch is not None, x.shape
+        ctx.remake, sources = gated.recipe(read) if ctx.needs_input_grad[2] else (None, ())
+        ctx.save_for_backward(a, b, low, weight.data, weight.scale, weight.levels, *sources)
+        return y if bias is None else y.add_(bias.to(dtype))
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
+        a, b, low, data, scale, levels, *sources = ctx.saved_tensors
+        dtype, needs = low.dtype, ctx.needs_input_grad
+        dy = gradients[0].reshape(len(low), -1).to(dtype)
+        dlow = (dy @ b.to(dtype)).mul_(ctx.scaling)
+        dx = dbranch = da = db = None
+        if needs[2]:
+            da = dlow.T @ ctx.remake(*sources).reshape(len(low), -1).to(dtype)
+        if needs[3]:
+            db = ((low * ctx.scaling).T @ dy).T
+        if needs[1]:
+            dbranch = (dlow @ a.to(dtype)).view(ctx.shape)
+        if needs[0]:
+            dx = multiply(dy, Stored(data, scale, levels, **ctx.layout))
+            dx = (dx if ctx.dropped else accumulate(dx, dlow, a.to(dtype))).view(ctx.shape)
+        return dx, dbranch, da, db, None, None, None

@@ -1,0 +1,109 @@
+"""Attention that avoids the slow paths of ``scaled_dot_product_attention``.
+
+Samples packed into one window come with a block-diagonal mask. A CPU would compute every masked score, so each sample
+is attended on its own instead. On CUDA only the 16-bit flash kernel shares keys among query heads; the other choice is
+the math kernel, which stores all scores, so the keys are repeated for the memory-efficient kernel.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import is_fake
+from torch.nn import functional as F
+
+from shoal.models.lean._common import twin
+from shoal.models.stored import compute_dtype
+
+_LEAST_MEAN_LENGTH = 16
+"""Of the samples of a window. With shorter ones the calls cost more than the masked scores."""
+
+
+def install(model: nn.Module, *, by_segments: bool) -> None:
+    for module in model.modules():
+        if "Attention" in type(module).__name__ and hasattr(getattr(module, "config", None), "_attn_implementation"):
+            module.shoal_segments = by_segments  # type: ignore[assignment]
+            _register()
+
+
+@cache
+def _register() -> None:
+    """Under the library's own name, which models compare with. Modules that are not marked are served as before."""
+    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+    ALL_ATTENTION_FUNCTIONS["sdpa"] = partial(_attend, ALL_ATTENTION_FUNCTIONS["sdpa"])
+
+
+def _attend(
+    usual: Callable[..., Any],
+    module: Any,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Tensor | None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    mask, by_segments = attention_mask, getattr(module, "shoal_segments", None)
+    if by_segments is None or torch.compiler.is_exporting():
+        return usual(module, query, key, value, mask, *args, **kwargs)
+    special = args or kwargs.get("dropout") or any(kwargs.get(k) is not None for k in ("position_bias", "softcap"))
+    if by_segments and not special and mask is not None and mask.dtype == torch.bool:
+        lengths = _lengths(mask, query, kwargs.get("sliding_window")) if query.is_cpu else None
+        if lengths is not None:
+            return _by_segments(query, key, value, lengths, kwargs.get("scaling")), None
+        mask = _additive(mask, compute_dtype(query))
+    groups = query.shape[1] // key.shape[1]
+    if groups > 1 and mask is None and not shares_keys(query):
+        key, value = (t.repeat_interleave(groups, 1) for t in (key, value))
+        module = twin(module, num_key_value_groups=1)
+    return usual(module, query, key, value, mask, *args, **kwargs)
+
+
+def shares_keys(query: Tensor) -> bool:
+    """Can a fused kernel serve several heads of `query` with one head of keys?"""
+    if not query.is_cuda:
+        return True
+    in_16_bits = compute_dtype(query) in (torch.bfloat16, torch.float16)
+    has_flash = torch.backends.cuda.is_flash_attention_available() and torch.backends.cuda.flash_sdp_enabled()
+    return (
+        in_16_bits and has_flash and query.shape[-1] <= 192 and torch.cuda.get_device_capability(query.device)[0] >= 8
+    )
+
+
+def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], scale: float | None) -> Tensor:
+    """Causal attention within each segment of the flattened batch; [batch, tokens, heads, width]."""
+    pieces = (t.transpose(1, 2).flatten(0, 1).split(lengths) for t in (query, key, value))
+    attend = partial(F.scaled_dot_product_attention, is_causal=True, scale=scale, enable_gqa=True)
+    parts = [attend(*(t[None].transpose(1, 2) for t in qkv)).transpose(1, 2) for qkv in zip(*pieces, strict=True)]
+    return torch.cat(parts, 1).view(query.shape[0], query.shape[2], query.shape[1], -1)
+
+
+def _lengths(mask: Any, query: Tensor, window: int | None) -> list[int] | None:
+    """The lengths of the segments if `mask` means causal attention within each. Found once for all layers."""
+    batch, _, tokens, _ = query.shape
+    if mask.shape != (batch, 1, tokens, tokens):
+        return None
+    if is_fake(mask):  # a planner's pass: the most work that packed samples can be
+        return [tokens] * batch if window is None or window >= tokens else None
+    if not hasattr(mask, "shoal_lengths"):
+        place = torch.arange(tokens, device=mask.device)
+        begins = F.pad(~mask[:, 0].diagonal(-1, 1, 2), (1, 0), value=True)  # who does not see its predecessor
+        segment = begins.cumsum(1)
+        wanted = (segment[:, :, None] == segment[:, None, :]) & (place[:, None] >= place)
+        starts = begins.flatten().nonzero().flatten().tolist()
+        pays = len(starts) * _LEAST_MEAN_LENGTH <= batch * tokens and torch.equal(mask[:, 0], wanted)
+        mask.shoal_lengths = [b - a for a, b in itertools.pairwise([*starts, batch * tokens])] if pays else None
+    return mask.shoal_lengths
+
+
+def _additive(mask: Any, dtype: torch.dtype) -> Tensor:
+    """The mask as the kernels take it, made once: torch would make and save a copy in every layer."""
+    if getattr(getattr(mask, "shoal_additive", None), "dtype", None) != dtype:
+        mask.shoal_additive = torch.zeros(mask.shape, dtype=dtype, device=mask.device).masked_fill_(~mask, -torch.inf)
+    return mask.shoal_additive

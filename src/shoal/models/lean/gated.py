@@ -1,0 +1,113 @@
+"""Gated MLPs, down(act(gate(x)) · up(x)), which save gate(x) and up(x) and recompute the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import unset_fake_temporarily
+from torch.nn import functional as F
+
+from shoal.models.lean._common import is_observed, twin
+from shoal.models.swapping import swap
+
+_PARTS = ("gate_proj", "up_proj", "down_proj", "act_fn")
+_ACTIVATIONS: dict[str, tuple[Callable[[Tensor], Tensor], Callable[..., Tensor]]] = {
+    "silu": (F.silu, torch.ops.aten.silu_backward.grad_input),
+    "gelu": (F.gelu, torch.ops.aten.gelu_backward.grad_input),
+    "gelu_tanh": (
+        partial(F.gelu, approximate="tanh"),
+        partial(torch.ops.aten.gelu_backward.grad_input, approximate="tanh"),
+    ),
+}
+"""Name → the function and its backward pass."""
+
+
+def install(module: Any) -> None:
+    if all(part in module._modules for part in _PARTS) and _is_gated(module):
+        module.shoal_activation = _name_of(module.act_fn)
+        if module.shoal_activation is not None:
+            swap(module, _Fused)
+
+
+def recipe(x: Tensor) -> tuple[Callable[..., Tensor], tuple[Tensor, ...]]:
+    """A function and the tensors from which it gives `x` again. Those of a gated product are saved anyway."""
+    version, activation, gate, up = getattr(x, "shoal_gated", (None,) * 4)
+    if version is None or version != x._version:
+        return _same, (x,)
+    return partial(_product, activation=activation), (gate, up)  # type: ignore[return-value]
+
+
+class _Fused(nn.Module):
+    def forward(self: Any, x: Tensor) -> Tensor:
+        if torch.compiler.is_exporting() or not torch.is_grad_enabled() or is_observed(self.act_fn):
+            return super().forward(x)
+        gate, up = self.gate_proj(x), self.up_proj(x)
+        product: Any = _Gated.apply(gate, up, self.shoal_activation)
+        product.shoal_gated = (product._version, self.shoal_activation, gate, up)
+        try:
+            return self.down_proj(product)
+        finally:
+            del product.shoal_gated  # a layer that saves the product must not keep its sources from being offloaded
+
+
+class _Gated(torch.autograd.Function):
+    shoal_exact = True
+
+    @staticmethod
+    def forward(ctx: Any, gate: Tensor, up: Tensor, activation: str) -> Tensor:
+        ctx.activation = activation
+        ctx.save_for_backward(gate, up)
+        return _product(gate, up, activation)
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor, None]:  # type: ignore[override]
+        (gate, up), dy = ctx.saved_tensors, gradients[0]
+        dgate = dy * up
+        _ACTIVATIONS[ctx.activation][1](dgate, gate, grad_input=dgate)
+        return dgate, _product(gate, dy, ctx.activation), None
+
+
+def _product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
+    return _ACTIVATIONS[activation][0](gate).mul_(up)
+
+
+def _same(x: Tensor) -> Tensor:
+    return x
+
+
+@dataclass(frozen=True)
+class _Term:
+    """A symbolic value that can only be multiplied by another one."""
+
+    parts: Any
+
+    def __mul__(self, other: _Term) -> _Term:
+        return _Term(frozenset((self, other)))
+
+
+def _is_gated(module: nn.Module) -> bool:
+    """Is its forward pass exactly that formula? It is run on symbols, so a clamp or a dropout cannot hide."""
+    parts: Any = {part: lambda x, part=part: _Term((part, x)) for part in _PARTS}
+    (gate, up, down, act), x = parts.values(), _Term("x")
+    if type(module).forward.__code__.co_argcount != 2:
+        return False
+    try:
+        results = [type(module).forward(twin(module, **parts, training=mode), x) for mode in (True, False)]
+        return all(result == down(act(gate(x)) * up(x)) for result in results)
+    except Exception:
+        return False
+
+
+def _name_of(activation: nn.Module) -> str | None:
+    if next(activation.parameters(), None) is not None or not type(activation).__name__.startswith(("SiLU", "GELU")):
+        return None
+    with unset_fake_temporarily():
+        x = torch.cat([torch.linspace(-8, 8, 161), torch.tensor([-1e4, -50.0, 50.0, 1e4])])
+        y = activation.forward(x.clone())
+        return next((name for name, (f, _) in _ACTIVATIONS.items() if torch.allclose(y, f(x), atol=1e-6)), None)

@@ -1,0 +1,238 @@
+"""The cross entropy of a language model's output head, for labelled positions only and without holding all logits.
+
+The logits are computed for a slice of the vocabulary at a time, with a running softmax. For a frozen head the same
+sweep yields the gradient, so each weight is read once.
+
+Sources: Milakov and Gimelshein, "Online normalizer calculation for softmax", arXiv 1805.02867; Wijmans et al., "Cut
+Your Losses in Large-Vocabulary Language Models", ICLR 2025.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import is_fake
+
+from shoal.models import stored
+from shoal.models.lazy import LazyTensor
+from shoal.models.lean._common import is_plain_linear, weight_of
+from shoal.models.stored import accumulate, compute_dtype
+from shoal.models.swapping import swap
+
+_LEAST_WORDS = 256
+_LEAST_EXPONENT = -50.0
+"""Smaller probabilities do not count in float32, and subnormal ones make a CPU's products many times slower."""
+
+
+def install(model: nn.Module) -> None:
+    head = _head_of(model)
+    if head is not None and is_plain_linear(head) and not weight_of(head).flipped and weight_of(head).scale is None:
+        swap(head, _Deferring)
+
+
+@contextmanager
+def deferring(model: nn.Module) -> Iterator[None]:
+    """Meanwhile the head of `model`, if `install` has taken it, returns `Logits` in place of a tensor."""
+    head = None if torch.compiler.is_exporting() else _head_of(model)
+    if not isinstance(head, _Deferring) or head._forward_hooks or model._forward_hooks or head._backward_hooks:
+        yield
+        return
+    head.shoal_deferring = True
+    try:
+        yield
+    finally:
+        del head.shoal_deferring
+
+
+def _head_of(model: Any) -> Any:
+    try:
+        return model.get_output_embeddings() if hasattr(model, "config") else None
+    except (AttributeError, NotImplementedError):
+        return None
+
+
+class _Deferring(nn.Module):
+    shoal_deferring = False
+
+    def forward(self: Any, x: Tensor) -> Any:
+        compute = partial(super().forward, x)
+        return Logits(x, self.weight, self.bias, compute) if self.shoal_deferring else compute()
+
+
+@dataclass(frozen=True, eq=False)
+class Logits(LazyTensor):
+    """Logits that are not computed yet. Of the head's output z: after · tanh(before · z) if `capped`, else before · z.
+
+    It follows the model's own scaling and soft-capping. Anything else that is done with it computes the tensor.
+
+    Args:
+        compute: gives the tensor by the model's own operators.
+    """
+
+    hidden: Tensor
+    weight: Tensor
+    bias: Tensor | None
+    compute: Callable[[], Tensor]
+    before: float = 1.0
+    capped: bool = False
+    after: float = 1.0
+
+    def cross_entropy(self, targets: Tensor, ignore: int) -> Tensor:
+        """The sum over all `targets` that are not `ignore`."""
+        hidden, targets = self.hidden.flatten(0, -2), targets.flatten()
+        if not is_fake(hidden):  # a planner's pass counts all positions
+            rows = (targets != ignore).nonzero()[:, 0]
+            hidden, targets = hidden.index_select(0, rows), targets[rows]
+        curve = _Curve(self.before, self.capped, self.after)
+        inputs = (hidden, self.weight, self.bias, targets, curve, torch.is_grad_enabled())
+        return _CrossEntropy.apply(*inputs)  # type: ignore[return-value]
+
+    def _then(self, step: Callable[[Tensor], Tensor], **changed: Any) -> Logits | Tensor:
+        if self.is_computed:
+            return step(self.whole())
+        return replace(self, compute=lambda: step(self.whole()), **changed)
+
+    def _scaled(self, step: Callable[[Tensor], Tensor], factor: float) -> Logits | Tensor:
+        return self._then(step, **{"after": self.after * factor} if self.capped else {"before": self.before * factor})
+
+    def __mul__(self, other: Any) -> Logits | Tensor:
+        return self._scaled(lambda z: z * other, other) if isinstance(other, int | float) else self.whole() * other
+
+    __rmul__ = __mul__
+
+    def __truediv__(self, other: Any) -> Logits | Tensor:
+        scales = isinstance(other, int | float) and other != 0
+        return self._scaled(lambda z: z / other, 1 / other) if scales else self.whole() / other
+
+    def tanh(self) -> Logits | Tensor:
+        return self.whole().tanh() if self.capped else self._then(torch.tanh, capped=True)
+
+    def _float(self) -> Logits | Tensor:
+        return self.whole().float() if self.hidden.dtype == torch.float64 else self._then(Tensor.float)
+
+    def __getattr__(self, name: str) -> Any:
+        return self._float if name == "float" else super().__getattr__(name)
+
+    def whole(self) -> Tensor:
+        return self._computed
+
+    @cached_property
+    def _computed(self) -> Tensor:
+        return self.compute()
+
+    @property
+    def is_computed(self) -> bool:
+        """Then the model may have written to the tensor, and only that is right."""
+        return "_computed" in vars(self)
+
+    @classmethod
+    def __torch_function__(
+        cls, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func is torch.tanh and len(args) == 1 and not kwargs:
+            return args[0].tanh()
+        return super().__torch_function__(func, types, args, kwargs)
+
+
+@dataclass(frozen=True)
+class _Curve:
+    """What the model does to the head's output; see `Logits`."""
+
+    before: float
+    capped: bool
+    after: float
+
+    def __call__(self, z: Tensor) -> tuple[Tensor, Tensor | None]:
+        """The logits, in the memory of `z`, and the derivative of tanh if it was applied."""
+        z = z if self.before == 1 else z.mul_(self.before)
+        if not self.capped:
+            return z, None
+        slope = 1 - z.tanh_().square()
+        return z.mul_(self.after), slope
+
+
+def _sweep(
+    x: Tensor, weight: Tensor, bias: Tensor | None, curve: _Curve
+) -> Iterator[tuple[slice, Tensor, Tensor, Tensor | None]]:
+    """For each slice of the vocabulary: its weights, its logits in at least float32, and their slopes."""
+    most = stored.CPU_TILE if x.is_cpu else stored.GPU_TILE
+    step = max(_LEAST_WORDS, most // max(x.shape) // 64 * 64)
+    for start in range(0, len(weight), step):
+        words = slice(start, start + step)
+        tile = weight[words].to(x.dtype)
+        z = (x @ tile.T).to(torch.promote_types(x.dtype, torch.float32))
+        yield words, tile, *curve(z if bias is None else z.add_(bias[words]))
+
+
+def _exp_(z: Tensor, shift: Tensor) -> Tensor:
+    return z.sub_(shift).clamp_(min=_LEAST_EXPONENT).exp_()
+
+
+def _add_product(total: Tensor, left: Tensor, right: Tensor) -> Tensor:
+    """In the dtype of `right`, added in that of `total`."""
+    return accumulate(total, left, right) if right.dtype == total.dtype else total.add_(left.to(right.dtype) @ right)
+
+
+class _CrossEntropy(torch.autograd.Function):
+    shoal_exact = True
+
+    @staticmethod
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor, curve: _Curve, learns: bool
+    ) -> Tensor:
+        x = hidden.to(compute_dtype(hidden))
+        wide = torch.promote_types(x.dtype, torch.float32)
+        ctx.curve, ctx.trained = curve, any(ctx.needs_input_grad[1:3])
+        right = weight.index_select(0, targets).to(x.dtype).to(wide)  # also refuses a target outside the vocabulary
+        largest, mass = x.new_full((len(x), 1), -torch.inf, dtype=wide), x.new_zeros((len(x), 1), dtype=wide)
+        chosen, chosen_slope = torch.zeros_like(mass), torch.ones_like(mass)
+        dx = torch.zeros_like(right) if learns and ctx.needs_input_grad[0] and not ctx.trained else None
+        for words, tile, z, slope in _sweep(x, weight, bias, curve):
+            at, here = _places(targets, words.start, len(tile))
+            chosen = torch.where(here, z.gather(1, at), chosen)
+            chosen_slope = chosen_slope if slope is None else torch.where(here, slope.gather(1, at), chosen_slope)
+            earlier, largest = largest, torch.maximum(largest, z.amax(1, keepdim=True))
+            fading = _exp_(earlier, largest)
+            mass.mul_(fading).add_(_exp_(z, largest).sum(1, keepdim=True))
+            if dx is not None:
+                _add_product(dx.mul_(fading), z if slope is None else z.mul_(slope), tile)
+        normalizer = largest + mass.log()
+        if dx is not None:
+            ctx.save_for_backward(dx.div_(mass).sub_(right.mul_(chosen_slope)))
+        else:
+            ctx.save_for_backward(x, weight, bias, targets, normalizer)
+        return (normalizer - chosen).sum()
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
+        factor = gradients[0] * (ctx.curve.before * ctx.curve.after)
+        if not ctx.trained:
+            return ctx.saved_tensors[0] * factor, None, None, None, None, None
+        x, weight, bias, targets, normalizer = ctx.saved_tensors
+        dx = torch.zeros_like(x, dtype=normalizer.dtype)
+        dweight = x.new_zeros(weight.shape, dtype=dx.dtype) if ctx.needs_input_grad[1] else None
+        dbias = x.new_zeros(len(weight), dtype=dx.dtype) if ctx.needs_input_grad[2] else None
+        for words, tile, z, slope in _sweep(x, weight, bias, ctx.curve):
+            at, here = _places(targets, words.start, len(tile))
+            dz = _exp_(z, normalizer).scatter_add_(1, at, -here.to(z.dtype))
+            dz.mul_(factor if slope is None else slope.mul_(factor))
+            _add_product(dx, dz, tile)
+            if dweight is not None:
+                _add_product(dweight[words], dz.T, x)
+            if dbias is not None:
+                dbias[words] = dz.sum(0)
+        return dx, dweight, dbias, None, None, None
+
+
+def _places(targets: Tensor, start: int, count: int) -> tuple[Tensor, Tensor]:
+    """Each target's column in a slice of the vocabulary, and whether it is in that slice at all."""
+    column = targets[:, None] - start
+    inside = column.clamp(0, count - 1)
+    return inside, inside == column

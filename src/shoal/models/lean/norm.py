@@ -1,0 +1,80 @@
+"""RMS normalisation as one operator that saves only its input."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import unset_fake_temporarily
+from torch.nn import functional as F
+
+from shoal.models.lean._common import twin
+from shoal.models.swapping import swap
+
+
+def install(module: Any) -> None:
+    weight = module._parameters.get("weight")
+    if not type(module).__name__.endswith("RMSNorm") or weight is None or weight.ndim != 1:
+        return
+    eps = getattr(module, "variance_epsilon", getattr(module, "eps", None))
+    alone = len([*module.parameters(), *module.buffers()]) == 1 and type(module).forward.__code__.co_argcount == 2
+    offset = _offset(module, len(weight), eps) if alone and isinstance(eps, float) else None
+    if offset is not None:
+        module.shoal_norm = (eps, offset)
+        swap(module, _Fused)
+
+
+def _offset(module: nn.Module, width: int, eps: float) -> float | None:
+    """What the module adds to its weight (Gemma's add 1); None if it computes anything but an RMS norm."""
+    with unset_fake_temporarily(), torch.no_grad():
+        x, weight = _trial(width)
+        try:
+            y = type(module).forward(twin(module, weight=weight), x.clone())
+        except Exception:
+            return None
+        if not isinstance(y, Tensor) or y.shape != x.shape:
+            return None
+        return next((k for k in (0.0, 1.0) if torch.allclose(y, F.rms_norm(x, (width,), weight + k, eps), 1e-5)), None)
+
+
+@cache
+def _trial(width: int) -> tuple[Tensor, Tensor]:
+    """Inputs, from those for which epsilon decides to large ones, and a weight."""
+    values = torch.randn(6, width, generator=torch.Generator().manual_seed(0))
+    return (values[:5] * torch.tensor([1e-5, 1e-3, 0.1, 1.0, 1e4])[:, None])[None], values[5]
+
+
+class _Fused(nn.Module):
+    def forward(self: Any, x: Tensor) -> Tensor:
+        if torch.compiler.is_exporting() or x.dtype != torch.float32:  # models differ in where they round to 16 bits
+            return super().forward(x)
+        eps, offset = self.shoal_norm
+        weight = self.weight + offset if offset else self.weight
+        if x.is_cuda:
+            return F.rms_norm(x, weight.shape, weight, eps)
+        return _Norm.apply(x, weight, eps)  # type: ignore[return-value]
+
+
+class _Norm(torch.autograd.Function):
+    """torch has a fused kernel for CUDA only."""
+
+    shoal_exact = True
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float) -> Tensor:
+        y = x * x
+        factor = y.mean(-1, keepdim=True).add_(eps).rsqrt_()
+        ctx.save_for_backward(x, weight, factor)
+        return torch.mul(x, factor, out=y).mul_(weight)
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor | None, None]:  # type: ignore[override]
+        x, weight, factor = ctx.saved_tensors
+        dx = gradients[0] * factor
+        along = dx * x
+        dweight = along.reshape(-1, len(weight)).sum(0) if ctx.needs_input_grad[1] else None
+        share = along.mul_(weight).mean(-1, keepdim=True).mul_(factor.square())
+        return dx.mul_(weight).addcmul_(x, share, value=-1), dweight, None

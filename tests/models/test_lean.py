@@ -1,0 +1,199 @@
+"""The fused kernels against the model's own operators: equal losses and gradients, fewer saved bytes."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature, saved_by
+from shoal import costs
+from shoal.graph import weightless
+from shoal.graph.capture import capture
+from shoal.graph.recomputing import recomputing
+from shoal.models import lean, stored
+from shoal.models.compact import compact
+from shoal.models.lean import attention, head
+from shoal.models.losses import IGNORE, next_token
+
+PACKED = (*BATCH, torch.tensor([[*range(5), *range(7)], [*range(8), *range(3), 0]]))
+
+
+@pytest.fixture(autouse=True)
+def _small_tiles(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stored, "CPU_TILE", 1000)
+    monkeypatch.setattr(head, "_LEAST_WORDS", 64)
+    monkeypatch.setattr(attention, "_LEAST_MEAN_LENGTH", 1)
+
+
+def leaner(model: nn.Module) -> nn.Module:
+    made = copy.deepcopy(model)
+    lean.apply(made)
+    return copy.deepcopy(made)  # evaluations use copies
+
+
+def assert_equal_training(model: nn.Module, plain: nn.Module, batch: tuple[Tensor, ...] = PACKED) -> None:
+    torch.testing.assert_close(loss_and_gradients(model, batch), loss_and_gradients(plain, batch), rtol=1e-4, atol=1e-5)
+
+
+def saves_logits(model: nn.Module) -> bool:
+    return any(t.shape[-1:] == (VOCAB,) for t in saved_by(model, lambda: next_token(model, PACKED)))
+
+
+def fused(model: nn.Module) -> set[str]:
+    return {name.rpartition(".")[2] for name, module in model.named_modules() if hasattr(module, "shoal_original")}
+
+
+@pytest.mark.parametrize("make", [adapted, miniature])
+@pytest.mark.parametrize("family", ["llama", "gpt2", "gemma2", "granite", "qwen3", "phi", "mixtral"])
+def test_losses_and_gradients_are_the_models_own(family: str, make: Callable[[str], nn.Module]) -> None:
+    plain = make(family)
+    model = leaner(plain)
+    assert_equal_training(model, plain)
+    assert list(model.state_dict()) == list(plain.state_dict())
+    assert saves_logits(plain) and not saves_logits(model)
+    with torch.no_grad():
+        torch.testing.assert_close(next_token(model.eval(), BATCH), next_token(plain.eval(), BATCH))
+        torch.testing.assert_close(model(BATCH[0]).logits, plain(BATCH[0]).logits)
+
+
+@pytest.mark.parametrize("kind", ["published", "nf4"])
+@pytest.mark.parametrize("dropout", [0.0, 0.3])
+def test_with_compact_weights_dropout_and_recomputation(kind: Any, dropout: float) -> None:
+    plain = compact(adapted("llama", torch.bfloat16, dropout=dropout, attention_bias=True), kind)
+    model = leaner(plain)
+    assert {"lm_head", "mlp", "q_proj", "input_layernorm"} <= fused(model)
+    assert_equal_training(model, plain)
+    with recomputing(model):
+        assert_equal_training(model, plain)
+
+
+@pytest.mark.parametrize("make", [adapted, miniature])
+def test_in_bfloat16_the_error_is_no_larger(make: Callable[[str], nn.Module]) -> None:
+    plain = make("llama")
+    exact = loss_and_gradients(plain, PACKED)
+
+    def error(model: nn.Module) -> float:
+        model.zero_grad()
+        with torch.autocast("cpu", torch.bfloat16):
+            total, count = next_token(model, PACKED)
+        (total / count).backward()
+        return sum(float((p.grad - exact[n]).square().sum()) for n, p in model.named_parameters() if p.grad is not None)
+
+    assert 0 < error(leaner(plain)) < 1.5 * error(plain)
+
+
+def test_less_than_two_thirds_is_saved() -> None:
+    plain = adapted("llama")
+    fewer, usual = (
+        sum(t.nbytes for t in saved_by(m, lambda m=m: next_token(m, PACKED))) for m in (leaner(plain), plain)
+    )
+    assert fewer < 2 / 3 * usual
+
+
+def test_a_batch_without_labels_has_no_loss() -> None:
+    model = leaner(adapted("llama"))
+    total, count = next_token(model, (BATCH[0], torch.full_like(BATCH[1], IGNORE)))
+    total.backward()
+    assert (total.item(), int(count)) == (0, 0)
+    assert not any(p.grad.any() for p in model.parameters() if p.grad is not None)
+    with pytest.raises((IndexError, RuntimeError)):
+        next_token(model, (BATCH[0], torch.full_like(BATCH[1], VOCAB)))
+
+
+def _masked(logits: Any) -> Any:
+    logits[..., 3] = -5.0
+    return logits
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda z: z + 1, lambda z: z.clamp(-0.1, 0.1), lambda z: F.relu(z / 2), lambda z: 2 * z.float(), _masked],
+)
+def test_whatever_the_model_does_to_its_logits_is_done(change: Callable[[Any], Any]) -> None:
+    class Changed(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.config, self.table, self.out = None, nn.Embedding(VOCAB, 8), nn.Linear(8, VOCAB)
+
+        def get_output_embeddings(self) -> nn.Module:
+            return self.out
+
+        def forward(self, ids: Tensor) -> Tensor:
+            return change(self.out(self.table(ids)))
+
+    torch.manual_seed(0)
+    plain = Changed()
+    assert fused(leaner(plain)) == {"out"}
+    assert_equal_training(leaner(plain), plain, BATCH)
+
+
+@pytest.mark.parametrize("path", ["q_proj.lora_A.default", "up_proj.base_layer", "act_fn", "down_proj", "lm_head"])
+def test_hooks_still_see_and_change_values(path: str) -> None:
+    plain = adapted("llama")
+    model = leaner(plain)
+    for each in (model, plain):
+        module = next(module for name, module in each.named_modules() if name.endswith(path))
+        module.register_forward_hook(lambda module, args, output: output.flip(-1))
+        module.register_forward_pre_hook(lambda module, args: (args[0] * 3,))
+    assert_equal_training(model, plain)
+
+
+def test_modules_that_only_look_alike_are_left_alone() -> None:
+    plain: Any = miniature("llama")
+    layer = plain.model.layers[0]
+
+    class Clamped(type(layer.mlp)):
+        def forward(self, x: Tensor) -> Tensor:
+            return self.down_proj(self.act_fn(self.gate_proj(x).clamp(max=1e3)) * self.up_proj(x))
+
+    class CentredRMSNorm(type(layer.input_layernorm)):
+        def forward(self, x: Tensor) -> Tensor:
+            return super().forward(x - x.mean(-1, keepdim=True))
+
+    layer.mlp.__class__, layer.input_layernorm.__class__ = Clamped, CentredRMSNorm
+    assert fused(leaner(layer)) == {"post_attention_layernorm"}
+
+
+def test_packed_samples_are_attended_apart_unless_a_window_slides(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen, usual = [], F.scaled_dot_product_attention
+    monkeypatch.setattr(
+        F, "scaled_dot_product_attention", lambda q, *a, **k: seen.append(q.shape[2]) or usual(q, *a, **k)
+    )
+    next_token(leaner(miniature("llama")), PACKED)
+    assert seen == [5, 7, 8, 3, 1] * 2
+    sliding = miniature("mistral", sliding_window=4)
+    assert_equal_training(leaner(sliding), sliding)
+
+
+def test_keys_are_repeated_where_no_fused_kernel_shares_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on CUDA in float32, where ``enable_gqa`` selects the kernel that stores all scores."""
+    plain, seen, usual = miniature("llama"), [], F.scaled_dot_product_attention
+    wanted, model = loss_and_gradients(plain), copy.deepcopy(plain)
+    lean.apply(model, fused=False)
+    monkeypatch.setattr(attention, "shares_keys", lambda query: False)
+    monkeypatch.setattr(F, "scaled_dot_product_attention", lambda *a, **k: seen.append(k) or usual(*a, **k))
+    torch.testing.assert_close(loss_and_gradients(model), wanted)
+    assert len(seen) == 2 and not any(k.get("enable_gqa") for k in seen)
+
+
+def test_the_exported_graph_is_the_plain_one() -> None:
+    plain = adapted("llama")
+    assert (
+        capture(leaner(plain), next_token, PACKED).graph.digest() == capture(plain, next_token, PACKED).graph.digest()
+    )
+
+
+def test_a_pass_without_values_costs_what_a_real_one_does() -> None:
+    model, batch = leaner(compact(adapted("llama", torch.bfloat16), "published")), (BATCH[0], BATCH[0])
+    real, plain = costs.profile(model, next_token, batch), costs.profile(adapted("llama"), next_token, batch)
+    weightless.strip(model)
+    planned = costs.profile(model, next_token, batch)
+    assert planned.forward_flops + planned.backward_flops == real.forward_flops + real.backward_flops
+    assert real.forward_flops + real.backward_flops == plain.forward_flops + plain.backward_flops
+    assert real.pass_bytes * 0.9 <= planned.pass_bytes <= real.pass_bytes * 1.15
