@@ -66,7 +66,7 @@ def codecs(
     loads = [route.link_bytes(min(micro, route.share)) for route in routes]
     if job.compress.name != AUTO:  # a policy compares the links of all routes
         loads = [{link: n for load in loads for link, n in load.items()}]
-    choose, ahead = _chooser(job, cluster, graph), _ahead(routes)
+    choose, ahead = _chooser(job, cluster, graph), activation_links(routes)
     chosen = {link: pair[link not in ahead] for load in loads for link, pair in choose(load).items()}
     return {">".join(link): codec.name for link, codec in sorted(chosen.items()) if not codec.lossless}
 
@@ -149,7 +149,7 @@ def _typical_activation(graph: OpGraph) -> Value:
     return by_size[median_low(value.nbytes(1) for value in values)] if values else Value(per_sample=0.0)
 
 
-def _ahead(routes: Sequence[Route]) -> set[Link]:
+def activation_links(routes: Sequence[Route]) -> set[Link]:
     """The links that carry activations."""
     ways = ((route.segments, edge) for route in routes for edge in route.edges if edge.coded)
     return {(segments[edge.source].device, segments[k].device) for segments, edge in ways for k in edge.targets}

@@ -93,11 +93,12 @@ def run(case: Case, takes: Mapping[str, Sequence[Any]] | None = None) -> Facts:
 
 
 def _greeting(trace: Trace) -> dict[str, int]:
-    """Bytes that a worker sent to each other one before it began: a greeting names versions, so its length varies."""
+    """Bytes that a worker sent to each other one before it began: a greeting names versions, so its length varies.
+    The check of lossy codecs before the first step counts as part of it."""
     began = next(event.at for event in trace.events if event.kind == "start")
     said: dict[str, int] = {}
     for span in trace.spans:
-        if span.lane == "send" and span.start < began:
+        if span.lane == "send" and (span.start < began or span.name == "codec-check"):
             said[span.args["to"]] = said.get(span.args["to"], 0) + span.args["bytes"]
     return said
 

@@ -83,7 +83,7 @@ class Progress:
                 self.peers, self.again, self.twice = tuple(fields["peers"]), fields["again"], fields["twice"]
             case "refused":
                 self.refused.setdefault(fields["source"], fields["by"])
-            case "stopping" | "drifting" | "untrained" | "unsaved":
+            case "stopping" | "compression" | "drifting" | "untrained" | "unsaved":
                 pass
 
     @property
@@ -218,7 +218,7 @@ def _line(report: Report, p: Progress) -> str:
             return f"step {fields['step']}/{p.steps}  held-out loss {nats(fields['loss'])}{beside}"
         case "refused" if p.refused.get(fields["source"]) != fields["by"]:
             return ""
-        case "drifting" | "untrained" | "unsaved" | "refused":
+        case "compression" | "drifting" | "untrained" | "unsaved" | "refused":
             return f"step {fields['step']}/{p.steps}  {fields['text']}"
         case "checkpoint":
             return f"step {fields['step']}/{p.steps}  checkpoint {fields['path']}"

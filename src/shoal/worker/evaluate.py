@@ -7,6 +7,7 @@ route k mod n. The leader adds the sums up.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from torch import Tensor, nn
@@ -27,33 +28,60 @@ async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: boo
         mean: my part of the model to evaluate.
         own: replicas do not agree, so each route evaluates its own model on all batches.
     """
-    world, devices = pipeline.world, pipeline.devices
-    parameters = dict(mean.named_parameters())
-    losses: list[Number] = []
-    weights: list[Number] = []
-    send = Sending(world, None)
-    stages = [stage for place, stage in pipeline.stages.items() if devices[place] == world.me]
+    results: list[tuple[Number, Number]] = []
+    send = Sending(pipeline.world, None)
     for k, samples in enumerate(batches(pipeline, own=own)):
-        values: dict[str, Tensor] = {}
-        for stage in stages:
-            for edge in (*stage.takes, *stage.borrows):
-                if edge.value not in values:
-                    message = await world.recv(Tag(EVALUATED, t, (k, edge.value)), source=devices[edge.source])
-                    values[edge.value] = pipeline.unpacked(message, edge, len(samples))[0]
-            flops, touched = stage.cost("F", len(samples))
-            compute = partial(_evaluate, pipeline, stage, samples, values, mean)
-            made = await world.run(compute, Work("evaluate", flops=flops, touched_bytes=touched))
-            values |= made
-            if stage.last:
-                losses.append(Number(made[stage.loss]))
-                weights.append(Number(made[stage.weight]))
-            values |= {edge.value: parameters[edge.value] for edge in stage.lends}
-            for edge in (*stage.gives, *stage.lends):
-                for to in pipeline.receivers(edge):
-                    body = dense(values[edge.value].detach().contiguous())
-                    send(to, Tag(EVALUATED, t, (k, edge.value)), body)
+        result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send)
+        results += [] if result is None else [result]
+        if k == 0:
+            pipeline.first_evaluated = t, samples, result
     await send.done()
-    return total(losses), total(weights)
+    return total(loss for loss, _ in results), total(weight for _, weight in results)
+
+
+async def forward_loss(
+    pipeline: Pipeline,
+    tag: Tag,
+    samples: Sequence[int],
+    model: nn.Module,
+    send: Sending,
+    *,
+    train: bool = False,
+    lossy: bool = False,
+) -> tuple[Number, Number] | None:
+    """My part of one forward pass along my route: (sum of losses, weight), or None unless I have the last stage.
+
+    Args:
+        tag: of the messages, each of which appends its value's name.
+        train: `samples` are of the training set.
+        lossy: activations travel in their links' codecs, as in training.
+    """
+    world, devices, parameters = pipeline.world, pipeline.devices, dict(model.named_parameters())
+    values: dict[str, Tensor] = {}
+    result = None
+    for stage in (stage for place, stage in pipeline.stages.items() if devices[place] == world.me):
+        for edge in (*stage.takes, *stage.borrows):
+            if edge.value not in values:
+                message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
+                values[edge.value] = pipeline.unpacked(message, edge, len(samples))[0]
+        flops, touched = stage.cost("F", len(samples))
+        compute = partial(_evaluate, pipeline, stage, samples, values, model, train=train)
+        made = await world.run(compute, Work("evaluate", flops=flops, touched_bytes=touched))
+        values |= made
+        if stage.last:
+            result = Number(made[stage.loss]), Number(made[stage.weight])
+        values |= {edge.value: parameters[edge.value] for edge in stage.lends}
+        for edge in (*stage.gives, *stage.lends):
+            value = values[edge.value].detach()
+            for to in pipeline.receivers(edge):
+                if lossy:
+                    rng = partial(world.rng, tag.kind, edge.value, to)
+                    pack = partial(pipeline.wire.pack, value, to, edge, rng, with_shape=True)
+                    body, _ = await world.run(pack, Work("evaluate"))
+                else:
+                    body = dense(value.contiguous())
+                send(to, replace(tag, part=(*tag.part, edge.value)), body)
+    return result
 
 
 def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
@@ -69,7 +97,13 @@ def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
 
 
 def _evaluate(
-    pipeline: Pipeline, stage: Stage, samples: Sequence[int], values: Mapping[str, Tensor], mean: nn.Module
+    pipeline: Pipeline,
+    stage: Stage,
+    samples: Sequence[int],
+    values: Mapping[str, Tensor],
+    mean: nn.Module,
+    *,
+    train: bool,
 ) -> dict[str, Tensor]:
     with precision(pipeline.job, pipeline.world.device):
-        return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=False), mean)
+        return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), mean)

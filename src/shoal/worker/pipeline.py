@@ -13,6 +13,7 @@ from torch import Tensor
 
 from shoal import link_codecs, registry
 from shoal.errors import PeerLost
+from shoal.gpu import Number
 from shoal.graph.capture import Captured
 from shoal.ingredients import Ingredients
 from shoal.job import Job
@@ -65,6 +66,8 @@ class Pipeline:
         self.part = self.route.part_of(world.me)
         self.fetching_s = 0.0
         """For which my passes have waited for samples, since somebody asked."""
+        self.first_evaluated: tuple[int, Sequence[int], tuple[Number, Number] | None] | None = None
+        """Step, samples and my result of the latest evaluation's first micro-batch, for the check of lossy codecs."""
         self.queues = Queues(world, self.devices, job.plan.queue)
         tokens = 1 if ingredients is None else ingredients.corpus.tokens_per_sample
         self.norm = job.batch.size * tokens / (1 if plan.flows else len(plan.routes))

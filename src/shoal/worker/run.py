@@ -16,6 +16,7 @@ from shoal.errors import PeerLost, UserError
 from shoal.job import Job
 from shoal.models.generate import sample
 from shoal.plan import Plan
+from shoal.worker.codec_check import check_codecs, lossy_activation_codecs
 from shoal.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.worker.factors import turns_of
 from shoal.worker.folder import RunFolder
@@ -109,6 +110,7 @@ class Run:
         while self._done < self._job.run.steps and await self._regroup(self._done):
             if not await self.stopping.may_begin(self._done):
                 break
+            await self._check_codecs(self._done)
             await self._step(self._done)
             self._done += 1
             await self._between(self._done)
@@ -160,6 +162,18 @@ class Run:
         self._begin(assemble(self._world, self._job, plan, before=self._parts))
         self._stopping = self.stopping.anew()
         return True
+
+    async def _check_codecs(self, t: int) -> None:
+        """Before the first step. Members of an open run have no first step in common but step 0."""
+        if (
+            t == (0 if self.everyone else self._first)
+            and self._parts.ingredients
+            and lossy_activation_codecs(self._plan)
+        ):
+            mean = self._mean if self._mean is not None and self._evaluated == t else await self._mean_model(t)
+            await check_codecs(
+                self._parts.trainer.pipeline, self._plan, mean.copy, t, meter=self._meter, tell=self._tell
+            )
 
     async def _step(self, t: int) -> None:
         """Do step `t` and count it, after a checkpoint if it is time for one."""

@@ -9,6 +9,7 @@ Kind = Literal[
     "start",
     "step",
     "eval",
+    "compression",
     "drifting",
     "untrained",
     "checkpoint",
@@ -34,6 +35,8 @@ class Report:
                   sent_bytes, received_bytes (all workers, so far), seconds (world time)
     eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),
                   drift (the same, as a share of the mean's norm)
+    compression   step, exact, compressed (loss of one micro-batch without and with lossy activations), codecs,
+                  harmful, text
     drifting      step, drift, text (workers are further apart than the job's `drift_alarm`)
     untrained     step, text (the model asks for gradients of what was frozen when the run was planned)
     checkpoint    step, path
