@@ -53,7 +53,7 @@ def test_it_equals_rounding_each_rotated_group(bits: int) -> None:
 @pytest.mark.parametrize("width", [7, *WIDTHS])
 @pytest.mark.parametrize(("bits", "error"), [(8, 0.009), (6, 0.03), (4, 0.13)])
 def test_size_and_error_at_any_width(bits: int, error: float, width: int, dtype: torch.dtype) -> None:
-    x, codec = normal(3, 11, width).to(dtype), parse(f"rotated/{bits}")
+    x, codec = normal(3, 41, width).to(dtype), parse(f"rotated/{bits}")
     packet = codec.encode(x)
     scales = x.numel() // 64 * (8 if dtype == torch.float64 else 4)
     assert packet.nbytes == codec.nbytes(x.numel(), dtype.itemsize) == math.ceil(x.numel() / 4) * bits // 2 + scales

@@ -127,15 +127,15 @@ def _product(groups: Tensor, matrix: Tensor) -> Tensor:
 def _rotation(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     """An orthonormal matrix of 64 to 127 rows: a signed Hadamard transform of the first 64 channels, then, if there are
     more, another of the last 64. Its entries are multiples of 1/64, so its products with small integers are exact."""
-    hadamard = torch.ones(1, 1, dtype=torch.float64, device="cpu")
-    while len(hadamard) < GROUP:
-        hadamard = torch.kron(hadamard.new_tensor([[1, 1], [1, -1]]), hadamard)
-    matrix = torch.eye(size, dtype=torch.float64, device="cpu")
+    index = torch.arange(GROUP, device=device)  # built on the device: a copy to a GPU would make the host wait
+    shared_bits = sum((index[:, None] & index) >> bit & 1 for bit in range(6))
+    matrix = torch.eye(size, dtype=dtype, device=device)
     for start in sorted({0, size - GROUP}):
-        seed = hashlib.sha512(f"rotated/{start}".encode()).digest()  # the same in every version of torch
-        signs = hadamard.new_tensor([1 - 2 * (byte & 1) for byte in seed])
-        matrix[:, start : start + GROUP] = matrix[:, start : start + GROUP] * signs @ hadamard / GROUP**0.5
-    return matrix.to(device, dtype)
+        seed = int.from_bytes(hashlib.sha256(b"%d" % start).digest()[:8], signed=True)  # whatever torch's version
+        flipped = torch.full_like(index, seed) >> index & 1
+        signed_hadamard = (1 - 2 * ((flipped[:, None] + shared_bits) & 1)).to(dtype) / GROUP**0.5
+        matrix[:, start : start + GROUP] = _product(matrix[:, start : start + GROUP], signed_hadamard)
+    return matrix
 
 
 def _pack_bits(quanta: Tensor, bits: int) -> Tensor:
