@@ -172,7 +172,7 @@ def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...
     Raises:
         UserError: it has none.
     """
-    ids = {t.untyped_storage()._cdata for t in batch if t.layout == torch.strided}
+    ids = {t.untyped_storage()._cdata for t in batch[:1] if t.layout == torch.strided}  # not the positions
 
     def check(name: str, table: nn.Embedding, asked: tuple[Any, ...]) -> None:
         if any(

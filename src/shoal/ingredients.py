@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from shoal import cgroups, data, models, placeholders
+from shoal import cgroups, data, models, placeholders, registry
 from shoal.costs import Loss
 from shoal.data.packing import Packed
 from shoal.data.tokenizer import file_of, load_tokenizer
@@ -34,6 +34,7 @@ from shoal.tensors import is_dense, pieces, plain
 
 if TYPE_CHECKING:
     from shoal.graph.capture import Captured
+    from shoal.graph.choice import Graph, Preference
 
 T = TypeVar("T")
 
@@ -221,32 +222,61 @@ def _first_cause(error: BaseException) -> BaseException:
     return error
 
 
-_captured: dict[str, Captured] = {}  # of the last job: a simulation's workers share it
+_captured: dict[str, Any] = {}  # of the last job: a simulation's workers share it
 
 
-def capture(job: Job, loaded: Ingredients) -> Captured:
-    """The operator graph of the job's model and loss. Made once in a process for equal models.
+def capture(job: Job, loaded: Ingredients) -> Graph:
+    """The graph of the job's model and loss that its planner cuts. Made once in a process for equal models.
 
     Raises:
-        UserError: the model cannot be captured.
+        UserError: the model cannot be cut.
     """
-    from shoal.graph import capture as capturing  # torch.export takes a second to import
+    from shoal.graph.choice import graph_of  # torch.export takes a second to import
 
-    told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
-    key = json.dumps(
-        [weightless.is_weightless(loaded.model), job.model_dump(mode="json", include=told)], sort_keys=True
-    )
+    key = _graph_key(job, loaded, prefer := _preference(job))
     if key not in _captured:
-        count = min(3, len(loaded.corpus.train))
-        batch = loaded.corpus.train.batch([k % len(loaded.corpus.train) for k in range(max(2, count))])
-        dtype = DTYPES[job.run.precision]
-        batch = tuple(t.to(dtype) if t.is_floating_point() else t for t in batch)
-        autocast = job.run.precision == "bfloat16"
-        batch = weightless.like(batch, loaded.model)
+        how = {"autocast": job.run.precision == "bfloat16", "in_a_row": job.plan.layers, "prefer": prefer}
+        found = graph_of(loaded.model, loaded.loss, _trial_batch(job, loaded), most_flops=loaded.most_flops, **how)
+        _captured.clear()
+        _captured[key] = found
+    return _captured[key]
+
+
+def capture_operators(job: Job, loaded: Ingredients) -> Captured:
+    """The operator graph, for stages that were planned on it and do not run the model's own modules."""
+    from shoal.graph import capture as capturing
+
+    planned, key = _captured.get(_graph_key(job, loaded, _preference(job))), _graph_key(job, loaded, "run")
+    if isinstance(planned, capturing.Captured):
+        return planned
+    if key not in _captured:
+        batch, autocast = weightless.like(_trial_batch(job, loaded), loaded.model), job.run.precision == "bfloat16"
         found = capturing.capture(loaded.model, loaded.loss, batch, autocast=autocast, in_a_row=job.plan.layers)
         _captured.clear()
         _captured[key] = found
     return _captured[key]
+
+
+def _preference(job: Job) -> Preference:
+    """Published models are planned by modules, which is quick, unless the planner looks inside layers."""
+    if job.plan.execution != "auto":
+        return "only modules" if job.plan.execution == "modules" else "only operators"
+    known = job.plan.name in registry.names("planners")
+    if not known or getattr(registry.load("planners", job.plan.name), "cuts_inside_layers", False):
+        return "operators"
+    return "any" if job.model.pretrained is None else "modules"
+
+
+def _graph_key(job: Job, loaded: Ingredients, purpose: str) -> str:
+    told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
+    described = job.model_dump(mode="json", include=told)
+    return json.dumps([weightless.is_weightless(loaded.model), purpose, described], sort_keys=True)
+
+
+def _trial_batch(job: Job, loaded: Ingredients) -> tuple[Tensor, ...]:
+    samples = loaded.corpus.train
+    batch = samples.batch([k % len(samples) for k in range(max(2, min(3, len(samples))))])
+    return tuple(t.to(DTYPES[job.run.precision]) if t.is_floating_point() else t for t in batch)
 
 
 def load_corpus(job: Job) -> data.Corpus:

@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from shoal.graph import spans
 from shoal.graph.opgraph import ITEM_BYTES, Passes, Value
 from shoal.plain import rebuilt
 from shoal.trace import Span
@@ -114,6 +115,7 @@ class Segment:
         pages: its parameters in the order of the forward pass, where something of it is below the device.
         team: segments of a route with the same number are what several devices compute together, which count as one
             in a schedule; None: it counts by itself.
+        span: the model's own modules that compute `ops`; None: the operator graph does.
     """
 
     name: str
@@ -126,6 +128,7 @@ class Segment:
     blocks: tuple[str, ...] = ()
     pages: tuple[Page, ...] = ()
     team: int | None = None
+    span: spans.Span | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -445,7 +448,11 @@ class Plan:
         return hashlib.sha256(same.to_json().encode()).hexdigest()[:16]
 
     def to_json(self) -> str:
-        told = asdict(replace(self, prediction=None)) | {"prediction": self.prediction and self.prediction.to_dict()}
+        told = asdict(replace(self, prediction=None))
+        told["prediction"] = self.prediction and self.prediction.to_dict()
+        for segment in (segment for route in told["routes"] for segment in route["segments"]):
+            if segment["span"] is None:  # so the digest of an older plan stays what it was
+                del segment["span"]
         return json.dumps(told, indent=1, sort_keys=True)
 
     @classmethod

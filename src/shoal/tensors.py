@@ -160,3 +160,15 @@ def give(tensor: Tensor) -> None:
 
 def is_given(tensor: Tensor) -> bool:
     return getattr(tensor, "shoal_given", False)
+
+
+def stand_in(like: Tensor, device: torch.device) -> Tensor:
+    """For a parameter of another stage: its shape and dtype with one element of memory, NaN where the dtype has it."""
+    one = torch.full((), torch.nan if like.is_floating_point() else 0, dtype=like.dtype, device=device)
+    made = one.expand(like.shape)
+    made.shoal_stand_in = True  # type: ignore[attr-defined]
+    return made
+
+
+def is_stand_in(value: object) -> bool:
+    return isinstance(value, Tensor) and hasattr(value, "shoal_stand_in")

@@ -22,13 +22,26 @@ from shoal.models.deferred import Deferred
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
 LLAMA = {
-    "num_hidden_layers": 2, "hidden_size": 16, "intermediate_size": 24, "max_position_embeddings": 32,
-    "num_attention_heads": 2, "num_key_value_heads": 1,
+    "num_hidden_layers": 2,
+    "hidden_size": 16,
+    "intermediate_size": 24,
+    "max_position_embeddings": 32,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
 }
 WHISPER = {
-    "d_model": 8, "encoder_layers": 1, "decoder_layers": 1, "encoder_ffn_dim": 8, "decoder_ffn_dim": 8,
-    "encoder_attention_heads": 2, "decoder_attention_heads": 2, "max_source_positions": 8,
-    "pad_token_id": 0, "bos_token_id": 0, "eos_token_id": 0, "decoder_start_token_id": 0,
+    "d_model": 8,
+    "encoder_layers": 1,
+    "decoder_layers": 1,
+    "encoder_ffn_dim": 8,
+    "decoder_ffn_dim": 8,
+    "encoder_attention_heads": 2,
+    "decoder_attention_heads": 2,
+    "max_source_positions": 8,
+    "pad_token_id": 0,
+    "bos_token_id": 0,
+    "eos_token_id": 0,
+    "decoder_start_token_id": 0,
     "begin_suppress_tokens": None,
 }
 MODELS = {

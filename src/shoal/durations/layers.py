@@ -15,7 +15,7 @@ from shoal.graph import Layer
 from shoal.graph.opgraph import Op
 
 if TYPE_CHECKING:
-    from shoal.graph.capture import Captured
+    from shoal.graph.choice import Graph
 
 FREE = frozenset({"getitem"})
 """Python's own, which ask torch for nothing."""
@@ -36,7 +36,7 @@ class Estimate:
     guessed: Mapping[str, float]
 
 
-def seconds_of(captured: Captured, layer: Layer, curves: Mapping[str, Curve], samples: int) -> Estimate:
+def seconds_of(captured: Graph, layer: Layer, curves: Mapping[str, Curve], samples: int) -> Estimate:
     """How long `layer` takes on the device whose `curves` these are, by operator; one at least."""
     forward_s, backward_s, guessed = 0.0, 0.0, dict[str, float]()
     speeds = next(iter(curves.values()))
@@ -70,7 +70,7 @@ def _name(op: Op) -> str:
     return ALIKE.get(name, name)
 
 
-def _sizes(captured: Captured, op: Op, operator: str, samples: int) -> Sizes:
+def _sizes(captured: Graph, op: Op, operator: str, samples: int) -> Sizes:
     by_name = captured.graph.by_name
     made = () if operator in SPLIT else captured.shape(op.name, samples)
     if op.forward_flops:

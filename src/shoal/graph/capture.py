@@ -74,13 +74,24 @@ class Captured:
             node = self._trace.nodes[lifted]
         return tuple(trace.evaluate(size, samples) for size in node.meta["val"].shape)
 
+    def check_batch(self, batch: Sequence[Tensor]) -> None:
+        """Raises:
+        UserError: its samples have another shape than those that were captured.
+        """
+        for name, place in self._trace.batch.items():
+            captured, found = tuple(map(int, self._trace.nodes[name].meta["val"].shape[1:])), batch[place].shape[1:]
+            if captured != found:
+                problem = f"samples of shape {tuple(found)} came, and the operator graph is for {captured}"
+                hint = 'pad all samples to one length, or write plan.execution = "modules"'
+                raise UserError(problem, key="data", mend=hint)
+
     def tables(self) -> dict[str, int]:
-        """What is looked up by ids of the batch → how many rows it has."""
+        """What is looked up by the token ids, the first tensor of the batch, → how many rows it has."""
         found = {}
         for node in self._trace.nodes.values():
             if str(node.target) == "aten.embedding.default":
                 table, ids = (argument.name for argument in node.args[:2] if isinstance(argument, fx.Node))
-                if ids in self._trace.batch and table in self._trace.parameters:
+                if self._trace.batch.get(ids) == 0 and table in self._trace.parameters:
                     name = self._trace.parameters[table].removesuffix(".weight")
                     found[name] = int(self._trace.nodes[table].meta["val"].shape[0])
         return found
@@ -199,7 +210,7 @@ class _GraphMaker:
             module=name.rpartition(".")[0],
             value=value,
             parameters=(name,),
-            **_held([p]),
+            **held_by([p]),
         )
 
     def _op(self, name: str) -> Op:
@@ -232,7 +243,7 @@ class _GraphMaker:
             backward_flops=cost.flops * measure.backward_share(node, gradients=needing + weights),
             weight_flops=0.0 if isinstance(node.target, Opaque) else cost.flops * weights,  # made with the others
             touched_bytes=cost.touched_bytes,
-            **_held([self._parameters[p] for p in own]),
+            **held_by([self._parameters[p] for p in own]),
             buffer_bytes=sum(self._buffers[b].nbytes for b in buffers),
             saved_bytes=cost.saved_bytes,
             saved_fixed_bytes=cost.saved_fixed_bytes,
@@ -264,7 +275,7 @@ class _GraphMaker:
         return pairs
 
 
-def _held(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
+def held_by(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
     """What an operator says of the parameters that are its own."""
     trained = [p for p in parameters if p.requires_grad]
     return {

@@ -157,7 +157,7 @@ def _in_pieces(node: fx.Node, units: int) -> Related:
     dim = _dim(args[1] if one else args[2] if len(args) > 2 else 0, read)
     whole, size = shape_of(read)[dim], shape_of(node)[dim]
     start = args[2] or 0 if one and len(args) > 2 else 0
-    equal = whole % size == 0 and isinstance(start, int) and start % size == 0
+    equal = size > 0 and whole % size == 0 and isinstance(start, int) and start % size == 0
     if name == "slice" and len(args) > 4:
         equal &= args[4] == 1
     if name == "split_with_sizes":

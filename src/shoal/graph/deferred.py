@@ -14,6 +14,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,3 +64,25 @@ class _Linear(torch.autograd.Function):
         ctx.later.append(Weights(x.detach().to(weight.dtype), grad.detach(), *ctx.owners))
         made = (grad @ weight).to(x.dtype) if ctx.needs_input_grad[0] else None
         return made, None, None, None, None
+
+
+class Deferring(TorchFunctionMode):
+    """For eager code: while it is entered, ``F.linear`` with a trainable weight is `linear`.
+
+    Not inside ``torch.utils.checkpoint``, whose recomputation must call what the forward pass called.
+    """
+
+    def __init__(self, later: list[Weights]) -> None:
+        super().__init__()
+        self._later, self._hooks = later, _saving_hooks()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is F.linear and not kwargs and _saving_hooks() == self._hooks:
+            x, weight, bias = args[0], args[1], args[2] if len(args) > 2 else None
+            if weight.requires_grad and weight.ndim == 2 and weight.is_leaf and (bias is None or bias.is_leaf):
+                return linear(x, weight, bias, self._later)
+        return func(*args, **(kwargs or {}))
+
+
+def _saving_hooks() -> Any:
+    return torch._C._autograd._top_saved_tensors_default_hooks(True)  # type: ignore[attr-defined]

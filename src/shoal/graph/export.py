@@ -8,7 +8,7 @@ from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 from torch.export import Dim, ExportedProgram
 
 from shoal.errors import UserError
@@ -65,11 +65,24 @@ def export(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> ExportedP
     shapes = tuple({0: Dim("samples", min=LEAST_SAMPLES)} for _ in batch)
     try:
         with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):  # it prints half a graph when it fails
-            return torch.export.export(_WithLoss(model, loss), batch, dynamic_shapes={"batch": shapes}, strict=False)
+            program = torch.export.export(_WithLoss(model, loss), batch, dynamic_shapes={"batch": shapes}, strict=False)
     except UserError:
         raise
     except Exception as error:
         raise _refusal(error) from error
+    _drop_assertions(program.graph_module)
+    return program
+
+
+def _drop_assertions(root: fx.GraphModule) -> None:
+    """Of dtypes and devices, also within ``no_grad`` regions: the graph will run under autocast, and on GPUs."""
+    for module in root.modules():
+        if isinstance(module, fx.GraphModule):
+            for node in module.graph.find_nodes(
+                op="call_function", target=torch.ops.aten._assert_tensor_metadata.default
+            ):
+                module.graph.erase_node(node)
+            module.recompile()
 
 
 def _refusal(error: Exception) -> UserError:

@@ -14,6 +14,7 @@ from itertools import accumulate
 from typing import Any, Literal
 
 from shoal.errors import UserError
+from shoal.graph.spans import Cuts
 
 Kind = Literal["placeholder", "variable", "parametric", "non-parametric", "loss"]
 """As in FusionLLM: a placeholder is part of the batch; a variable is a parameter that several operators use (a tied
@@ -272,6 +273,9 @@ class OpGraph:
     ends: of all parts but the last, where parts of the model learn by losses of their own.
     regions: what can be computed in parts; see `shoal.graph.splitting`. They share no operator.
     splits: region → the units of each of its parts, if this graph was rewritten so.
+    cuts: where stages can run the model's own modules; None: nobody has looked.
+    of_modules: its operators are what lies between these cuts, and can be run in no other way. With activation
+        checkpointing a stage then keeps the input of each repeated block, not only its own.
     """
 
     ops: tuple[Op, ...]
@@ -281,6 +285,8 @@ class OpGraph:
     ends: tuple[End, ...] = ()
     regions: Sequence[Region] = ()
     splits: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    cuts: Cuts | None = None
+    of_modules: bool = False
 
     @property
     def whole(self) -> bool:
@@ -310,6 +316,11 @@ class OpGraph:
         inside = set(ops)
         wanted = {name for op in inside for name in self.by_name[op].inputs if name not in inside}
         return tuple(op.name for op in self.ops if op.name in wanted and op.kind != "placeholder")
+
+    def frozen_inputs(self, ops: Iterable[str]) -> tuple[str, ...]:
+        """The frozen variables among `incoming`. They never travel: every stage that reads one holds a copy."""
+        values = ((name, self.by_name[name].value) for name in self.incoming(ops))
+        return tuple(name for name, value in values if value.per_step and not value.gradient)
 
     def crossing(self, cut: int) -> tuple[str, ...]:
         """Values that some layer before `cut` makes and some layer from `cut` on reads."""

@@ -7,6 +7,7 @@ on whether it is drawn again for a recomputation.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -167,12 +168,12 @@ class Compiler:
         """Add `node`, as what must be called at run time."""
         if node.op == "get_attr":
             target = str(node.target)
-            setattr(root, target, getattr(self._trace.root, target))
+            setattr(root, target, self._moved(getattr(self._trace.root, target)))
             self._made[node.name] = self._fx.get_attr(target)
             return
         args = map_arg(node.args, lambda n: self._made[n.name])
         kwargs = map_arg(dict(node.kwargs), lambda n: self._made[n.name])
-        args, kwargs = (map_aggregate(x, self._placed) for x in (args, kwargs))
+        args, kwargs = self._placed_arguments(node, args, kwargs)
         if isinstance(node.target, Opaque):
             seeded = node.target.seeded or node.name
             self._made[node.name] = self._fx.call_function(Whole(node.target), (self._run, seeded, *args))
@@ -182,6 +183,23 @@ class Compiler:
             args = (self._run, node.name, node.target, *args)  # type: ignore[misc]
         call = self._fx.call_function(wrapper or node.target, args, kwargs)  # type: ignore[arg-type]
         self._made[node.name] = call
+
+    def _moved(self, attribute: Any) -> Any:
+        """An inner graph (a ``no_grad`` or autocast region) for this device."""
+        if not isinstance(attribute, fx.GraphModule):
+            return attribute
+        moved = copy.deepcopy(attribute)
+        for module in moved.modules():
+            if isinstance(module, fx.GraphModule):
+                for node in module.graph.nodes:
+                    node.args, node.kwargs = self._placed_arguments(node, node.args, node.kwargs)
+                module.recompile()
+        return moved
+
+    def _placed_arguments(self, node: fx.Node, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        if trace.base_name(node) == "wrap_with_autocast":
+            args = (self._device.type, *args[1:])
+        return map_aggregate(args, self._placed), map_aggregate(kwargs, self._placed)
 
     def _placed(self, value: Any) -> Any:
         """Tensors that the graph makes are made on this device, wherever it was captured."""

@@ -37,11 +37,11 @@ def _forgetful(part: nn.Module, forward: Callable[..., Any], *args: Any, **named
 
 def _twice(part: nn.Module) -> tuple[AbstractContextManager[object], AbstractContextManager[object]]:
     """Entered for the pass, and for the one that is made again."""
-    return nullcontext(), _own_statistics(part)
+    return nullcontext(), own_statistics(part)
 
 
 @contextmanager
-def _own_statistics(part: nn.Module) -> Iterator[None]:
+def own_statistics(part: nn.Module) -> Iterator[None]:
     """What a pass writes into buffers is a copy."""
     before = [(module._buffers, dict(module._buffers)) for module in part.modules()]
     for buffers, kept in before:

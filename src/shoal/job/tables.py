@@ -218,6 +218,12 @@ class Planning(_Strategy):
         description="The modules that the model applies in a row, by their names in it; * stands for a part of a name."
         " For models that cannot be captured as a graph: they are then cut between these modules only.",
     )
+    execution: Literal["auto", "modules", "graph"] = Field(
+        default="auto",
+        description='How stages run. "modules": the model\'s own code, for any sequence length; cuts fall between'
+        ' layers. "graph": a captured operator graph, which can be cut inside layers too. "auto": modules wherever the'
+        " cuts allow.",
+    )
     queue: int = Field(
         default=8,
         ge=1,

@@ -43,7 +43,7 @@ def routes_of(problem: Problem, draft: Draft, stays: Mapping[str, Stay] | None =
 def edges_of(graph: OpGraph, stages: Sequence[Stage]) -> tuple[Edge, ...]:
     """Every value that crosses between two stages, those of one device included, in the graph's order.
 
-    Placeholders never travel: every device reads its own batches.
+    Placeholders never travel: every device reads its own batches. Nor do frozen parameters.
     """
     place = {layer: at for at, stage in enumerate(stages) for layer in stage.layers}
     stage_of = {op: place[layer] for op, layer in graph.layer_of.items()}
@@ -51,7 +51,7 @@ def edges_of(graph: OpGraph, stages: Sequence[Stage]) -> tuple[Edge, ...]:
     for op in graph.ops:
         source = stage_of.get(op.name)
         targets = {stage_of[user] for user in graph.users[op.name]} - {source}
-        if source is not None and targets:
+        if source is not None and targets and (op.value.gradient or not op.value.per_step):
             way = {"source": source, "targets": tuple(sorted(targets)), "local": op.name in local}
             edges.append(Edge(value=op.name, **way, **asdict(op.value)))
     return tuple(edges)

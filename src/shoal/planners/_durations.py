@@ -21,13 +21,13 @@ from shoal.planners import _profile
 from shoal.planners._protocol import Took
 
 if TYPE_CHECKING:
-    from shoal.graph.capture import Captured
+    from shoal.graph.choice import Graph
 
 WORTH_SAYING = 0.02
 """Of all seconds, so many must be guessed for it to be said."""
 
 
-def durations(job: Job, cluster: Cluster, captured: Captured) -> dict[tuple[str, str], Took]:
+def durations(job: Job, cluster: Cluster, captured: Graph) -> dict[tuple[str, str], Took]:
     """(layer, device) → what its passes take per sample, for `Problem.durations`. Empty where the job's profile knows
     no operators.
 
@@ -65,7 +65,7 @@ def whole(took: Mapping[tuple[str, str], Took], layer: str) -> dict[tuple[str, s
 
 
 def _layers(
-    job: Job, captured: Captured, curves: Mapping[str, Curve], timings: Sequence[_profile.Timing], file: str
+    job: Job, captured: Graph, curves: Mapping[str, Curve], timings: Sequence[_profile.Timing], file: str
 ) -> dict[str, Took]:
     """Layer → what it takes per sample on the device that was measured."""
     micro, found, guessed, total = job.batch.micro, {}, Counter[str](), 0.0

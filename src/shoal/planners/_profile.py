@@ -23,7 +23,7 @@ from shoal.planners._cases import Case
 
 if TYPE_CHECKING:
     from shoal.graph import Layer
-    from shoal.graph.capture import Captured
+    from shoal.graph.choice import Graph
 
 Shapes = tuple[tuple[int, ...], ...]
 """Of all that a layer reads, in the graph's order, for one sample."""
@@ -133,7 +133,7 @@ def read(path: Path) -> Profile:
         raise UserError(f"not a profile: {first['msg']}", file=str(path), key=key, value=value, mend=mend) from None
 
 
-def shapes_of(captured: Captured, layer: Layer) -> Shapes:
+def shapes_of(captured: Graph, layer: Layer) -> Shapes:
     """The shapes of what `layer` reads, the batch and other layers' parameters included."""
     graph = captured.graph
     wanted = {name for op in layer.ops for name in graph.by_name[op].inputs} - set(layer.ops)
@@ -185,7 +185,7 @@ def named(job: Job) -> tuple[Path, Profile] | None:
     return path, read(path)
 
 
-def by_kind(job: Job, cluster: Cluster, captured: Captured) -> dict[str, dict[str, Timing]]:
+def by_kind(job: Job, cluster: Cluster, captured: Graph) -> dict[str, dict[str, Timing]]:
     """Kind of device → layer → timing, for the kinds that are in the cluster and were measured.
 
     Empty where the job names no profile, or one of cases alone.
@@ -208,7 +208,7 @@ def by_kind(job: Job, cluster: Cluster, captured: Captured) -> dict[str, dict[st
     return {kind: choose(timings, shapes, kind=kind, **wanted) for kind in sorted(there & measured)}
 
 
-def efficiency(job: Job, cluster: Cluster, captured: Captured) -> dict[tuple[str, str], float]:
+def efficiency(job: Job, cluster: Cluster, captured: Graph) -> dict[tuple[str, str], float]:
     """(layer, device) → share of the device's speed, for `Problem.efficiency`. Raises: as `by_kind`."""
     chosen = by_kind(job, cluster, captured)
     return {

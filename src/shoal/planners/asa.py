@@ -116,4 +116,5 @@ def _table(pooling: Pooling, places: list[Pool]) -> Table:
     )
 
 
+cuts_inside_layers = True
 strategy = asa

@@ -114,4 +114,5 @@ def _order(score: Score) -> tuple[int, float]:
     return len(score.overfull), score.step_s
 
 
+cuts_inside_layers = True
 strategy = dlplacer

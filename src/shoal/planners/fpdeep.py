@@ -101,4 +101,5 @@ def _corrected(estimator: Estimator, draft: Draft, told: Score, shares: Mapping[
     return found
 
 
+cuts_inside_layers = True
 strategy = fpdeep

@@ -59,4 +59,5 @@ def _places(problem: Problem, cuts: tuple[str, ...]) -> list[int]:
     return [*places, len(names)]
 
 
+cuts_inside_layers = True
 strategy = manual

@@ -32,6 +32,7 @@ from shoal.planners._overhead import overhead_of
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Draft, Problem, Score, Took
 from shoal.planners._refusal import explained
+from shoal.planners._spans import with_spans
 from shoal.planners._split import over
 from shoal.planners._spread import elsewhere, spread, with_experts
 from shoal.planners._teams import as_run
@@ -39,7 +40,7 @@ from shoal.registry import Chosen
 from shoal.streaming import refusal
 
 if TYPE_CHECKING:
-    from shoal.graph.capture import Captured
+    from shoal.graph.choice import Graph
 
 Judge = Callable[[Job, Cluster, Plan], Plan]
 """Gives a plan a prediction."""
@@ -210,7 +211,7 @@ class _Scoring:
         return self._known[draft]
 
 
-def pose(job: Job, cluster: Cluster, captured: Captured) -> Problem:
+def pose(job: Job, cluster: Cluster, captured: Graph) -> Problem:
     """The job as a planner sees it.
 
     Raises:
@@ -352,6 +353,7 @@ def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: 
     check_memory(Memory(cluster, problem.overhead), memory, score.stays)
     most = max(memory.values()) if graph.whole else 0.0
     routes, blocks = in_blocks(job, routes_of(problem, draft, score.stays), graph, model, experts, draft.factors)
+    routes = with_spans(graph, draft, routes)
     if score.stays:
         routes = tuple(with_pages(problem, route, blocks, model) for route in routes)
     _check_job(job, graph, draft)

@@ -111,4 +111,5 @@ class Tree:
         return self.pooling.balanced([(name,) for name in pool if name in used], first, end)
 
 
+cuts_inside_layers = True
 strategy = tag

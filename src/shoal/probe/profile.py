@@ -56,7 +56,7 @@ def profile(
         UserError: the model cannot be captured, or a layer does not fit into the device's memory.
     """
     loaded = ingredients.load(job)
-    captured = ingredients.capture(job, loaded)
+    captured = ingredients.capture_operators(job, loaded)
     about = about_me(device)
     asked = Asked(
         job=job,

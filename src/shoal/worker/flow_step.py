@@ -276,7 +276,7 @@ class FlowStep:
                 out[e.value] = inputs[e.value].body
                 continue
             rng = partial(self.world.rng, "codec", "flow", self.t, m, e.value)
-            out[e.value], book.masks[m, k, e.value] = p.wire.pack(made[e.value], self._peer(m, k + 1), e, rng)
+            out[e.value], book.masks[m, k, e.value] = p.packed(made[e.value], self._peer(m, k + 1), e, rng)
         book.made[VALUE, m, k] = out
         return out
 
@@ -284,15 +284,18 @@ class FlowStep:
         p, k, book = self.p, stage.place, self.book
         count = len(book.micros[m])
 
+        found: dict[str, Tensor] = {}
+
         def arrived(e: Edge) -> Tensor:
-            return p.unpacked(messages[e.value], e, count, book.masks[m, k, e.value])[0]
+            shape = found[e.value].shape if e.value in found else stage.shape(e, m)
+            return p.unpacked(messages[e.value], e, count, book.masks[m, k, e.value], shape)[0]
 
         gradients = {e.value: arrived(e) for e in stage.gives if e.gradient}
         if stage.last:
             dtype = DTYPES[p.job.run.precision]
             gradients[stage.loss] = torch.full((), 1.0 / p.norm, dtype=dtype, device=self.world.device)
         with precision(p.job, self.world.device):  # for a forward pass that is made again
-            again = p.inputs(stage, book.micros[m], self.t, m) if stage.segment.recompute else None
+            again = p.inputs(stage, book.micros[m], self.t, m) if stage.recomputes else None
             found = stage.backward(m, gradients, again)
         out = {}
         for e in self._edges(GRADIENT, k):

@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import torch
 from torch import nn
 
 from shoal import ingredients as loading
 from shoal.errors import UserError
+from shoal.graph.eager import keep_only
 from shoal.graph.slicing import sliced
 from shoal.ingredients import Ingredients
 from shoal.job import Job
@@ -20,21 +22,35 @@ if TYPE_CHECKING:
 
 
 def partition(
-    job: Job, plan: Plan, whole: Ingredients, mine: Sequence[Segment], specs: Sequence[BlockSpec]
+    job: Job, plan: Plan, whole: Ingredients, mine: Sequence[Segment], specs: Sequence[BlockSpec], device: torch.device
 ) -> tuple[Ingredients, Captured | None]:
-    """`whole` with only the parameters and buffers of the segments `mine`, and the graph if they need it."""
-    captured = _captured(job, plan, whole)
-    return replace(whole, model=_pruned(whole.model, captured, mine, specs)), captured
-
-
-def _pruned(model: nn.Module, captured: Captured, mine: Sequence[Segment], specs: Sequence[BlockSpec]) -> nn.Module:
-    """`model` without what only other devices need, so that it can be larger than any device.
+    """`whole` with only the parameters and buffers of the segments `mine`, and the operator graph if they need it.
 
     What stays keeps its name; a tied parameter stays wherever it is used.
+
+    Raises:
+        UserError: the model is not the one that was planned.
     """
+    trained = {piece.name for spec in specs for piece in spec.slices}
+    spans = [segment.span for segment in mine if segment.span is not None]
+    if spans:
+        parameters = trained.union(*(span.parameters for span in spans))
+        keep_only(whole.model, parameters, {name for span in spans for name in span.buffers}, device)
+        return whole, None
+    captured = loading.capture_operators(job, whole).split(plan.splits)
+    if captured.graph.digest() != plan.graph_digest:
+        hint = "install one version of torch everywhere"
+        raise UserError("the model's graph is not the one that was planned", mend=hint)
     ops = [op for segment in mine for op in segment.ops]
-    parameters = captured.parameters(ops) | {piece.name for spec in specs for piece in spec.slices}
-    buffers, model = captured.buffers(ops), sliced(model, parameters)
+    sent = {edge.value for route in plan.routes for edge in route.edges}  # older plans send frozen parameters too
+    copies = {name for segment in mine for name in captured.graph.frozen_inputs(segment.ops)} - sent
+    model = _pruned(whole.model, captured.parameters(ops) | trained | copies, captured.buffers(ops))
+    return replace(whole, model=model), captured
+
+
+def _pruned(model: nn.Module, parameters: set[str], buffers: set[str]) -> nn.Module:
+    """For programs, which do not run the modules' own code."""
+    model = sliced(model, parameters)
     stay = {id(p) for name, p in model.named_parameters() if name in parameters}
     for path, module in model.named_modules():
         for name, p in list(module._parameters.items()):
@@ -44,12 +60,3 @@ def _pruned(model: nn.Module, captured: Captured, mine: Sequence[Segment], specs
             if b is not None and f"{path}.{name}".removeprefix(".") not in buffers:
                 module._buffers[name] = None
     return model
-
-
-def _captured(job: Job, plan: Plan, ingredients: Ingredients) -> Captured:
-    captured = loading.capture(job, ingredients).split(plan.splits)
-    if captured.graph.digest() != plan.graph_digest:
-        raise UserError(
-            "the model's graph is not the one that was planned", mend="install one version of torch everywhere"
-        )
-    return captured

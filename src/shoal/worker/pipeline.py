@@ -5,11 +5,11 @@ Data-parallel training is the case of one stage: it computes the whole model, an
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 
 import torch
-from torch import Tensor
+from torch import Generator, Tensor
 
 from shoal import link_codecs, registry
 from shoal.errors import PeerLost
@@ -25,6 +25,7 @@ from shoal.worker.adapting import Adapting
 from shoal.worker.compute import fetch
 from shoal.worker.drop_compute import DropCompute
 from shoal.worker.keeping import Keeping
+from shoal.worker.module_stage import ModuleStage
 from shoal.worker.paths import Paths
 from shoal.worker.queues import Queues
 from shoal.worker.stage import Inputs, Stage, Whole
@@ -41,7 +42,7 @@ class Pipeline:
     Args:
         blocks: those of my stages.
         ingredients: None in timing mode; its model may hold this device's part alone.
-        captured: None where the model is not cut, and in timing mode.
+        captured: None where the model is not cut or stages run its own modules, and in timing mode.
         keeping: None in timing mode.
         before: the same stages among other peers, and what they keep of a step.
     """
@@ -62,6 +63,9 @@ class Pipeline:
         self.world, self.job, self.ingredients, self.captured = world, job, ingredients, captured
         self.keeping = keeping
         self.route, self.routes = plan.route_of(world.me), plan.whole_routes
+        self.any_shape = self.route.segments[0].span is not None or job.plan.layers is not None
+        """Do stages run modules, which take batches of any shape?"""
+        self._parameter_shapes = {piece.name: piece.shape for spec in plan.blocks for piece in spec.slices}
         self.devices = Stages.of_route(self.route)
         self.part = self.route.part_of(world.me)
         self.fetching_s = 0.0
@@ -97,8 +101,12 @@ class Pipeline:
             segment = route.segments[place]
             if not segment.ops:
                 yield Whole(plan, route, blocks, ingredients=ingredients, norm=self.norm, keeping=self.keeping)
+                continue
+            own = [by_name[name] for name in segment.blocks]
+            if segment.span is not None and ingredients is not None:
+                device = self.world.device
+                yield ModuleStage(plan, route, place, own, ingredients=ingredients, device=device, keeping=self.keeping)
             else:
-                own = [by_name[name] for name in segment.blocks]
                 model, device = None if ingredients is None else ingredients.model, self.world.device
                 loaded = {"captured": self.captured, "model": model, "device": device, "keeping": self.keeping}
                 yield Stage(plan, route, place, own, **loaded)
@@ -109,11 +117,20 @@ class Pipeline:
         return [a for a in found if a.kind != "F" or not self.stages[a.stage].fused]
 
     def unpacked(
-        self, message: Message, edge: Edge, samples: int, mask: Mask | None = None
+        self, message: Message, edge: Edge, samples: int, mask: Mask | None = None, shape: tuple[int, ...] | None = None
     ) -> tuple[Tensor, Mask | None]:
-        """As `Wire.unpack`."""
-        assert self.captured is not None
-        return self.wire.unpack(message, self.captured.shape(edge.value, samples), edge, mask)
+        """As `Wire.unpack`; without a `shape`, the planned one is expected if there is one."""
+        if shape is None and self.captured is not None and (edge.per_step or not self.any_shape):
+            shape = self.captured.shape(edge.value, samples)
+        elif shape is None and edge.per_step:
+            shape = self._parameter_shapes[edge.value]
+        return self.wire.unpack(message, shape, edge, mask)
+
+    def packed(
+        self, value: Tensor, to: Peer, edge: Edge, generator: Callable[[], Generator]
+    ) -> tuple[Payload, Mask | None]:
+        """As `Wire.pack`, of an activation."""
+        return self.wire.pack(value, to, edge, generator, with_shape=self.any_shape)
 
     def receivers(self, edge: Edge, m: int | None = None) -> list[Peer]:
         """The other devices that need the value, each once; None: on the route that I evaluate."""
@@ -128,7 +145,9 @@ class Pipeline:
             began = self.world.now()
             batch = fetch(self.ingredients, self.job, self.world.device, samples, train=train)
             self.fetching_s += self.world.now() - began
-        return Inputs(samples=len(samples), batch=batch, seed=partial(self._seed, t, m))
+            if self.captured is not None and not self.any_shape:
+                self.captured.check_batch(batch)
+        return Inputs(samples=len(samples), batch=batch, seed=partial(self._seed, t, m), step=t)
 
     def _seed(self, t: int, m: int, op: str) -> None:
         """Seed the device's default generator for one random operator of one micro-batch."""

@@ -143,7 +143,7 @@ def _load(
         specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
     if ingredients is None or keeping is None:
         return None, described, None, _shapes(world, plan, specs)
-    ingredients, captured = partition(job, plan, ingredients, mine, specs) if cut else (ingredients, None)
+    ingredients, captured = partition(job, plan, ingredients, mine, specs, world.device) if cut else (ingredients, None)
     if plan.experts is not None and any(keeping.home(spec) is not None for spec in specs):
         raise job.error("memory.name", "experts on many machines stay on their devices", mend='write "resident"')
     for expert in elsewhere(plan, ingredients.model, world.me):

@@ -7,6 +7,7 @@ with the same random numbers and without writing running statistics a second tim
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -27,12 +28,13 @@ from shoal.worker.keeping import Keeping
 
 
 @dataclass(slots=True)
-class _Kept:
+class Kept:
     """Of one micro-batch. `later`: weight gradients that wait for their action."""
 
     leaves: dict[str, Tensor]
     outputs: dict[str, Tensor] = field(default_factory=dict)
     later: list[Weights] | None = None
+    shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +44,7 @@ class Inputs:
     samples: int
     batch: Sequence[Tensor]
     seed: Callable[[str], None]
+    step: int = 0
 
 
 class Stage:
@@ -77,6 +80,7 @@ class Stage:
         self.gives = tuple(edge for edge in always if edge.source == place)
         self.borrows = tuple(edge for edge in once if place in edge.targets)
         self.lends = tuple(edge for edge in once if edge.source == place)
+        self.recomputes = segment.recompute  # as a whole, from its inputs
         self.last = place == len(route.segments) - 1
         self.awaits = tuple(edge for edge in self.lends if edge.gradient)
         self.watch, self.marks = Watch(blocks), self._ready(blocks)
@@ -85,7 +89,7 @@ class Stage:
         self._factors = {
             id(p): partial(b.note_factors, k) for b in blocks if b.spec.rows for k, p in enumerate(b.params)
         }
-        self._kept: dict[int, _Kept] = {}
+        self._kept: dict[int, Kept] = {}
         self._variables: dict[str, Tensor] = {}  # values that hold for the whole step, and gather gradients over it
         self.loss, self.weight = ("", "") if captured is None else (captured.graph.loss, captured.graph.weight)
         self.losses: tuple[str, ...] = ()  # from which backward passes start
@@ -131,15 +135,20 @@ class Stage:
             split: weight gradients will be made by `weights`, not by `backward`.
         """
         taken = {edge.value: values[edge.value].detach().requires_grad_(edge.gradient) for edge in self.takes}
-        kept = _Kept(taken | self._variables, later=[] if split else None)
+        kept = Kept(taken | self._variables, later=[] if split else None)
         self._kept[m] = kept
-        if self.segment.recompute:
+        if self.recomputes:
             with self._present("F"), torch.no_grad():
-                made = self._run(kept, inputs, self._buffers)
-            return made
-        with self._present("F"), self._saving((*kept.leaves.values(), *inputs.batch)):
-            kept.outputs = self._run(kept, inputs, self._buffers)
-        return {name: value.detach() for name, value in kept.outputs.items()}
+                made = self._run(kept, inputs)
+        else:
+            with self._present("F"), self._saving((*kept.leaves.values(), *inputs.batch)):
+                made = kept.outputs = self._run(kept, inputs)
+        kept.shapes = {name: tuple(value.shape) for name, value in made.items()}
+        return {name: value.detach() for name, value in made.items()}
+
+    def shape(self, edge: Edge, m: int) -> tuple[int, ...] | None:
+        """Of what I gave for micro-batch `m`, and so of its gradient; None: I did not."""
+        return self._kept[m].shapes.get(edge.value) if m in self._kept else None
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
         """Back through micro-batch `m`; returns the gradients of the values it took that are due now.
@@ -150,9 +159,9 @@ class Stage:
         """
         kept = self._kept[m]
         with self._present("B"):
-            if self.segment.recompute:
+            if self.recomputes:
                 assert inputs is not None
-                kept.outputs = self._run(kept, inputs, self._own_statistics())
+                kept.outputs = self._run(kept, inputs, again=True)
             roots = [(kept.outputs[name], gradient) for name, gradient in gradients.items()]
             roots = [(value, gradient) for value, gradient in roots if value.requires_grad]
             if roots:
@@ -189,12 +198,15 @@ class Stage:
         how = Pass(samples=inputs.samples, seed=inputs.seed, training=False)
         parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
         with self._present("evaluate", model), torch.no_grad():
+            values = ChainMap(dict(values), parameters)  # type: ignore[arg-type]
             return program(how, values=values, parameters=parameters, buffers=buffers, batch=inputs.batch)
 
-    def _run(self, kept: _Kept, inputs: Inputs, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         assert self._program is not None
+        buffers = self._own_statistics() if again else self._buffers
+        values = ChainMap(kept.leaves, self._parameters)  # type: ignore[arg-type]  # frozen variables are here
         how = Pass(samples=inputs.samples, seed=inputs.seed, later=kept.later, factors=self._factors)
-        return self._program(how, values=kept.leaves, parameters=self._parameters, buffers=buffers, batch=inputs.batch)
+        return self._program(how, values=values, parameters=self._parameters, buffers=buffers, batch=inputs.batch)
 
     def _present(self, kind: str, model: nn.Module | None = None) -> AbstractContextManager[object]:
         """For computations with the parameters of mine, or of a copy of the model."""

@@ -190,7 +190,7 @@ class Step:
         for edge in stage.gives:
             for to in p.receivers(edge, m):
                 rng = partial(self._rng, m, edge.value, to)
-                bodies[edge.value, to], mask = self.wire.pack(made[edge.value], to, edge, rng)
+                bodies[edge.value, to], mask = p.packed(made[edge.value], to, edge, rng)
                 self.masks[edge.value, m, to] = mask
         return made, bodies
 
@@ -275,7 +275,7 @@ class Step:
             return {}
         if stage.fused:
             self._compute_forward(stage, m, {})
-        gradients = {e.value: self._summed(e, m, messages) for e in stage.gives if e.gradient}
+        gradients = {e.value: self._summed(e, m, messages, stage.shape(e, m)) for e in stage.gives if e.gradient}
         dtype = DTYPES[p.job.run.precision]
         for loss in stage.losses:
             gradients[loss] = torch.full((), 1.0 / p.norm, dtype=dtype, device=self.world.device)
@@ -294,23 +294,26 @@ class Step:
         return bodies
 
     def _back(self, stage: Stage, m: int, gradients: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        if stage.fused or not stage.segment.recompute:
+        if stage.fused or not stage.recomputes:
             return stage.backward(m, gradients, None)
         with precision(self.p.job, self.world.device):  # for the forward pass that is made again
             return stage.backward(m, gradients, self.p.inputs(stage, self.micros[m], self.t, m))
 
-    def _summed(self, edge: Edge, m: int, messages: Mapping[tuple[str, int], Message]) -> Tensor:
+    def _summed(
+        self, edge: Edge, m: int, messages: Mapping[tuple[str, int], Message], shape: tuple[int, ...] | None
+    ) -> Tensor:
         """The gradient of a value, over its readers in their order."""
         local = self.local.pop((edge.value, m), {})
         total: Tensor | None = None
         for k in edge.targets:
-            one = local[k] if k in local else self._arrived(messages[edge.value, k], edge, m)
+            one = local[k] if k in local else self._arrived(messages[edge.value, k], edge, m, shape)
             total = one if total is None else total + one
         assert total is not None
         return total
 
-    def _arrived(self, message: Message, edge: Edge, m: int) -> Tensor:
-        return self.p.unpacked(message, edge, len(self.micros[m]), self.masks[edge.value, m, message.source])[0]
+    def _arrived(self, message: Message, edge: Edge, m: int, shape: tuple[int, ...] | None) -> Tensor:
+        mask = self.masks[edge.value, m, message.source]
+        return self.p.unpacked(message, edge, len(self.micros[m]), mask, shape)[0]
 
     # -------------------------------------------------------------------------------------------------- weight
 

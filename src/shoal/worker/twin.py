@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from shoal.copies import deep_copy
 from shoal.gpu import is_graphed
-from shoal.tensors import is_dense, is_given
+from shoal.tensors import is_dense, is_given, is_stand_in
 
 _PLAIN = (bool, int, float, complex, str, type(None))
 
@@ -54,7 +54,7 @@ def follow(model: nn.Module, twin: nn.Module) -> None:
         theirs = vars(other)
         for key, value in vars(module).items():
             if isinstance(value, Tensor):
-                theirs[key] = value.detach().clone()
+                theirs[key] = value if is_stand_in(value) else value.detach().clone()
             elif key != "training" and isinstance(value, _PLAIN) and theirs.get(key) != value:
                 theirs[key] = value
         if type(module).get_extra_state is not nn.Module.get_extra_state:
