@@ -43,11 +43,11 @@ def deferring(model: nn.Module) -> Iterator[None]:
     if not isinstance(head, _Deferring) or head._forward_hooks or model._forward_hooks or head._backward_hooks:
         yield
         return
-    head.shoal_deferring = True
+    before, head.shoal_deferring = head.shoal_deferring, True  # a local loss calls the loss within the loss
     try:
         yield
     finally:
-        del head.shoal_deferring
+        head.shoal_deferring = before
 
 
 def _head_of(model: Any) -> Any:
