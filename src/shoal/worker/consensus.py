@@ -22,6 +22,8 @@ from shoal.worker.twin import copied, follow, twin
 from shoal.world import Peer, Tag, Work, World
 
 AVERAGED = (Role.AVERAGED, Role.STATISTIC)
+CHUNK = 1 << 20
+"""Elements per step of a norm, whose float64 copy takes twice their memory."""
 
 
 class MeanValues:
@@ -100,8 +102,7 @@ class MeanValues:
             for name, piece in block.pieces(mean):
                 self.parameters[name].data.copy_(piece)
             distance = norm = 0.0
-            size = 1 << 20  # in chunks, because the difference and its float64 copy take three times the memory
-            for mine, part in zip(block.x.detach().split(size), mean.split(size), strict=True):
+            for mine, part in zip(block.x.detach().split(CHUNK), mean.split(CHUNK), strict=True):
                 distance, norm = distance + _square(mine - part), norm + _square(part)
             return distance, norm
 
@@ -172,7 +173,12 @@ class MeanValues:
 
 
 class MeanModel(MeanValues):
-    """A second copy of the model that holds the mean over workers; `there` as of `twin`, `settings` of `MeanValues`."""
+    """A second model that holds the mean over workers; `settings` as of `MeanValues`.
+
+    Args:
+        there: as of `twin`.
+        in_place: my trained parameters are the mean, and do not change while it is used: they are shared, not copied.
+    """
 
     def __init__(
         self,
@@ -181,10 +187,24 @@ class MeanModel(MeanValues):
         blocks: Sequence[Block],
         *,
         there: Mapping[int, nn.Parameter] | None = None,
+        in_place: bool = False,
         **settings: Any,
     ) -> None:
+        renormed = {m.weight for m in model.modules() if getattr(m, "max_norm", None) and hasattr(m, "weight")}
+        self._shared = set[Block]()
+        for block in blocks if in_place and not there else ():
+            parameters = [model.get_parameter(piece.name) for piece in block.spec.slices]
+            if renormed.isdisjoint(parameters):  # a lookup writes to such an embedding
+                self._shared.add(block)
+                there = {**(there or {}), **{id(p): p for p in parameters}}
         self.copy = twin(model, there)
         super().__init__(world, model, blocks, parameters=dict(self.copy.named_parameters()), **settings)
+
+    async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
+        if block not in self._shared:
+            return await super()._mean_of(block, step)
+        work = Work("mean", touched_bytes=block.nbytes, lane="serve")
+        return 0.0, await self._world.run(lambda: sum(map(_square, block.x.detach().split(CHUNK))), work)
 
     def _copy_buffers(self) -> None:
         follow(self._model, self.copy)

@@ -344,6 +344,7 @@ class Run:
                 self._parts.ingredients.model,
                 self._parts.blocks,
                 there=None if keeping is None else keeping.copies(self._parts.ingredients.model),
+                in_place=traits.replicas_equal and not traits.asynchronous,
                 begun=self._begun,
                 average_parameters=traits.agrees and not traits.replicas_equal,
                 average_buffers=traits.agrees,
