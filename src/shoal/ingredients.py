@@ -16,15 +16,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from shoal import cgroups, data, models, placeholders, registry
+from shoal import cgroups, data, hub, memory, models, placeholders, registry
 from shoal.costs import Loss
 from shoal.data.packing import Packed
 from shoal.data.tokenizer import file_of, load_tokenizer
+from shoal.data.tokens import cache_folder
 from shoal.errors import Notice, ShoalError, UserError
 from shoal.graph import weightless
 from shoal.graph.layers import module_layers
 from shoal.imports import call, explained, resolve
-from shoal.job import Job
+from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
 from shoal.models import hugging_face, lean, local, lora, weight_files
 from shoal.models.compact import compact
@@ -72,9 +73,19 @@ def load(
     return made if device is None else replace(made, model=made.model.to(device))
 
 
-def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None) -> Ingredients:
-    """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.placeholders`."""
-    return _with_model(job, load_corpus(job), within)
+def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None, weights: bool = True) -> Ingredients:
+    """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.placeholders`.
+
+    Args:
+        weights: they will be read, so those of a model on the Hub must be downloaded.
+    """
+    return _with_model(published.pinned(job, weights=weights), load_corpus(job), within)
+
+
+def unloaded(job: Job, *, weights: bool = True) -> Ingredients:
+    """For whoever needs only some tensors at a time: a `skeleton`, or a model built in files if it is large."""
+    within = None if _has_placeholders(job) else memory.spilling(cache_folder(), weightless.LARGE_BYTES)
+    return skeleton(job, within=within, weights=weights)
 
 
 def look(job: Job, find: Callable[[Ingredients], T]) -> T:
@@ -85,18 +96,18 @@ def look(job: Job, find: Callable[[Ingredients], T]) -> T:
     Raises:
         UserError: as `load`, and as `find`.
     """
-    corpus, published = load_corpus(job), _has_placeholders(job)
+    corpus, lazy = load_corpus(job), _has_placeholders(job)
     seen, nbytes = None, 0
     with suppress(weightless.TooLarge):
-        first = _with_model(job, corpus, None if published else weightless.only_small())
-        if not published or (_bytes_of(first.model) <= weightless.LARGE_BYTES and _has_weights(job)):
+        first = _with_model(job, corpus, None if lazy else weightless.only_small())
+        if not lazy or (_bytes_of(first.model) <= weightless.LARGE_BYTES and _has_weights(job)):
             placeholders.materialize(first.model)
             return find(replace(first, most_flops=weightless.LARGE_FLOPS))
         seen = first
     try:
         with weightless.collecting_later():
-            seen = seen or _with_model(job, corpus, None if published else weightless.mode())
-            if published:
+            seen = seen or _with_model(job, corpus, None if lazy else weightless.mode())
+            if lazy:
                 weightless.strip(seen.model)
             nbytes = _bytes_of(seen.model)
             return find(seen)
@@ -104,7 +115,7 @@ def look(job: Job, find: Callable[[Ingredients], T]) -> T:
         cause = _first_cause(error)
         if isinstance(cause, ShoalError):
             raise
-        if published and nbytes > weightless.LARGE_BYTES and not weightless.needs_values(cause):
+        if lazy and (nbytes > weightless.LARGE_BYTES or not _has_weights(job)) and not weightless.needs_values(cause):
             raise
         _announce_building(job, nbytes, cause)
     return find(load(job))
@@ -114,10 +125,13 @@ def _announce_building(job: Job, nbytes: int, cause: BaseException) -> None:
     """Say that the whole model will be built for planning. `nbytes` is 0 where its size is unknown.
 
     Raises:
-        UserError: it would take more than half of this machine's memory.
+        UserError: its weights are not here, or it would take more than half of this machine's memory.
     """
     why = f"{type(cause).__name__}: {str(cause).strip().partition(chr(10))[0][:160]}"
     problem = f"the model cannot be planned from its shapes alone ({why})"
+    if _has_placeholders(job) and not _has_weights(job):
+        mend = "download its weights first: `shoal train` does, for a name on the Hub"
+        raise UserError(problem, key="model.pretrained", value=job.model.pretrained, mend=mend) from cause
     if nbytes > cgroups.memory_bytes() / 2:
         mend = "plan on a machine with more memory, or remove what reads tensor values in Python"
         raise UserError(f"{problem}, and its {nbytes / 1e9:.3g} GB do not fit here", key="model", mend=mend) from cause
@@ -131,24 +145,24 @@ def _bytes_of(model: nn.Module) -> int:
 
 
 def _has_placeholders(job: Job) -> bool:
-    quantised = job.model.adapt.frozen in ("int8", "nf4")
-    return job.model.factory == PRETRAINED and job.model.pretrained is not None and not quantised
+    return job.model.factory == PRETRAINED and job.model.pretrained is not None
 
 
 def _has_weights(job: Job) -> bool:
-    return bool(weight_files.files_in(job.base / (job.model.pretrained or "")))
+    return hub.has_weights(published.model_folder(job))
 
 
 def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> Ingredients:
     context: dict[str, Any] = {"vocab": corpus.vocab, "sequence": job.data.sequence}
-    args = dict(job.model.args)
+    args, begun = dict(job.model.args), job.base / job.model.weights if job.model.weights else None
     if job.model.pretrained is not None:
         _check_tokens(job, corpus)
-        args["folder"], context["fresh"] = job.base / job.model.pretrained, job.model.fresh
+        begun = published.model_folder(job, weights=job.model.factory != PRETRAINED)
+        args["folder"], context["fresh"] = begun, job.model.fresh
         if _has_placeholders(job):
             context["skeleton"] = True
         else:
-            context["as_saved"] = job.model.adapt.frozen != "float32"
+            context["as_saved"] = job.model.adapt.frozen not in ("published", "float32")
     if job.model.local.wanted:
         context["tied"] = False  # the first part and the last would share the embedding
     with explained(job.model.factory, key="model.factory"):
@@ -168,8 +182,7 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
         problem = "masked tokens are of windows full of text, and records do not fill theirs"
         mend = 'write loss = "shoal.models.losses:next_token", or source = "files" for plain texts'
         raise UserError(problem, key="model.loss", mend=mend)
-    begun = job.model.pretrained or job.model.weights
-    frozen = digests(job.base / begun) if begun and job.model.adapt.name != "none" else {}
+    frozen = digests(begun) if begun and job.model.adapt.name != "none" else {}
     loss = local.LocalLoss(loss) if job.model.local.wanted else loss
     return Ingredients(model=model, loss=loss, corpus=corpus, frozen=frozen)
 
@@ -182,7 +195,8 @@ def _begin(job: Job, corpus: data.Corpus, model: nn.Module) -> nn.Module:
     if adapt.name == "lora":
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets"})
         model = lora.adapt(model, **settings, freeze_a=adapt.average == "frozen-a")
-        if adapt.frozen != "float32":
+        plain_float = not _has_placeholders(job) or job.run.precision == "float64"
+        if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
             model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
     if job.model.local.wanted:
@@ -207,10 +221,10 @@ def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
 
 def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     """Refuse text in the tokens of another tokenizer than the pretrained model's."""
-    folder, named = job.model.pretrained or "", job.data.tokenizer
-    if corpus.vocab is None or named == folder or not file_of(job.base / folder).is_file():
+    folder, named = published.model_folder(job), job.data.tokenizer
+    if corpus.vocab is None or named == job.model.pretrained or not file_of(folder).is_file():
         return
-    own = load_tokenizer(folder, job.base)
+    own = load_tokenizer(str(folder), job.base)
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args:
         problem = f"text comes in {corpus.vocab} tokens, and the pretrained model has learnt {own.vocab} others"
         raise UserError(problem, key="data.tokenizer", value=named, mend="leave it out, to use the model's own")
@@ -285,8 +299,9 @@ def load_corpus(job: Job) -> data.Corpus:
     Raises:
         UserError: the corpus cannot be loaded or has no samples.
     """
+    settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
     with explained(job.data.source, key="data.source"):
-        corpus = data.load(**dict(job.data), base=job.base)
+        corpus = data.load(**settings, base=job.base)
     if len(corpus.train) == 0:
         raise UserError("no training samples", key="data", mend="give more data or a shorter data.sequence")
     return corpus
@@ -311,7 +326,7 @@ def checkpoint_digest(job: Job) -> str:
     """
     if not _has_placeholders(job):
         return ""
-    folder = job.base / (job.model.pretrained or "")
+    folder = published.model_folder(job)
     if not (sources := hugging_face.sources_in(folder)):
         raise hugging_face.no_weights(folder)
     return weight_files.digest(sources)
@@ -323,6 +338,7 @@ def digest_of(tensors: list[Tensor]) -> str:
     for piece in (piece for t in tensors for piece in ([t] if is_dense(t) else pieces(t))):
         flat = plain(piece).cpu().contiguous()
         h.update(flat.reshape(-1).view(torch.uint8).numpy().data if flat.numel() else b"")
+        memory.evict(piece)
     return h.hexdigest()[:16]
 
 

@@ -11,7 +11,7 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from shoal import ingredients, placeholders
+from shoal import hub, ingredients, placeholders
 from shoal.errors import UserError
 from shoal.graph import weightless
 from shoal.graph.slicing import sliced
@@ -101,7 +101,7 @@ def test_a_skeleton_becomes_the_model_that_transformers_loads(
     placeholders.materialize(mine)
     assert outline(mine) == outline(theirs)
     assert ingredients.describe(mine) == ingredients.describe(theirs)
-    for file in weight_files.files_in(folder):
+    for file in hub.weight_files(folder):
         file.unlink()
     (folder / "model.safetensors.index.json").unlink(missing_ok=True)
     assert outline(hugging_face.pretrained(folder, skeleton=True)) == outline(theirs), "from the configuration alone"

@@ -7,19 +7,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import safetensors.torch
 import torch
 from torch import Tensor
 
 from shoal import cluster as clusters
+from shoal import ingredients, placeholders
 from shoal.data.tokenizer import save_bytes
 from shoal.graph import weightless
 from shoal.job import Job
-from shoal.models import weight_files
+from shoal.memory import _spill
+from shoal.models import hugging_face, saving, weight_files
 from shoal.planners import planning
 from shoal.rehearse import rehearse
 from shoal.state import merge, snapshot
 from shoal.worker import RunFolder
-from shoal.worker.export import newest
+from shoal.worker.consensus import MeanModel
+from shoal.worker.export import export, newest
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
@@ -87,3 +91,78 @@ def test_a_model_planned_without_weights_trains_alike(
     monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
     monkeypatch.setattr("shoal.memory._place.LARGE", 512)
     torch.testing.assert_close(trained(job_of(folder, model, **tables), tmp_path / "found", 1), expected)
+
+
+def test_published_weights_stay_in_16_bits_and_train_like_float32(folder: Path, tmp_path: Path) -> None:
+    model: Any = ingredients.load(job_of(folder, LORA)).model
+    assert {p.dtype for p in model.parameters() if p.ndim == 2 and not p.requires_grad} == {torch.bfloat16}
+    wide = job_of(folder, {"adapt": {**LORA["adapt"], "frozen": "float32"}})
+    torch.testing.assert_close(trained(job_of(folder, LORA), tmp_path / "a", 1), trained(wide, tmp_path / "b", 1))
+
+
+def test_an_adapter_is_exported_without_the_base_weights_and_merges_as_in_peft(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (folder / "records.jsonl").write_text("".join(f'{{"text": "{n} fish"}}\n' for n in range(200)))
+    job = job_of(folder, LORA, data={"source": "records", "files": ["records.jsonl"], "sequence": 8})
+    trained(job, tmp_path, 1)
+    found, files, read = newest(tmp_path / "checkpoints", None), set[Path](), weight_files.Stored.read
+    monkeypatch.setattr(weight_files.Stored, "read", lambda self, *args: files.add(self.file) or read(self, *args))
+    export(job, found, tmp_path / "adapter", layout="huggingface")
+    assert files and folder / "trained/model.safetensors" not in files
+    assert (tmp_path / "adapter/tokenizer.json").read_bytes() == (folder / "trained/tokenizer.json").read_bytes()
+    monkeypatch.setattr(placeholders, "materialize", lambda *args: pytest.fail("the whole model is read"))
+    export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+    base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained", dtype=torch.float32)
+    expected = peft.PeftModel.from_pretrained(base, tmp_path / "adapter").merge_and_unload()
+    written = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
+    torch.testing.assert_close(written.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    assert written.lm_head.weight is written.model.embed_tokens.weight
+
+
+def test_merged_experts_are_written_as_transformers_writes_them(tmp_path: Path) -> None:
+    sizes = {"hidden_size": 8, "intermediate_size": 12, "num_attention_heads": 2, "num_key_value_heads": 1}
+    config = transformers.MixtralConfig(vocab_size=256, num_hidden_layers=1, num_local_experts=3, **sizes)
+    transformers.MixtralForCausalLM(config).save_pretrained(tmp_path / "theirs")
+    (mine := tmp_path / "mine").mkdir()
+    saving.save_transformers(hugging_face.pretrained(tmp_path / "theirs", skeleton=True), mine, {})
+    found, expected = (
+        safetensors.torch.load_file(tmp_path / name / "model.safetensors") for name in ("mine", "theirs")
+    )
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert transformers.AutoConfig.from_pretrained(mine).architectures == ["MixtralForCausalLM"]
+
+
+def test_a_large_model_from_scratch_is_built_in_files_and_trains_the_same(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = {"pretrained": None, "args": {"layers": 2, "width": 16, "heads": 2}}
+    job = job_of(folder, model, plan={"name": "even"}, data={"source": "files", "files": ["text.txt"], "sequence": 8})
+    expected, drawn = trained(job, tmp_path / "in memory", 2), ingredients.describe(ingredients.load(job).model)
+    monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
+    monkeypatch.setattr("shoal.memory._place.LARGE", 512)
+    spilled = ingredients.unloaded(job).model
+    assert all(_spill.is_spilled(p) for p in spilled.parameters() if p.ndim == 2)
+    assert ingredients.describe(spilled) == drawn
+    _spill.unspill(spilled, lambda tensor: tensor)
+    assert not any(map(_spill.is_spilled, spilled.parameters()))
+    torch.testing.assert_close(trained(job, tmp_path / "in files", 2), expected, rtol=0, atol=0)
+    export(job, newest(tmp_path / "in files/checkpoints", None), tmp_path / "out")
+    written = safetensors.torch.load_file(tmp_path / "out/model.safetensors")
+    assert all(torch.equal(written[key.removeprefix("model/")], tensor) for key, tensor in expected.items())
+
+
+@pytest.mark.parametrize(("mixing", "shared"), [("all-reduce", True), ("local-sgd", False)])
+def test_equal_replicas_are_evaluated_without_a_second_copy(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mixing: str, shared: bool
+) -> None:
+    seen, refresh = set[bool](), MeanModel.refresh
+
+    def watched(mean: MeanModel, step: int) -> Any:
+        pairs = zip(mean.copy.parameters(), mean._model.parameters(), strict=True)
+        seen.update(a.data_ptr() == b.data_ptr() for a, b in pairs)
+        return refresh(mean, step)
+
+    monkeypatch.setattr(MeanModel, "refresh", watched)
+    trained(job_of(folder, {}, mixing={"name": mixing}), tmp_path, 2)
+    assert seen == {shared}

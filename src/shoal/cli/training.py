@@ -173,7 +173,7 @@ def simulate(
 
     asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json)
     words = ["--timing"] * timing + ["--faults", str(faults)] * (faults is not None) + ["--open"] * open
-    prepared, command = asked.prepare("virtual"), asked.command("simulate", words)
+    prepared, command = asked.prepare("virtual", weights=not timing), asked.command("simulate", words)
     shown = running.Shown(world="timing" if timing else "virtual", command=command, steps=steps, as_json=as_json)
     raise typer.Exit(running.in_virtual_time(prepared, shown, script=_script(faults, prepared, open), open=open))
 

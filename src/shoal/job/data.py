@@ -36,7 +36,8 @@ class Data(Table):
         min_length=1,
         examples=["bytes"],
         description='"bytes" (256 tokens), or the path of a tokenizer.json, or of a folder with one and its'
-        " special tokens (needs shoal[hf]). Default: that of model.pretrained, else bytes.",
+        " special tokens, or a name on the Hugging Face Hub (needs shoal[hf]). Default: that of model.pretrained,"
+        " else bytes.",
     )
     sequence: int = Field(
         default=128,

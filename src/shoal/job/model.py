@@ -29,10 +29,11 @@ class Adapt(Table):
         examples=[["q_proj", "v_proj"]],
         description="Modules that get adapters, by the ends of their names (default: all linear ones but the last).",
     )
-    frozen: Literal["float32", "bfloat16", "int8", "nf4"] = Field(
-        default="float32",
-        description="What the frozen matrices are kept in: a half, a quarter or an eighth of the memory that float32"
-        ' takes. Lower it if the model does not fit; "nf4" costs some of the loss.',
+    frozen: Literal["published", "float32", "bfloat16", "int8", "nf4"] = Field(
+        default="published",
+        description='How frozen matrices are stored. "published": in the dtype of the files of model.pretrained, with'
+        ' the results of float32. "bfloat16", "int8" and "nf4" take a half, a quarter and an eighth of the memory of'
+        ' "float32". Lower it if the model does not fit; "nf4" costs some of the loss.',
     )
     average: Literal["alternate", "frozen-a", "plain"] = Field(
         default="alternate",
@@ -96,10 +97,17 @@ class Model(Table):
     pretrained: str | None = Field(
         default=None,
         min_length=1,
-        examples=["trained"],
-        description="A folder that save_pretrained of the Hugging Face library has written, relative to the job's"
-        " folder: its model is trained further, on text in its own tokens. Needs no factory; args change keys of its"
-        " configuration (needs shoal[hf]).",
+        examples=["HuggingFaceTB/SmolLM2-135M-Instruct", "trained"],
+        description="A model to train further, on text in its own tokens: its name on the Hugging Face Hub, or a folder"
+        " that save_pretrained has written, relative to the job's folder. A folder of that name wins. Needs no factory;"
+        " args change keys of its configuration (needs shoal[hf]).",
+    )
+    revision: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["main"],
+        description="The branch, tag or commit of a model on the Hub (default: its main branch). A run records the"
+        " commit, and resumes and exports with it.",
     )
     weights: str | None = Field(
         default=None,

@@ -27,7 +27,7 @@ from shoal.data import tokens
 from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, ShoalError, UserError
 from shoal.files import Source, write_whole
-from shoal.job import Job
+from shoal.job import Job, published
 from shoal.launch import consent, trained
 from shoal.launch.prepare import Prepared
 from shoal.peering.parcels import Parcel, Porter, Shelf
@@ -71,7 +71,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
             update={"source": "tokens", "files": ["texts.tokens"], "tokenizer": "bytes", **told_by_tokens}
         )
         if job.data.tokenizer != "bytes":
-            named = job.base / job.data.tokenizer
+            named = job.base / published.tokenizer(job)
             held |= trained.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
             changes["data"] = changes["data"].model_copy(update={"tokenizer": "tokenizer.json"})
     held |= trained.weights_of(job, folder)

@@ -16,7 +16,7 @@ from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.errors import Notice, UserError
 from shoal.files import write_whole
-from shoal.job import Job
+from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
 from shoal.launch.devices import check_devices
 from shoal.launch.seats import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
@@ -76,6 +76,7 @@ def prepare(
     names: Sequence[str] = (),
     judge: planning.Judge | None = None,
     settle: Callable[[Job, Cluster], Job] = lambda job, cluster: job,
+    weights: bool = True,
 ) -> Prepared:
     """Read the job and its cluster, check them, plan the run and write all three into its folder.
 
@@ -92,6 +93,7 @@ def prepare(
         names: of the workers on this machine, where others come and go; then no cluster file counts.
         judge: predicts plans by the virtual world, to choose between the planner's last few.
         settle: chooses what the job leaves open (``mixing.name = "auto"``).
+        weights: the run computes values, so the weights of a model on the Hub are downloaded now.
 
     Raises:
         UserError: something a person wrote cannot be used.
@@ -110,6 +112,7 @@ def prepare(
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
         gpus = _gpus(cluster, taken, ours=not (seats or names) and _file(asked, cluster_file) is not None)
+    asked = located(asked, partial(published.pinned, asked, weights=weights))
     job = settle(with_threads(asked, taken), cluster)
     fitted = located(job, partial(planning.fit, job, cluster, judge=judge))
     job, plan = fitted.job, fitted.plan

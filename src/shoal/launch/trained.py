@@ -6,17 +6,13 @@ have. A file ``PLACE/NAME`` is put into a folder with the others of its place.
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Any
 
-import safetensors.torch
-
-from shoal import models
-from shoal.job import Job
-from shoal.models.trained import read
-from shoal.worker.export import TOKENIZER_FILES
+from shoal import hub
+from shoal.job import Job, published
+from shoal.models import hugging_face, trained, weight_files
 
 PRETRAINED, TOKENIZER, WEIGHTS = "pretrained", "tokenizer", "weights.safetensors"
 _NAME = re.compile(r"\w[\w.-]*\.(?:json|safetensors|jinja|txt|model)")
@@ -27,24 +23,26 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
     if job.model.weights is not None:
         file = job.base / job.model.weights
         if file.suffix != ".safetensors":
-            state = {name: tensor.contiguous().clone() for name, tensor in read(file).items()}
-            safetensors.torch.save_file(state, file := aside / WEIGHTS)
+            weight_files.write(aside / WEIGHTS, trained.sources(file), weight_files.read)
+            file = aside / WEIGHTS
         return {WEIGHTS: file}
     if job.model.pretrained is None:
         return {}
-    folder, single, index = job.base / job.model.pretrained, "model.safetensors", "model.safetensors.index.json"
-    if not any((folder / name).is_file() for name in (single, index)):
-        model: Any = models.build(job.model.factory, {"folder": folder}, seed=0)
-        model.save_pretrained(folder := aside / PRETRAINED)
-    weights = [single]
-    if not (folder / single).is_file():
-        weights = [index, *sorted({*json.loads((folder / index).read_bytes())["weight_map"].values()})]
-    return _there(PRETRAINED, folder, ["config.json", "generation_config.json", *weights])
+    folder, single = published.model_folder(job, weights=True), hub.WEIGHT_FILES[0]
+    if not (sources := hugging_face.sources_in(folder)):
+        raise hugging_face.no_weights(folder)
+    settings, files = _there(PRETRAINED, folder, hub.CONFIG_FILES), hub.weight_files(folder)
+    if all(file.suffix == ".safetensors" for file in files):
+        listed = [] if files == [folder / single] else [f"{single}.index.json"]
+        return settings | _there(PRETRAINED, folder, [*listed, *(file.name for file in files)])
+    (aside / PRETRAINED).mkdir(exist_ok=True)
+    weight_files.write(aside / PRETRAINED / single, sources, weight_files.read)
+    return settings | _there(PRETRAINED, aside / PRETRAINED, [single])
 
 
 def tokenizer_of(folder: Path) -> dict[str, Path]:
     """The tokenizer in `folder`, with its settings."""
-    return _there(TOKENIZER, folder, TOKENIZER_FILES)
+    return _there(TOKENIZER, folder, hub.TOKENIZER_FILES)
 
 
 def name_of(label: str) -> str:

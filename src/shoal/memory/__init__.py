@@ -14,6 +14,9 @@ from shoal.memory._keeper import Keeper
 from shoal.memory._moves import Bus, Move, Streams, Times, times
 from shoal.memory._place import Place, is_large
 from shoal.memory._protocol import Below, Cost, Memory, Part, cost, make
+from shoal.memory._spill import evict as evict
+from shoal.memory._spill import spilling as spilling
+from shoal.memory._spill import unspill as unspill
 
 __all__ = [
     "Below",

@@ -84,25 +84,7 @@ class Disk(Place):
             ctypes.CDLL(None).mallopt(MMAP_THRESHOLD, RETURNED)
 
     def make(self, nbytes: int) -> Tensor:
-        """Raises:
-        UserError: the disk is full, or the folder cannot be written.
-        """
-        try:
-            number, name = tempfile.mkstemp(prefix=".shoal-", dir=self._folder)
-            try:
-                os.posix_fallocate(number, 0, max(nbytes, 1))  # else a full disk kills the process, later
-                return torch.from_file(name, shared=True, size=nbytes, dtype=torch.uint8)
-            finally:
-                os.close(number)
-                os.unlink(name)
-        except OSError as error:
-            why = "the disk is full" if error.errno == errno.ENOSPC else error.strerror or str(error)
-            raise UserError(
-                f"no room for {nbytes / 1e6:.3g} MB of the model: {why}",
-                key="memory.folder",
-                value=str(self._folder),
-                mend="name a folder on a disk with more room",
-            ) from error
+        return in_file(self._folder, nbytes)
 
     def holds(self, tensor: Tensor) -> bool:
         return tensor.untyped_storage().filename is not None
@@ -140,6 +122,30 @@ class Host(Place):
 
     def holds(self, tensor: Tensor) -> bool:
         return tensor.device.type == "cpu"
+
+
+def in_file(folder: Path, nbytes: int) -> Tensor:
+    """A vector of so many zero bytes in a temporary file.
+
+    Raises:
+        UserError: the disk is full, or the folder cannot be written.
+    """
+    try:
+        number, name = tempfile.mkstemp(prefix=".shoal-", dir=folder)
+        try:
+            os.posix_fallocate(number, 0, max(nbytes, 1))  # else a full disk kills the process, later
+            return torch.from_file(name, shared=True, size=nbytes, dtype=torch.uint8)
+        finally:
+            os.close(number)
+            os.unlink(name)
+    except OSError as error:
+        why = "the disk is full" if error.errno == errno.ENOSPC else error.strerror or str(error)
+        raise UserError(
+            f"no room for {nbytes / 1e6:.3g} MB of the model: {why}",
+            key="memory.folder",
+            value=str(folder),
+            mend="name a folder on a disk with more room",
+        ) from error
 
 
 def is_large(parameter: Tensor) -> bool:

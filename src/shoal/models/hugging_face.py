@@ -1,5 +1,5 @@
 """Models of the Hugging Face library: from configurations alone, with weights that the seed draws, or trained ones from
-a folder. Nothing is downloaded, and no code of a folder is run.
+a folder, which `shoal.hub` may have downloaded. No code of a folder is run, and no kernel is downloaded.
 
     [model]
     factory = "shoal.models.hugging_face:causal"
@@ -25,7 +25,7 @@ import torch
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensor
 
-from shoal import placeholders
+from shoal import hub, placeholders
 from shoal.errors import UserError
 from shoal.models import trained, weight_files
 from shoal.models.deferred import Deferred
@@ -86,7 +86,11 @@ def pretrained(
     if not (folder / "config.json").is_file():
         there = (folder / "adapter_config.json").is_file()
         problem = "it holds an adapter, not a model" if there else "no folder with a config.json"
-        mend = "write it with shoal export --merge" if there else "name one that save_pretrained has written"
+        mend = (
+            "write it with shoal export --merge"
+            if there
+            else "name one that save_pretrained has written, or owner/name on the Hub"
+        )
         raise UserError(problem, **where, mend=mend)
     try:
         known = library.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
@@ -101,7 +105,7 @@ def pretrained(
         made = _class_of(library, known)
         if isinstance(torch.empty(0), FakeTensor):  # whoever looks at shapes alone
             return made._from_config(known, dtype=torch.float32).requires_grad_()
-        if sources := sources_in(folder):
+        if (hub.has_weights(folder) or not skeleton) and (sources := sources_in(folder)):
             model = _with_placeholders(library, made, known, sources, as_saved=as_saved, fresh=fresh, where=where)
         else:
             model = _from_config_alone(made, known, folder)
@@ -121,7 +125,7 @@ def sources_in(folder: Path) -> dict[str, weight_files.Source]:
         UserError: a file is missing or damaged.
     """
     try:
-        return {name: s for file in weight_files.files_in(folder) for name, s in weight_files.index(file).items()}
+        return {name: s for file in hub.weight_files(folder) for name, s in weight_files.index(file).items()}
     except (OSError, ValueError, RuntimeError, EOFError, AttributeError, pickle.UnpicklingError) as error:
         problem = f"its weights cannot be used: {_first_line(error)}"
         raise UserError(problem, key="model.pretrained", value=str(folder)) from error
@@ -129,7 +133,7 @@ def sources_in(folder: Path) -> dict[str, weight_files.Source]:
 
 def no_weights(folder: Path) -> UserError:
     """For a folder with a configuration alone, which is enough only to plan."""
-    problem = f"its weights cannot be used: there is no {' or '.join(weight_files.FOLDER_FILES)}, whole or in shards"
+    problem = f"its weights cannot be used: there is no {' or '.join(hub.WEIGHT_FILES)}, whole or in shards"
     return UserError(problem, key="model.pretrained", value=str(folder), mend="copy the weights into the folder")
 
 

@@ -8,12 +8,12 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-import safetensors.torch
 import torch
-from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from shoal.errors import UserError
+from shoal.models import weight_files
+from shoal.models.weight_files import Source
 from shoal.tensors import fill
 
 WRAPPED = ("module.", "_orig_mod.")
@@ -26,7 +26,7 @@ PIECE, PIECES = 1 << 16, 256
 
 
 def load_into(model: nn.Module, file: Path, *, fresh: Sequence[str] = ()) -> None:
-    """Write the weights in `file` into `model`.
+    """Write the weights in `file` into `model`, one tensor at a time.
 
     Of a tied parameter one name is enough. Nothing of the file is executed.
 
@@ -36,7 +36,7 @@ def load_into(model: nn.Module, file: Path, *, fresh: Sequence[str] = ()) -> Non
     Raises:
         UserError: the file cannot be read, or its names or shapes are not the model's.
     """
-    found, mine = read(file), _by_name(model)
+    found, mine = sources(file), _by_name(model)
     here = {id(tensor) for name, tensor in mine.items() if name in found}
     missing = [name for name, tensor in mine.items() if id(tensor) not in here]
     extra = [name for name in found if name not in mine]
@@ -49,30 +49,28 @@ def load_into(model: nn.Module, file: Path, *, fresh: Sequence[str] = ()) -> Non
     with torch.no_grad():
         for name, value in found.items():
             if name in mine and not _is_fresh(name, fresh):
-                fill(mine[name], value)
+                fill(mine[name], weight_files.read(value))
 
 
-def read(file: Path) -> Mapping[str, Tensor]:
-    """The tensors in a file of safetensors, or of ``torch.save``, on the CPU.
+def sources(file: Path) -> Mapping[str, Source]:
+    """The tensors in a file of safetensors, or of ``torch.save``, unread.
 
     Raises:
         UserError: it is neither, or has something else in it.
     """
     try:
-        if file.suffix == ".safetensors":
-            return safetensors.torch.load_file(file)
-        held: Any = torch.load(file, map_location="cpu", weights_only=True)
+        held: Any = weight_files.index(file)
     except OSError as error:
         mend = "the path is relative to the job's folder"
         raise UserError("cannot be read", key="model.weights", value=str(file), mend=mend) from error
-    except (SafetensorError, RuntimeError, ValueError, EOFError) as error:
+    except (RuntimeError, ValueError, EOFError) as error:
         raise UserError("damaged, or no file of weights", key="model.weights", value=str(file)) from error
     except Exception as error:  # pickle's own, which torch imports under a name of its own
         problem, mend = "it holds more than tensors", "save model.state_dict() alone, best as safetensors"
         raise UserError(problem, key="model.weights", value=str(file), mend=mend) from error
     for table in TABLES:
         held = held[table] if isinstance(held, dict) and isinstance(held.get(table), dict) else held
-    if not isinstance(held, dict) or not held or not all(isinstance(t, Tensor) for t in held.values()):
+    if not isinstance(held, dict) or not held or not all(isinstance(t, Source) for t in held.values()):
         mend = "save model.state_dict() alone"
         raise UserError("it holds something else than a state_dict", key="model.weights", value=str(file), mend=mend)
     for prefix in WRAPPED:

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal import placeholders
 from shoal.errors import UserError
 from shoal.files import writing
 from shoal.tensors import plain
@@ -40,10 +41,11 @@ DTYPES = {
     "C64": torch.complex64,
     "F8_E4M3": torch.float8_e4m3fn,
     "F8_E5M2": torch.float8_e5m2,
+    "F8_E8M0": torch.float8_e8m0fnu,
+    "F8_E4M3FNUZ": torch.float8_e4m3fnuz,
+    "F8_E5M2FNUZ": torch.float8_e5m2fnuz,
 }
 """By their names in a safetensors header."""
-FOLDER_FILES = ("model.safetensors", "pytorch_model.bin")
-"""What ``save_pretrained`` calls the weights, in order of preference. Shards are listed in ``NAME.index.json``."""
 SLICE = 1 << 21
 """Elements that are converted or compared at a time."""
 SAMPLE, SAMPLES = 4096, 8
@@ -95,14 +97,15 @@ class Stored:
 
 
 Source = Stored | Tensor
-"""A tensor itself only for the format of ``torch.save`` before PyTorch 1.6, which has to be read whole."""
+"""A tensor or placeholder, too: the format of ``torch.save`` before PyTorch 1.6 has to be read whole."""
 
 
 def read(source: Source, dtype: torch.dtype | None = None) -> Tensor:
     """The values of `source` in new memory."""
     if isinstance(source, Stored):
         return source.read(dtype)
-    return source.detach().to(dtype or source.dtype, copy=True, memory_format=torch.contiguous_format)
+    values = placeholders.values(source).to(dtype or source.dtype, copy=not placeholders.is_placeholder(source))
+    return values.contiguous()
 
 
 def equal(a: Source, b: Source) -> bool:
@@ -112,35 +115,6 @@ def equal(a: Source, b: Source) -> bool:
     count = a.shape.numel()
     ranges = [(start, min(count, start + SLICE)) for start in range(0, count, SLICE)]
     return a == b or (a.shape == b.shape and all(torch.equal(a.elements(*r), b.elements(*r)) for r in ranges))
-
-
-def files_in(folder: Path) -> list[Path]:
-    """The weight files of a folder that ``save_pretrained`` has written; empty if it has none.
-
-    Raises:
-        ValueError: the list of shards is malformed.
-    """
-    for name in FOLDER_FILES:
-        if (folder / name).is_file():
-            return [folder / name]
-        if (listed := folder / f"{name}.index.json").is_file():
-            return [folder / shard for shard in shards_of(listed)]
-    return []
-
-
-def shards_of(listed: Path) -> list[str]:
-    """The file names in an ``index.json``.
-
-    Raises:
-        ValueError: it is malformed, or names a file in another folder.
-    """
-    try:
-        names = sorted({*json.loads(listed.read_bytes())["weight_map"].values()})
-        if all(Path(name).name == name for name in names):
-            return names
-    except (ValueError, LookupError, TypeError, AttributeError):
-        pass
-    raise ValueError(f"{listed.name} is not a list of the shards beside it")
 
 
 def index(file: Path) -> Any:

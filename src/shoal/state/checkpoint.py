@@ -234,13 +234,21 @@ def read_shard(found: Found, peer: Peer) -> Shard:
     Raises:
         UserError: `peer` has no shard here, or it is damaged.
     """
-    if peer not in found.shards:
-        raise UserError(f"no shard of {peer}", file=str(found.path), mend="resume on the same devices")
-    info = found.shards[peer]
-    _verify_shards(found, only=(peer,))
-    with safetensors.safe_open(found.path / info.file, framework="pt") as file:
+    with safetensors.safe_open(shard_file(found, peer), framework="pt") as file:
         texts, tensors = file.metadata(), {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
     return Shard(tensors=tensors, scalars=json.loads(texts["scalars"]), meta=json.loads(texts["meta"]))
+
+
+def shard_file(found: Found, peer: Peer) -> Path:
+    """The safetensors file of `peer`'s shard, verified.
+
+    Raises:
+        UserError: `peer` has no shard here, or it is damaged.
+    """
+    if peer not in found.shards:
+        raise UserError(f"no shard of {peer}", file=str(found.path), mend="resume on the same devices")
+    _verify_shards(found, only=(peer,))
+    return found.path / found.shards[peer].file
 
 
 def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:

@@ -9,15 +9,19 @@ Parameters that were written in slices are put together, and cut again where oth
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from shoal import slices
+from shoal import placeholders, slices
 from shoal.errors import UserError
+from shoal.models import weight_files
+from shoal.models.weight_files import Stored
 from shoal.state import checkpoint, snapshot
-from shoal.state.checkpoint import Found, Scalar
+from shoal.state.checkpoint import Found, Scalar, Shard
 from shoal.tensors import Role, role_of
 from shoal.world import Peer
 
@@ -50,13 +54,48 @@ def merged(
         UserError: a shard is damaged or not on this disk, nobody has written one of `names`, or peers have written
             unlike shapes of it.
     """
+    shards = ((peer, checkpoint.read_shard(found, peer)) for peer in sorted(found.shards if peers is None else peers))
+    return _combined(found, shards, names, fields)
+
+
+def model_placeholders(found: Found, peers: Collection[Peer]) -> dict[str, nn.Parameter]:
+    """The model's tensors as `merged` gives them, as placeholders that each read and combine only their own part.
+
+    Raises:
+        UserError: a shard is damaged or not on this disk.
+    """
+    stored: dict[str, dict[Peer, dict[str, Stored]]] = {}
+    for peer in sorted(peers):
+        for key, tensor in weight_files.index(checkpoint.shard_file(found, peer)).items():
+            if _wanted(key, None, (snapshot.MODEL,)):
+                stored.setdefault(slices.whole(key), {}).setdefault(peer, {})[key] = tensor
+
+    def combine(key: str, read: Callable[[Stored], Tensor]) -> Tensor | None:
+        shards = (
+            (peer, Shard(tensors={name: read(tensor) for name, tensor in held.items()}, scalars={}, meta={}))
+            for peer, held in stored[key].items()
+        )
+        return _combined(found, shards, None, (snapshot.MODEL,))[0].get(key)
+
+    result = {}
+    for key, held in stored.items():
+        outline = next(iter(held.values())).get(key)
+        outline = outline or combine(key, lambda t: torch.empty(t.shape, dtype=t.dtype, device="meta"))
+        if outline is not None:  # else a slice is missing
+            read: Any = partial(combine, key, Stored.read)
+            result[key] = placeholders.placeholder(outline.shape, outline.dtype, read)
+    return result
+
+
+def _combined(
+    found: Found, shards: Iterable[tuple[Peer, Shard]], names: Collection[str] | None, fields: Collection[str]
+) -> tuple[dict[str, Tensor], dict[str, Scalar]]:
     wanted = None if names is None else {*names, *map(slices.whole, names)}
     means: dict[str, Tensor] = {}
     apart: dict[str, Tensor] = {}  # the sum of what others differ by from the first, so the mean of equal ones is these
     counts = Counter[str]()
     scalars: dict[str, Scalar] = {}
-    for peer in sorted(found.shards if peers is None else peers):
-        shard = checkpoint.read_shard(found, peer)
+    for peer, shard in shards:
         for key, tensor in shard.tensors.items():
             if not _wanted(key, wanted, fields):
                 continue

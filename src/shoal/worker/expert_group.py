@@ -95,7 +95,7 @@ class ExpertGroup(Group):
             if home.peer != me or (home.source == me and not home.copied):
                 continue
             if home.source is None and anew is None:
-                load = partial(ingredients.load, self._job)
+                load = partial(ingredients.unloaded, self._job)
                 anew = (await world.run(load, Work("load", lane="to_device"))).model
             message = None
             if home.source is not None:

@@ -2,6 +2,7 @@
 
 Read from a checkpoint alone, so it works after the run and for any plan: replicas are averaged, and the stages of a
 pipeline put together. Floating-point buffers are averaged too; of a counter the largest counts, as in an evaluation.
+One tensor is in memory at a time, and an adapter is written without reading the base model.
 """
 
 from __future__ import annotations
@@ -12,30 +13,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import safetensors.torch
-from torch import nn
+from torch import Tensor, nn
 
-from shoal import ingredients
+from shoal import hub, ingredients, placeholders
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import UserError
-from shoal.files import writing
-from shoal.job import Job
+from shoal.job import Job, published
 from shoal.mixing import traits_of
-from shoal.models import local, lora
+from shoal.models import local, saving, weight_files
 from shoal.state import checkpoint, merge, snapshot
 from shoal.state.checkpoint import Found
-from shoal.tensors import plain
 from shoal.worker.saving import refuse_other_base
 from shoal.world import Peer
 
 FILE = "model.safetensors"
 ADAPTER = "adapter_model.safetensors"
-TEXTS = ("stdlib", "files", "tokens")
-"""Sources whose tokens are those of ``data.tokenizer``."""
-TOKENIZER_FILES = (
-    *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
-    *("chat_template.jinja", "vocab.json", "merges.txt", "tokenizer.model", "spiece.model", "vocab.txt"),
-)
 COMPILED = "_orig_mod."
 """What ``torch.compile`` puts before the names of what it has compiled, and no other program knows."""
 
@@ -89,40 +81,63 @@ def export(
         if not traits_of(name, part.options.get("mixing")).agrees:
             problem = f"with mixing {name!r} each worker trains a model of its own: a mean of them is no model"
             raise UserError(problem, key="--peer", mend=f"name one of {', '.join(peers)}")
-    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})  # an adapter is merged with what was there before
-    loaded = ingredients.load(job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt})}))
-    refuse_other_base(found.meta, loaded.frozen, job)
-    model = loaded.model
-    tensors, _ = merge.merged(found, peers=peers, fields=(snapshot.MODEL,))
-    snapshot.restore(model, (), tensors, {})
-    if merge_adapter:
-        if job.model.adapt.name == "none":
-            raise UserError("the run trained no adapter", key="--merge", mend="leave it out")
-        model = lora.merge(model)
-    write, model = _LAYOUTS[layout], local.detach(model)
+    adapted = job.model.adapt.name != "none"
+    if merge_adapter and not adapted:
+        raise UserError("the run trained no adapter", key="--merge", mend="leave it out")
+    adapter_only = adapted and layout == "huggingface" and not merge_adapter
+    embeddings = "vocab_size" in job.model.args and job.model.pretrained is not None
+    embeddings |= any(name in saving.EMBEDDINGS for name in job.model.adapt.targets or ())
+    job = published.pinned(job, weights=embeddings or not adapter_only)
+    model = _trained(job, found, peers)
+    model = local.detach(saving.merged(model) if merge_adapter else model)
     out.mkdir(parents=True, exist_ok=True)
-    path = write(model.cpu(), out, {"step": str(found.step), "job": job.name, "peers": " ".join(peers)})
-    if layout == "huggingface" and job.data.source in TEXTS:
+    about = {"step": str(found.step), "job": job.name, "peers": " ".join(peers)}
+    if adapter_only:
+        name = job.model.pretrained
+        base = (name, job.model.revision) if name and hub.is_name(name, job.base) else None
+        saving.save_adapter(model, out, embeddings=embeddings, base=base)
+    path = out if adapter_only else _LAYOUTS[layout](model, out, about)
+    if layout == "huggingface" and job.data.source in published.TEXT_SOURCES:
         _tokenizer(job, out)
     return Exported(path=path, step=found.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
 
 
+def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
+    """The model with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
+    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})  # an adapter is merged with what was there before
+    plain = job.model.model_copy(update={"adapt": adapt, "kernels": "plain"})
+    loaded = ingredients.unloaded(job.model_copy(update={"model": plain}), weights=False)
+    refuse_other_base(found.meta, loaded.frozen, job)
+    model, saved = loaded.model, merge.model_placeholders(found, peers)
+    keys = {p: f"{snapshot.MODEL}/{name}" for name, p in model.named_parameters() if adapt.name == "none"}
+    lazy = {p: saved[key] for p, key in keys.items() if key in saved and _alike(p, saved[key])}
+    unread = {*lazy.values()}
+    placeholders.replace(model, lambda p: lazy.get(p, p))
+    snapshot.restore(model, (), {key: p if p in unread else placeholders.values(p) for key, p in saved.items()}, {})
+    return model
+
+
+def _alike(a: Tensor, b: Tensor) -> bool:
+    return (a.shape, a.dtype) == (b.shape, b.dtype)
+
+
 def _plain(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path:
-    tensors = {
-        name.replace(COMPILED, ""): plain(tensor).contiguous().clone() for name, tensor in model.state_dict().items()
-    }
-    with writing(out / FILE, durable=True) as aside:
-        safetensors.torch.save_file(tensors, aside, metadata={"format": "pt", **about})
+    tensors = {name.replace(COMPILED, ""): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
+    weight_files.write(out / FILE, tensors, placeholders.values, about)
     return out / FILE
 
 
 def _hugging_face(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path:
     """The folder that ``from_pretrained`` reads."""
-    save: Any = next((m.save_pretrained for m in model.modules() if hasattr(m, "save_pretrained")), None)
-    if save is None:
+    inner: Any = next((m for m in model.modules() if hasattr(m, "save_pretrained")), None)
+    if inner is None:
         problem = f"{type(model).__name__} is no Hugging Face model: it has no save_pretrained"
         raise UserError(problem, key="--layout", value="huggingface", mend="write --layout plain")
-    save(out, safe_serialization=True)
+    if inner.save_pretrained.__module__ == "transformers.modeling_utils":
+        saving.save_transformers(inner, out, about)
+    else:
+        placeholders.materialize(inner)
+        inner.save_pretrained(out, safe_serialization=True)
     return out
 
 
@@ -131,11 +146,11 @@ def _tokenizer(job: Job, out: Path) -> None:
     if job.data.tokenizer == "bytes":
         save_bytes(out)
         return
-    named = job.base / job.data.tokenizer
-    files = [named / name for name in TOKENIZER_FILES] if named.is_dir() else [named]
+    named = job.base / published.tokenizer(job)
+    files = [named / name for name in hub.TOKENIZER_FILES] if named.is_dir() else [named]
     for file in files:
         if file.is_file() and file.parent.resolve() != out.resolve():
-            shutil.copyfile(file, out / (file.name if named.is_dir() else TOKENIZER_FILES[0]))
+            shutil.copyfile(file, out / (file.name if named.is_dir() else hub.TOKENIZER_FILES[0]))
 
 
 _LAYOUTS = {"plain": _plain, "huggingface": _hugging_face}

@@ -39,6 +39,11 @@ class Keeping:
         self._below = [(keeper, keeper.place) for keeper in self._keepers if keeper.place is not None]
         self._names: dict[Keeper, set[str]] = {keeper: set() for keeper, _ in self._below}
 
+    @property
+    def on_disk(self) -> bool:
+        """Whether `building` puts large parameters into files, where they stay."""
+        return bool(self._below) and self._device.type == "cpu"
+
     def building(self) -> AbstractContextManager[object]:
         """For the time in which the model is made."""
         return self._below[0][1].building() if self._below else nullcontext()

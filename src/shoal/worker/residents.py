@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 import torch
 from torch import nn
 
+from shoal import placeholders
 from shoal.experts import Expert
 from shoal.experts.homes import Name
 from shoal.plan import BlockSpec, Plan
@@ -76,7 +77,7 @@ class Residents:
             path, _, leaf = piece.name.rpartition(".")
             value = torch.empty(piece.shape, dtype=getattr(torch, piece.dtype), device=device)
             if model is not None:
-                value.copy_(model.get_parameter(piece.name).detach())
+                value.copy_(placeholders.values(model.get_parameter(piece.name)))
             self._model.get_submodule(path)._parameters[leaf] = nn.Parameter(value)
         blocks = [self._block(spec) for spec in specs]
         for block in blocks if state is not None else ():

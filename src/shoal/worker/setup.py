@@ -12,13 +12,11 @@ import torch
 from torch import nn
 
 import shoal
-from shoal import ingredients as loading
 from shoal import optim, registry, topology
 from shoal.errors import UserError
 from shoal.ingredients import Ingredients
 from shoal.job import Job
 from shoal.mixing import Context, Groups, Mixing
-from shoal.placeholders import materialize
 from shoal.plan import BlockSpec, Plan, Segment
 from shoal.state import Block, Gate, make_blocks
 from shoal.tensors import is_given
@@ -26,9 +24,9 @@ from shoal.worker.expert_trainer import ExpertTrainer
 from shoal.worker.flow_trainer import FlowTrainer
 from shoal.worker.handshake import Hello
 from shoal.worker.keeping import Keeping
-from shoal.worker.partition import partition
+from shoal.worker.loading import load_part
 from shoal.worker.pipeline import Pipeline
-from shoal.worker.residents import Residents, elsewhere, let_go
+from shoal.worker.residents import Residents
 from shoal.worker.trainer import Trainer
 from shoal.world import Owners, Peer, World
 
@@ -135,21 +133,13 @@ def _load(
     world: World, job: Job, plan: Plan, mine: Sequence[Segment], keeping: Keeping | None
 ) -> tuple[Ingredients | None, list[tuple[str, str]], Captured | None, list[Block]]:
     """My part of the model, in blocks; `Parts.described`; and the graph, if the model is cut."""
-    ingredients = None if keeping is None else loading.skeleton(job, within=keeping.building())
-    described = [] if ingredients is None else loading.describe(ingredients.model, loading.checkpoint_digest(job))
     names, cut = {name for segment in mine for name in segment.blocks}, bool(mine[0].ops)
     specs = [spec for spec in plan.blocks if spec.name in names or not cut]
     if plan.experts is not None:
         specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
-    if ingredients is None or keeping is None:
-        return None, described, None, _shapes(world, plan, specs)
-    ingredients, captured = partition(job, plan, ingredients, mine, specs, world.device) if cut else (ingredients, None)
-    if plan.experts is not None and any(keeping.home(spec) is not None for spec in specs):
-        raise job.error("memory.name", "experts on many machines stay on their devices", mend='write "resident"')
-    for expert in elsewhere(plan, ingredients.model, world.me):
-        let_go(expert)
-    materialize(ingredients.model, keeping.place)
-    keeping.arrange(ingredients.model, specs)
+    if keeping is None:
+        return None, [], None, _shapes(world, plan, specs)
+    ingredients, described, captured = load_part(world, job, plan, specs, keeping)
     return ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
 
 

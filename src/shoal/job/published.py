@@ -1,0 +1,48 @@
+"""Finds the files of a job's pretrained model and tokenizer, in a local folder or on the Hugging Face Hub."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from shoal import hub
+from shoal.job.job import Job
+
+TEXT_SOURCES = ("stdlib", "files", "records", "tokens")
+"""Values of ``data.source`` whose tokens are those of ``data.tokenizer``."""
+
+
+def model_folder(job: Job, *, weights: bool = False) -> Path:
+    """The folder of ``model.pretrained``, with its configuration and tokenizer.
+
+    Args:
+        weights: download them too.
+
+    Raises:
+        UserError: the Hub does not provide it.
+    """
+    name = job.model.pretrained
+    assert name is not None
+    if not hub.is_name(name, job.base):
+        return job.base / name
+    return hub.snapshot(name, job.model.revision, "weights" if weights else "config", key="model.pretrained")
+
+
+def tokenizer(job: Job) -> str:
+    """``data.tokenizer``, with a name on the Hub replaced by its cache folder. Errors as for `model_folder`."""
+    name = job.data.tokenizer
+    if not hub.is_name(name, job.base):
+        return name
+    own, text = name == job.model.pretrained, job.data.source in TEXT_SOURCES
+    if own and not text:
+        return str(model_folder(job))
+    if not text:
+        return name  # the user's own source interprets it
+    return str(hub.snapshot(name, model_folder(job).name if own else None, "tokenizer", key="data.tokenizer"))
+
+
+def pinned(job: Job, *, weights: bool) -> Job:
+    """`job` with the commit of its model on the Hub, whose files are then in the cache. See `model_folder`."""
+    if job.model.pretrained is None or not hub.is_name(job.model.pretrained, job.base):
+        return job
+    model = job.model.model_copy(update={"revision": model_folder(job, weights=weights).name})
+    return job.model_copy(update={"model": model})

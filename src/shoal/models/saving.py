@@ -1,0 +1,89 @@
+"""Writes a model whose parameters may be placeholders, with one tensor in memory at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal import hub, placeholders
+from shoal.models import lora, weight_files
+from shoal.models.deferred import Deferred
+
+EMBEDDINGS = ("embed_tokens", "lm_head")
+"""An adapter on one of these is saved with their weights, as `peft` does."""
+
+
+def merged(model: Any) -> nn.Module:
+    """As `shoal.models.lora.merge`. Placeholders take their adapters in when they are read."""
+    from peft.tuners.lora import Linear, LoraLayer
+
+    layers: list[Any] = [module for module in model.modules() if isinstance(module, LoraLayer)]
+    uses = [id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False)]
+    if not all(isinstance(layer, Linear) and uses.count(id(layer.base_layer.weight)) == 1 for layer in layers):
+        placeholders.materialize(model)  # `peft` has its own rules for tied weights and for other kinds of layers
+        return lora.merge(model)
+    for layer in layers:
+        weight = layer.base_layer.weight
+        read = partial(_with_adapter, weight, layer)
+        layer.base_layer.weight = placeholders.placeholder(weight.shape, weight.dtype, read)
+    return model.unload()
+
+
+@torch.no_grad()
+def _with_adapter(weight: Tensor, layer: Any) -> Tensor:
+    return placeholders.values(weight) + layer.get_delta_weight(layer.active_adapters[0])
+
+
+def save_transformers(model: Any, out: Path, metadata: Mapping[str, str]) -> None:
+    """What ``save_pretrained`` writes, in a single file and with the names and shapes of the original checkpoint."""
+    from transformers.core_model_loading import revert_weight_conversion
+
+    state = model.state_dict(keep_vars=True)
+    for target, source in model.get_expanded_tied_weights_keys(all_submodels=True).items():
+        if target in state and state[target] is state.get(source):
+            del state[target]
+    for name in model._keys_to_ignore_on_save or ():
+        state.pop(name, None)
+    keep_last = _keeping_last()
+    lazy = {name: Deferred.of(keep_last(t) if t.ndim > 2 else t) for name, t in state.items()}
+    tensors = revert_weight_conversion(model, lazy)  # type: ignore[arg-type]
+    weight_files.write(out / hub.WEIGHT_FILES[0], tensors, lambda tensor: tensor.node.read(), metadata)
+    model.config.dtype, model.config.architectures = model.dtype, [type(model).__name__]
+    model.config.save_pretrained(out)
+    if model.can_generate():
+        model.generation_config.save_pretrained(out)
+
+
+def _keeping_last() -> Callable[[Tensor], Tensor]:
+    """Wraps parameters so that the last one read stays in memory: a stack of experts is written as many matrices."""
+    last: dict[Tensor, Tensor] = {}
+
+    def read(parameter: Tensor) -> Tensor:
+        if parameter not in last:
+            last.clear()
+            last[parameter] = placeholders.values(parameter)
+        return last[parameter]
+
+    return lambda parameter: placeholders.placeholder(parameter.shape, parameter.dtype, partial(read, parameter))
+
+
+def save_adapter(model: Any, out: Path, *, embeddings: bool, base: tuple[str, str | None] | None) -> None:
+    """What `peft` reads. No base weights are read, except with `embeddings`.
+
+    Args:
+        embeddings: save the input and output embeddings too.
+        base: the name and commit of the base model, if it is on the Hub.
+    """
+    if base is not None:
+        for config in model.peft_config.values():
+            config.base_model_name_or_path, config.revision = base
+        model.get_base_model().config.name_or_path = base[0]
+    embeddings = embeddings and hasattr(model, "get_input_embeddings")
+    if embeddings:
+        placeholders.materialize(nn.ModuleList([model.get_input_embeddings(), model.get_output_embeddings()]))
+    model.save_pretrained(out, save_embedding_layers=embeddings)

@@ -1,0 +1,215 @@
+"""Models by their names on the Hub, against a local server that speaks its protocol."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import threading
+import time
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from shoal import hub, ingredients
+from shoal.data.tokenizer import save_bytes
+from shoal.errors import Notice, UserError
+from shoal.job import load
+from shoal.launch import trained
+from shoal.launch.prepare import prepare, read
+from shoal.models import hugging_face
+from shoal.rehearse import rehearse
+from shoal.worker.export import export, newest
+
+transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+library = pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
+
+FIRST, SECOND = "a" * 40, "b" * 40
+
+
+class Server(ThreadingHTTPServer):
+    """Every repository has the files of `commits`; its name says how the server treats it."""
+
+    def __init__(self, commits: dict[str, Path]) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.commits, self.main = commits, FIRST
+        self.requests, self.downloaded, self.ended = 0, list[str](), threading.Event()
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Any
+
+    def do_GET(self) -> None:
+        self.server.requests += 1
+        about = self.path.startswith("/api/models/")
+        _, name, _, revision, file = (*self.path.removeprefix("/api/models").split("/")[1:], "", "", "")[:5]
+        commit = self.server.main if revision in ("", "main") else revision
+        if name == "silent" or (name == "stalls" and self.command == "GET" and file.endswith(".safetensors")):
+            self.server.ended.wait(30)
+            self.answer(404, b"")
+        elif name == "unknown" or (name == "gated" and not about):
+            self.answer(401, b"", {"X-Error-Code": "RepoNotFound" if about else "GatedRepo"})
+        elif commit not in self.server.commits:
+            self.answer(404, b"", {"X-Error-Code": "RevisionNotFound"})
+        elif about:
+            files = [{"rfilename": path.name} for path in self.server.commits[commit].iterdir()]
+            self.answer(200, json.dumps({"id": name, "sha": commit, "siblings": files}).encode())
+        else:
+            content = (self.server.commits[commit] / file).read_bytes()
+            self.server.downloaded += [file] * (self.command == "GET")
+            self.answer(200, content, {"X-Repo-Commit": commit, "ETag": hashlib.sha256(content).hexdigest()})
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def answer(self, status: int, content: bytes, headers: dict[str, str] | None = None) -> None:
+        self.send_response(status)
+        for name, value in {"Content-Length": str(len(content)), **(headers or {})}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(content if self.command == "GET" else b"")
+
+    def log_message(self, format: str, *args: Any) -> None:
+        pass
+
+
+@pytest.fixture(scope="module")
+def commits(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    made = {commit: tmp_path_factory.mktemp("commit") for commit in (FIRST, SECOND)}
+    for seed, folder in enumerate(made.values()):
+        torch.manual_seed(seed)
+        config = transformers.GPT2Config(vocab_size=256, n_layer=1, n_embd=8, n_head=2, n_positions=16)
+        transformers.GPT2LMHeadModel(config).save_pretrained(folder, max_shard_size="9KB")
+        save_bytes(folder)
+        for unneeded in ("pytorch_model.bin", "model.onnx", "consolidated.safetensors", "modeling.py"):
+            (folder / unneeded).write_text("not needed")
+    return made
+
+
+@pytest.fixture
+def server(commits: dict[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    made = Server(commits)
+    threading.Thread(target=made.serve_forever, args=(0.01,), daemon=True).start()
+    address = f"http://127.0.0.1:{made.server_port}"
+    settings = {"ENDPOINT": address, "HF_HUB_CACHE": str(tmp_path / "cache"), "HF_HUB_OFFLINE": False}
+    settings["HUGGINGFACE_CO_URL_TEMPLATE"] = address + "/{repo_id}/resolve/{revision}/{filename}"
+    for name, value in (settings | {"HF_HUB_DISABLE_IMPLICIT_TOKEN": True, "HF_HUB_DISABLE_TELEMETRY": True}).items():
+        monkeypatch.setattr(library.constants, name, value)
+    monkeypatch.setattr(library, "model_info", library.HfApi(address).model_info)
+    yield made
+    made.ended.set()
+    made.shutdown()
+    made.server_close()
+
+
+def job_file(folder: Path, name: str = "owner/model") -> Path:
+    (folder / "text.txt").write_text("to be or not to be, that is the question\n" * 40)
+    (folder / "job.toml").write_text(
+        f'model.pretrained = "{name}"\nmodel.adapt.name = "lora"\nbatch.size = 2\n'
+        'data = { source = "files", files = ["text.txt"], sequence = 8 }\nrun = { steps = 1, eval_batches = 1 }\n'
+    )
+    return folder / "job.toml"
+
+
+def test_planning_downloads_no_weights_and_loading_only_one_set(server: Server, tmp_path: Path) -> None:
+    job = load(job_file(tmp_path))
+    planned = ingredients.look(job, lambda seen: ingredients.model_digest(seen.model))
+    assert {*server.downloaded} == {"config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"}
+    server.downloaded.clear()
+    model: Any = ingredients.load(job).model
+    assert sorted(server.downloaded) == sorted(path.name for path in server.commits[FIRST].glob("model*.safetensors*"))
+    assert len(server.downloaded) > 2 and ingredients.model_digest(model) == planned
+    expected = transformers.GPT2LMHeadModel.from_pretrained(server.commits[FIRST])
+    assert torch.equal(model.get_input_embeddings().weight, expected.get_input_embeddings().weight)
+
+
+def test_a_run_keeps_its_commit_when_the_branch_moves(server: Server, tmp_path: Path) -> None:
+    file, runs = job_file(tmp_path), tmp_path / "runs"
+    run = read(prepare(file, workers=1, runs=runs).folder)
+    assert (run.job.model.pretrained, run.job.model.revision) == ("owner/model", FIRST)
+    server.main, server.requests = SECOND, 0
+    hub._resolved.clear()  # as in a new process
+    rehearse(run.job, run.cluster, run.plan, folder=run.folder).or_raise()
+    assert prepare(file, overrides=["run.steps=2"], workers=1, runs=runs, resume=True).job.model.revision == FIRST
+    found = newest(run.folder.checkpoints, None)
+    export(run.job, found, tmp_path / "out", layout="huggingface")
+    about = json.loads((tmp_path / "out" / "adapter_config.json").read_bytes())
+    assert (about["base_model_name_or_path"], about["revision"]) == ("owner/model", FIRST)
+    assert {path.parent.name for path in trained.weights_of(run.job, tmp_path).values()} == {FIRST}
+    assert server.requests == 0
+    assert prepare(file, workers=1, runs=runs).job.model.revision == SECOND
+
+
+def test_a_local_folder_wins(server: Server, tmp_path: Path) -> None:
+    (tmp_path / "owner").mkdir()
+    (tmp_path / "owner" / "model").symlink_to(server.commits[SECOND])
+    ingredients.load(load(job_file(tmp_path)))
+    assert server.requests == 0
+
+
+def test_a_tokenizer_by_name(server: Server, tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text('data = { source = "files", files = ["t"], tokenizer = "owner/model" }')
+    (tmp_path / "t").write_text("fish " * 2000)
+    assert ingredients.load_corpus(load(tmp_path / "job.toml")).encode("fish") == list(b"fish")
+    assert sorted(server.downloaded) == ["tokenizer.json", "tokenizer_config.json"]
+
+
+@pytest.mark.parametrize(
+    ("name", "revision", "said"),
+    [
+        ("gated", None, r"model\.pretrained: this model is gated.*request access at .*owner/gated.*HF_TOKEN"),
+        ("unknown", None, "no such folder here, and no such repository"),
+        ("model", "v9", r"model\.revision: owner/model has no such revision"),
+        ("silent", None, "cannot be reached"),
+        ("stalls", None, r"cannot be reached \(TimeoutError: no answer"),
+    ],
+)
+def test_each_failure_has_its_own_line(
+    server: Server, monkeypatch: pytest.MonkeyPatch, name: str, revision: str | None, said: str
+) -> None:
+    if name in ("silent", "stalls"):
+        monkeypatch.setattr(hub, "ANSWER_S" if name == "silent" else "STALL_S", 0.5)
+    began = time.monotonic()
+    with pytest.raises(UserError, match=said) as caught:
+        hub.snapshot(f"owner/{name}", revision, "weights", key="model.pretrained")
+    assert "\n" not in str(caught.value) and time.monotonic() - began < 15
+
+
+def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = hub.snapshot("owner/model", None, "weights", key="key")
+    hub._resolved.clear()
+    server.shutdown()
+    server.server_close()
+    with pytest.warns(Notice, match="using the cached one"):
+        assert hub.snapshot("owner/model", None, "weights", key="key") == folder
+    hub._resolved.clear()
+    monkeypatch.setattr(library.constants, "HF_HUB_OFFLINE", True)
+    assert hub.snapshot("owner/model", None, "weights", key="key") == folder
+    with pytest.raises(UserError, match="not in the cache, and offline mode is on"):
+        hub.snapshot("owner/other", None, "config", key="key")
+
+
+def test_progress_reaches_a_pipe(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(hub, "REPORT_S", 0.02)
+    monkeypatch.setattr(library.utils, "are_progress_bars_disabled", lambda: False)
+    transfer = hub._Transfer("downloading")
+
+    def download() -> None:
+        with transfer.bar()(total=9e6, disable=None) as bar:
+            bar.update(4e6)
+            time.sleep(0.3)
+
+    transfer.run(download, 10.0)
+    assert "downloading, 4 of 9 MB\n" in capsys.readouterr().err
+
+
+def test_building_gpt_neo_asks_for_no_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    kernels, asked = pytest.importorskip("kernels"), list[Any]()
+    monkeypatch.setattr(kernels, "get_kernel", lambda *args, **kwargs: asked.append(args))
+    sizes = {"num_layers": 2, "hidden_size": 8, "num_heads": 2, "attention_types": [[["global", "local"], 1]]}
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt_neo", **sizes}))
+    assert type(hugging_face.pretrained(tmp_path, skeleton=True)).__name__ == "GPTNeoForCausalLM"
+    assert not asked
