@@ -23,6 +23,7 @@ def shoal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -
     """Run the command line in this process: ``shoal("list", "topology").out``. However slow, it shows no progress, and
     workers start as they do for a launcher that has not computed before."""
     monkeypatch.setattr("shoal.cli.waiting.PATIENCE_S", 3600.0)
+    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
     servers = []
 
     def start() -> ForkServer | None:

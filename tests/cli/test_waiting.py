@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,13 +12,14 @@ from typing import Any
 import pytest
 
 from shoal.cli import training
-from shoal.cli.waiting import Tell, waiting
+from shoal.cli.waiting import Heartbeat, Tell, waiting
 
 
 def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while nothing is told; each new line ends the wait for it."""
     said: Queue[str] = Queue()
     monkeypatch.setattr("shoal.cli.waiting.PATIENCE_S", 0.01)
+    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
     monkeypatch.setattr("shoal.cli.waiting.typer.echo", lambda line, err: said.put(line))
     with waiting("planning", silent=False) as tell:
         assert said.get(timeout=60) == "planning"
@@ -25,6 +27,14 @@ def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) ->
             tell(*told)
             assert said.get(timeout=60) == line
     assert said.empty()
+
+
+def test_a_log_is_never_left_in_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    said: Queue[str] = Queue()
+    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 0.01)
+    with Heartbeat(lambda: "loading", said.put):
+        lines = [said.get(timeout=60) for _ in range(3)]
+    assert all(re.fullmatch(r"loading \([\d.:]+( s)?\)", line) for line in lines)
 
 
 def test_what_is_quick_or_silent_leaves_no_line(

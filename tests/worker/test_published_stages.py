@@ -8,10 +8,13 @@ from typing import Any
 import pytest
 import torch
 
+from shoal import cluster as clusters
 from shoal import ingredients
 from shoal.job import Job, load
 from shoal.plan import Plan
 from shoal.tensors import is_given
+from shoal.worker import work
+from shoal.worlds.simulation import Simulation
 from worker.pipelines import BASE, largest_difference, single_process, trained
 from worker.test_module_stages import held_out_loss, plan_of, runs_modules
 
@@ -101,3 +104,19 @@ def test_an_empty_slice_is_no_region(job_file: Path, tmp_path: Path) -> None:
     job = published(job_file, tmp_path, "phi3", 'plan.execution="graph"')
     assert ingredients.capture(job, ingredients.load(job)).graph.regions
     assert apart(job, plan_of(job, 2)) < 1e-4
+
+
+@pytest.mark.parametrize(("workers", "more"), [(1, 'plan={name="data-parallel"}'), (3, LORA), (2, "run.seed=0")])
+def test_the_sample_before_training_is_what_transformers_generates(
+    job_file: Path, tmp_path: Path, workers: int, more: str
+) -> None:
+    job = published(job_file, tmp_path, "llama", "run.sample=6", "run.steps=1", "data.sequence=32", more)
+    plan, reports = plan_of(job, workers), []
+    cluster = clusters.local(workers, islands=2 if workers > 1 else 1)
+    Simulation(cluster, seed=0, threads=1).run(lambda w: work(w, job, plan, tell=reports.append), peers=plan.peers)
+    before, after = (report.fields for report in reports if report.kind == "sample")
+    model = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32)
+    corpus = ingredients.load_corpus(job)
+    ids = model.generate(torch.tensor([corpus.encode(before["prompt"])]), max_new_tokens=6, eos_token_id=0)
+    assert (before["step"], after["step"], after["prompt"]) == (0, 1, before["prompt"])
+    assert before["text"] == corpus.decode(ids[0].tolist()) != before["prompt"]

@@ -18,7 +18,7 @@ import typer
 from shoal.cli.completion import complete_run
 from shoal.cli.options import JobFile, Overrides, all_overrides, read
 from shoal.cli.training import AsJson, Recipe, Runs, Steps
-from shoal.cli.waiting import PLANNING, waiting
+from shoal.cli.waiting import PLANNING, starting, waiting
 from shoal.errors import UserError
 from shoal.units import seconds
 
@@ -122,7 +122,8 @@ def host(
     from shoal.launch.forkserver import ForkServer
 
     server = ForkServer.start()
-    from shoal.cli import opening, running
+    with starting(silent=as_json):
+        from shoal.cli import opening, running
     from shoal.launch.hosting import begin
     from shoal.launch.reach import Reach
     from shoal.peering.invitation import Invitation
@@ -178,7 +179,8 @@ def join(
         found = Invitation.find(" ".join(invitation)) if invitation else _pasted()
 
     server = ForkServer.start()
-    from shoal.cli import opening, running
+    with starting(silent=as_json):
+        from shoal.cli import opening, running
     from shoal.launch.joining import bring, move_in
     from shoal.launch.reach import Reach
 

@@ -15,6 +15,7 @@ from rich.console import Console
 
 from shoal import lab as labs
 from shoal import registry
+from shoal.cli.waiting import Heartbeat
 from shoal.errors import ShoalError, UserError
 from shoal.lab import Change
 from shoal.launch.forkserver import ForkServer
@@ -29,7 +30,7 @@ from shoal.rehearse import Rehearsal, planned, rehearse
 from shoal.report import Metrics, Progress, display, summarize, write_timeline
 from shoal.report.measured import pace_debts
 from shoal.report.planning import codec_lines
-from shoal.report.progress import json_line
+from shoal.report.progress import UNPRINTED, Live, json_line
 from shoal.report.summary import World
 from shoal.state.checkpoint import latest
 from shoal.worker import Outcome, Report
@@ -55,12 +56,15 @@ class Watching:
         self._progress = Progress()
         self._metrics = Metrics(prepared.folder, tensorboard=prepared.job.run.tensorboard, resume=prepared.resume)
         self._display = display(self._progress, as_json=shown.as_json)
+        self._heartbeat = Heartbeat(lambda: self._progress.activity, self._display.note)
         self._stack = ExitStack()
 
     def __enter__(self) -> Watching:
         self._stack.enter_context(self._prepared.folder.claimed())
         self._stack.enter_context(self._metrics)
         self._stack.enter_context(self._display)
+        if not isinstance(self._display, Live):  # which moves by itself
+            self._stack.enter_context(self._heartbeat)
         for line in (_decided(self._prepared), *codec_lines(self._prepared.plan)):
             self._display.note(line)
         return self
@@ -77,6 +81,8 @@ class Watching:
         self._progress(report)
         self._metrics(report)
         self._display(report)
+        if report.kind not in UNPRINTED:
+            self._heartbeat.reset()
         if report.kind == "start" and self._prepared.resume and not report.fields["first_step"]:
             self._display.note("no checkpoint to resume from: beginning with the first step")
         for text in report.fields.get("notes", ()):

@@ -14,7 +14,7 @@ import typer
 
 from shoal.cli.completion import complete_lab, complete_recipe, complete_run, complete_toml
 from shoal.cli.options import ClusterFile, JobFile, Overrides, Workers, all_overrides
-from shoal.cli.waiting import PLANNING, settled, suggest, waiting
+from shoal.cli.waiting import PLANNING, settled, starting, suggest, waiting
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
@@ -118,7 +118,8 @@ def train(
 
     here = place() if world is World.processes else None
     server = ForkServer.start() if here is None and world is not World.virtual else None
-    from shoal.cli import running
+    with starting(silent=as_json or here is not None):
+        from shoal.cli import running
 
     asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json)
     words = ["--world", world.value] * (world is not World.processes)
@@ -169,7 +170,8 @@ def simulate(
         raise UserError(
             "nothing to resume: timing mode computes no values", key="--resume", mend="leave out one of the two"
         )
-    from shoal.cli import running
+    with starting(silent=as_json):
+        from shoal.cli import running
 
     asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json)
     words = ["--timing"] * timing + ["--faults", str(faults)] * (faults is not None) + ["--open"] * open

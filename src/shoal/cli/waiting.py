@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from threading import Event, Thread
 from typing import TYPE_CHECKING
 
 import typer
+
+from shoal.text import clock
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
@@ -17,6 +21,9 @@ if TYPE_CHECKING:
 PATIENCE_S = 2.0
 """What takes less needs no progress."""
 
+QUIET_S = 4.0
+"""The longest that a log hears nothing."""
+
 NOW_OR_NEVER = """\
   these may change together with the mixing, not later: to try them press Ctrl-C twice, before the next checkpoint, and
   resume with --set"""
@@ -25,6 +32,38 @@ Tell = Callable[[int, int, str], None]
 """``tell(done, total, what)``; a total of 0 is not counted."""
 
 PLANNING = "planning the run"
+
+
+class Heartbeat:
+    """While it is entered, says the `activity` and the time so far whenever `QUIET_S` pass without a `reset`."""
+
+    def __init__(self, activity: Callable[[], str], say: Callable[[str], None]) -> None:
+        self._activity, self._say, self._over = activity, say, Event()
+        self._began = self._last = time.monotonic()
+        self._thread = Thread(target=self._beat, name="heartbeat", daemon=True)
+
+    def __enter__(self) -> Heartbeat:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._over.set()
+        self._thread.join()
+
+    def reset(self) -> None:
+        """Something else was printed."""
+        self._last = time.monotonic()
+
+    def _beat(self) -> None:
+        while not self._over.wait(self._last + QUIET_S - time.monotonic()):
+            if time.monotonic() >= self._last + QUIET_S:
+                self._say(f"{self._activity()} ({clock(time.monotonic() - self._began)})")
+                self.reset()
+
+
+def starting(*, silent: bool) -> AbstractContextManager[object]:
+    """For the import of PyTorch, which takes seconds."""
+    return nullcontext() if silent else Heartbeat(lambda: "loading PyTorch", partial(typer.echo, err=True))
 
 
 @contextmanager
@@ -61,12 +100,15 @@ def _lines(now: str) -> Iterator[Tell]:
         while not over.wait(PATIENCE_S):
             if (found := now) != said:
                 typer.echo(found, err=True)
+                heartbeat.reset()
             said = found
 
+    heartbeat = Heartbeat(lambda: now, partial(typer.echo, err=True))
     watch = Thread(target=say, name="progress", daemon=True)
     watch.start()
     try:
-        yield tell
+        with heartbeat:
+            yield tell
     finally:
         over.set()
         watch.join()

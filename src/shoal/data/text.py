@@ -76,7 +76,7 @@ class TextCorpus(Corpus):
             windows = partial(Packed, vocab=self._marked, sequence=sequence, together=pack)
             self.train, self.held_out = windows(found.train), windows(found.held_out)
         self.tokens_per_sample = sequence
-        self.vocab = tokenizer.vocab
+        self.vocab, self.end = tokenizer.vocab, tokenizer.end
         self._tokenizer = tokenizer
 
     def encode(self, text: str) -> list[int]:

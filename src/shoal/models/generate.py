@@ -48,14 +48,15 @@ def sample(
             for _ in range(tokens):
                 window = torch.tensor([ids[-context:]], device=device)  # [1, T]
                 logits = logits_of(model(window))[0, -1].double().cpu()  # [V]
-                ids.append(_draw(logits, temperature, top_k, generator))
+                ids.append(draw(logits, temperature, top_k, generator))
     finally:
         for module, training in modes:
             module.training = training
     return ids
 
 
-def _draw(logits: torch.Tensor, temperature: float, top_k: int | None, generator: Generator) -> int:
+def draw(logits: torch.Tensor, temperature: float, top_k: int | None, generator: Generator) -> int:
+    """One token from logits [V] on the CPU; arguments as for `sample`."""
     if temperature == 0:
         return int(logits.argmax())
     if top_k is not None and top_k < len(logits):

@@ -15,12 +15,16 @@ from typing import Any, TextIO
 from rich.console import Console, Group
 from rich.live import Live as RichLive
 from rich.progress_bar import ProgressBar
+from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
 from shoal.text import baselines, clock, count, nats, size, to_json
 from shoal.units import show_seconds
 from shoal.worker import Report
+
+UNPRINTED = ("sample", "done", "members", "refused")
+"""Reports that may give no line."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -48,6 +52,10 @@ class Progress:
     seconds: float = 0.0
     checkpoint: str | None = None
     sample: str | None = None
+    held_out_before: float | None = None
+    sample_before: str | None = None
+    """Both of a pretrained model, before the first step."""
+    prompt: str = ""
     started: float | None = None
     again: int = 0
     """Samples that were lost with a worker, and drawn again."""
@@ -72,9 +80,12 @@ class Progress:
                 self.seconds = fields["seconds"]
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
+                self.held_out_before = self.held_out_before if fields["step"] else fields["loss"]
                 self.baselines = fields.get("baselines") or self.baselines
             case "checkpoint":
                 self.checkpoint = fields["path"]
+            case "sample" if fields.get("step") == 0:
+                self.sample_before, self.prompt = fields["text"], fields["prompt"]
             case "sample":
                 self.sample = fields["text"]
             case "done":
@@ -83,8 +94,17 @@ class Progress:
                 self.peers, self.again, self.twice = tuple(fields["peers"]), fields["again"], fields["twice"]
             case "refused":
                 self.refused.setdefault(fields["source"], fields["by"])
-            case "stopping" | "compression" | "drifting" | "untrained" | "unsaved":
+            case "stopping" | "compression" | "drifting" | "untrained" | "note" | "unsaved":
                 pass
+
+    @property
+    def activity(self) -> str:
+        """What the workers are doing, as far as their reports tell."""
+        if self.started is None:
+            return "starting the workers and loading the model"
+        if self.step >= self.steps:
+            return "evaluating and saving"
+        return f"working, {self.step} of {self.steps} steps reported"
 
     @property
     def time_left(self) -> float | None:
@@ -156,6 +176,7 @@ class Live(Plain):
 
     def __init__(self, progress: Progress, console: Console) -> None:
         super().__init__(progress, console)
+        self._spinner = Spinner("dots", Text("starting the workers …", style="dim"))
         self._live = RichLive(console=console, get_renderable=self._render, refresh_per_second=4, transient=True)
 
     def __enter__(self) -> Live:
@@ -169,13 +190,14 @@ class Live(Plain):
     def _render(self) -> Group:
         p = self.progress
         if p.started is None:
-            return Group(Text("starting the workers …", style="dim"))
+            return Group(self._spinner)
         left = p.time_left
         head = Table.grid(padding=(0, 2))
         head.add_row(
             Text(f"step {p.step}/{p.steps}", style="bold"),
             ProgressBar(total=max(1, p.steps), completed=p.step, width=40),
             Text("" if left is None else f"{clock(left)} left"),
+            Text(f"{clock(p.clock() - p.started)} elapsed", style="dim"),
         )
         figures = Table.grid(padding=(0, 2))
         figures.add_row("loss", Text(nats(p.loss), style="bold"), "held-out", nats(p.held_out), baselines(p.baselines))
@@ -218,7 +240,7 @@ def _line(report: Report, p: Progress) -> str:
             return f"step {fields['step']}/{p.steps}  held-out loss {nats(fields['loss'])}{beside}"
         case "refused" if p.refused.get(fields["source"]) != fields["by"]:
             return ""
-        case "compression" | "drifting" | "untrained" | "unsaved" | "refused":
+        case "compression" | "drifting" | "untrained" | "note" | "unsaved" | "refused":
             return f"step {fields['step']}/{p.steps}  {fields['text']}"
         case "checkpoint":
             return f"step {fields['step']}/{p.steps}  checkpoint {fields['path']}"

@@ -31,6 +31,7 @@ class Summary:
 
     `pace_debt`: in a lab, by which share each worker's computations took longer than on its device. `again`: samples
     that were lost with a worker and drawn again; `twice`: those that two halves of an open run have both seen.
+    `held_out_before` and `sample_before` are of a pretrained model before the first step; samples begin with `prompt`.
     """
 
     name: str
@@ -59,6 +60,9 @@ class Summary:
     pace_debt: Mapping[str, float] = field(default_factory=dict)
     again: int = 0
     twice: int = 0
+    held_out_before: float | None = None
+    sample_before: str | None = None
+    prompt: str = ""
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json``, whole or not at all."""
@@ -76,8 +80,7 @@ class Summary:
     def lines(self) -> list[str]:
         """The summary for a terminal, a label and a text per line."""
         rows = [*self._ending(), *self._learned(), *self._speed(), *self._files()]
-        if self.sample:
-            rows += [("sample", ""), *(("", f"| {_harmless(line)}") for line in self.sample.split("\n"))]
+        rows += self._samples()
         rows += [("next" if n == 0 else "", command) for n, command in enumerate(self.next)]
         return [f"{label:<12}{text}".rstrip() for label, text in rows]
 
@@ -94,12 +97,23 @@ class Summary:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]
         said = ", ".join(f"{name} {value:.4f}" for name, value in losses if value is not None)
         rows = [("loss", f"{said} nats per token")] if said else []
+        if self.held_out_before is not None and self.step:
+            rows += [("" if rows else "loss", f"held-out {self.held_out_before:.4f} before training")]
         if self.verdict:
             rows += [("" if rows else "loss", self.verdict)]
         counts = {"drawn again, as their worker was lost": self.again, "seen by two halves of the run": self.twice}
         if said := ", ".join(f"{number:,} {what}" for what, number in counts.items() if number):
             rows += [("samples", said)]
         return rows
+
+    def _samples(self) -> list[tuple[str, str]]:
+        """Where there is one from before training too, their prompt is shown once."""
+        texts = {"sample": self.sample} if self.sample else {}
+        if self.sample and self.sample_before:
+            before, after = (text.removeprefix(self.prompt) for text in (self.sample_before, self.sample))
+            texts = {"prompt": self.prompt.strip(), "before": before, "after": after}
+        quoted = {label: [("", f"| {_harmless(line)}") for line in text.split("\n")] for label, text in texts.items()}
+        return [row for label, lines in quoted.items() for row in ((label, ""), *lines)]
 
     def _speed(self) -> list[tuple[str, str]]:
         moved = f"{size(self.sent_bytes)} sent, {size(self.received_bytes)} received"
@@ -178,6 +192,9 @@ def summarize(
         timeline=str(folder.timeline),
         metrics=str(folder.metrics),
         sample=progress.sample,
+        held_out_before=progress.held_out_before,
+        sample_before=progress.sample_before,
+        prompt=progress.prompt,
         digests={e.peer: e.digest for e in ends},
         failures=tuple(failures),
         next=(

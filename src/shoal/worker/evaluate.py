@@ -6,7 +6,7 @@ route k mod n. The leader adds the sums up.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -29,9 +29,9 @@ async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: boo
         own: replicas do not agree, so each route evaluates its own model on all batches.
     """
     results: list[tuple[Number, Number]] = []
-    send = Sending(pipeline.world, None)
+    send, lent = Sending(pipeline.world, None), dict[str, Tensor]()
     for k, samples in enumerate(batches(pipeline, own=own)):
-        result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send)
+        result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
         results += [] if result is None else [result]
         if k == 0:
             pipeline.first_evaluated = t, samples, result
@@ -48,6 +48,7 @@ async def forward_loss(
     *,
     train: bool = False,
     lossy: bool = False,
+    lent: dict[str, Tensor] | None = None,
 ) -> tuple[Number, Number] | None:
     """My part of one forward pass along my route: (sum of losses, weight), or None unless I have the last stage.
 
@@ -55,23 +56,52 @@ async def forward_loss(
         tag: of the messages, each of which appends its value's name.
         train: `samples` are of the training set.
         lossy: activations travel in their links' codecs, as in training.
+        lent: as for `forward`.
+    """
+
+    def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        with precision(pipeline.job, pipeline.world.device):
+            return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
+
+    made = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
+    if made is None:
+        return None
+    last = pipeline.stages[len(pipeline.devices) - 1]
+    return Number(made[last.loss]), Number(made[last.weight])
+
+
+async def forward(
+    pipeline: Pipeline,
+    tag: Tag,
+    model: nn.Module,
+    send: Sending,
+    compute: Callable[[Stage, Mapping[str, Tensor]], dict[str, Tensor]],
+    *,
+    samples: int,
+    lent: dict[str, Tensor] | None = None,
+    lossy: bool = False,
+) -> dict[str, Tensor] | None:
+    """My part of a pass without gradients: what `compute` gives for the last stage, or None unless I have it.
+
+    Args:
+        samples: that it costs.
+        lent: the tied parameters that earlier passes have exchanged, which do not travel again; new ones are added.
     """
     world, devices, parameters = pipeline.world, pipeline.devices, dict(model.named_parameters())
-    values: dict[str, Tensor] = {}
-    result = None
+    lent = {} if lent is None else lent
+    values, result = dict(lent), None
     for stage in (stage for place, stage in pipeline.stages.items() if devices[place] == world.me):
         for edge in (*stage.takes, *stage.borrows):
             if edge.value not in values:
                 message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
-                values[edge.value] = pipeline.unpacked(message, edge, len(samples))[0]
-        flops, touched = stage.cost("F", len(samples))
-        compute = partial(_evaluate, pipeline, stage, samples, values, model, train=train)
-        made = await world.run(compute, Work("evaluate", flops=flops, touched_bytes=touched))
-        values |= made
-        if stage.last:
-            result = Number(made[stage.loss]), Number(made[stage.weight])
-        values |= {edge.value: parameters[edge.value] for edge in stage.lends}
-        for edge in (*stage.gives, *stage.lends):
+                values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
+        flops, touched = stage.cost("F", samples)
+        made = await world.run(partial(compute, stage, values), Work("evaluate", flops=flops, touched_bytes=touched))
+        result = made if stage.last else result
+        lends = [edge for edge in stage.lends if edge.value not in lent]
+        values |= made | {edge.value: parameters[edge.value] for edge in lends}
+        lent |= {edge.value: values[edge.value] for edge in (*stage.borrows, *lends)}
+        for edge in (*stage.gives, *lends):
             value = values[edge.value].detach()
             for to in pipeline.receivers(edge):
                 if lossy:
@@ -94,16 +124,3 @@ def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
         return []
     mine = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
     return [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
-
-
-def _evaluate(
-    pipeline: Pipeline,
-    stage: Stage,
-    samples: Sequence[int],
-    values: Mapping[str, Tensor],
-    mean: nn.Module,
-    *,
-    train: bool,
-) -> dict[str, Tensor]:
-    with precision(pipeline.job, pipeline.world.device):
-        return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), mean)

@@ -9,6 +9,8 @@ from torch import Tensor, nn
 
 from shoal import ingredients, slices
 from shoal.errors import BadMessage
+from shoal.graph.capture import Captured
+from shoal.graph.weightless import LARGE_BYTES
 from shoal.job import Job
 from shoal.plan import BlockSpec, Plan
 from shoal.settle import collect
@@ -24,8 +26,11 @@ def parts_of(plan: Plan, leader: Peer) -> tuple[Peer, ...]:
     return plan.peers if plan.experts else plan.route_of(leader).devices
 
 
-def small(plan: Plan, devices: Sequence[Peer]) -> bool:
-    """May the leader hold the whole model beside its own part?"""
+def small(job: Job, plan: Plan, devices: Sequence[Peer], captured: Captured | None) -> bool:
+    """May the leader hold the whole model beside its own part? A pretrained one only if that takes next to nothing."""
+    if captured is not None:
+        limit = LARGEST if job.model.pretrained is None else LARGE_BYTES
+        return sum(op.parameter_bytes for op in captured.graph.ops) <= limit
     pieces = [piece for spec in _held(plan, devices) for piece in spec.slices]
     return sum(piece.numel * getattr(torch, piece.dtype).itemsize for piece in pieces) <= LARGEST
 

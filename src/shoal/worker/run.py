@@ -14,8 +14,8 @@ from torch import nn
 from shoal import ingredients as loading
 from shoal.errors import PeerLost, UserError
 from shoal.job import Job
-from shoal.models.generate import sample
 from shoal.plan import Plan
+from shoal.worker import sampling
 from shoal.worker.codec_check import check_codecs, lossy_activation_codecs
 from shoal.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.worker.factors import turns_of
@@ -29,9 +29,6 @@ from shoal.worker.setup import Parts, assemble, hello
 from shoal.worker.stopping import Stopping
 from shoal.worker.telling import Outcome, Report
 from shoal.world import Work, World
-
-PROMPT = "def "
-"""What a text sample begins with."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +86,7 @@ class Run:
             self._stopping = self._make_stopping(self._wishes.should_stop)
             if self._done == 0 and (self._job.model.pretrained or self._job.model.weights):
                 await self._evaluate(0)  # what there is to improve on
+                await self._show_sample(0)
             return await self._train()
         finally:
             if self._stopping is not None:
@@ -375,28 +373,27 @@ class Run:
         self._tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {why}; training goes on"}))
 
     async def _show_sample(self, done: int) -> None:
-        """The leader lets the mean model write, if the data is text; a pipeline is put together for it."""
-        ingredients, mean = self._parts.ingredients, self._mean
+        """The mean model writes, if the data is text: in the leader's pipeline, or put together at the leader."""
+        ingredients, mean, world, plan = self._parts.ingredients, self._mean, self._world, self._plan
         if not self._job.run.sample or ingredients is None or mean is None or ingredients.corpus.vocab is None:
             return
-        leader, model = self._world.peers[0], mean.copy
-        if self._plan.pipelined or self._plan.experts:
-            devices = parts_of(self._plan, leader)
-            if self._world.me not in devices or not small(self._plan, devices):
-                return
-            model = await gather(self._world, self._job, self._plan, devices, mean.copy, done)
-        if self._world.me != leader or model is None:
+        leader, pipeline, corpus = world.peers[0], self._parts.trainer.pipeline, ingredients.corpus
+        devices, written = parts_of(plan, leader), None
+        prompt = sampling.prompt_of(corpus, pretrained=self._job.model.pretrained is not None)
+        if world.me not in devices:
             return
-        corpus = ingredients.corpus
-        ids = sample(
-            model,
-            corpus.encode(PROMPT),
-            tokens=self._job.run.sample,
-            context=corpus.tokens_per_sample,
-            temperature=0.8,
-            generator=self._world.rng("sample"),
-        )
-        self._tell(Report(kind="sample", fields={"text": corpus.decode(ids)}))
+        if pipeline.route.segments[0].span is not None:
+            written = await sampling.through_stages(pipeline, mean.copy, prompt, done)
+        elif not plan.pipelined and not plan.experts:
+            written = await sampling.alone(pipeline, mean.copy, prompt, keep=True)
+        elif not small(self._job, plan, devices, pipeline.captured):
+            text = 'no sample: the model is too large for one worker; stages write it if plan.execution = "modules"'
+            self._tell(Report(kind="note", fields={"step": done, "text": text}))
+        elif (whole := await gather(world, self._job, plan, devices, mean.copy, done)) is not None:
+            written = await sampling.alone(pipeline, whole.eval(), prompt, keep=False)
+        if written is not None:
+            fields = {"step": done, "prompt": corpus.decode(prompt.ids), "text": corpus.decode([*prompt.ids, *written])}
+            self._tell(Report(kind="sample", fields=fields))
 
     async def _digest(self, done: int) -> str:
         """Of a large model it takes longer than others wait for a sign of life, so the loop goes on meanwhile; and no

@@ -18,6 +18,7 @@ Kind = Literal[
     "stopping",
     "members",
     "sample",
+    "note",
     "done",
 ]
 
@@ -45,7 +46,8 @@ class Report:
     stopping      step (a peer was asked to stop; all stop after this step)
     members       step, peers, came, left, again (samples so far whose work was lost, and which were drawn again), twice
                   (samples that two halves of the run have both seen); only in an open run
-    sample        text
+    sample        step, prompt, text (the prompt and what the model wrote after it)
+    note          step, text
     done          step, seconds, loss
     ============  ===================================================================================
     """
