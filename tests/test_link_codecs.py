@@ -16,6 +16,8 @@ from shoal.plan import Plan
 from shoal.planners import planning
 from shoal.report.planning import plan_lines
 
+pytestmark = pytest.mark.system
+
 AHEAD, BACK = "pc-0>pc-1", "pc-1>pc-0"
 
 

@@ -12,6 +12,8 @@ import pytest
 
 import forks
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE", "SHOAL_INTERFACE", "SHOAL_PORT_RANGE")
 

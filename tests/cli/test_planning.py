@@ -17,6 +17,8 @@ from shoal.plan import Plan
 from shoal.planners import tried
 from shoal.worker import RunFolder
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Ran]
 JOB = """
 name = "small"

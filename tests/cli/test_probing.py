@@ -20,6 +20,8 @@ from shoal.cli import probing
 from shoal.errors import UserError
 from shoal.probe import Progress, Survey
 
+pytestmark = pytest.mark.system
+
 PROGRAM = """
 import typer
 from shoal.cli import main, probing

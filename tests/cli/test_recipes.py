@@ -49,6 +49,7 @@ def arguments(shoal: Shoal, job: Path, name: str) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("name", recipes.names())
+@pytest.mark.system
 def test_every_recipe_is_planned(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
     assert (Path(__file__).parents[2] / recipes.load(name).benchmark).is_file()
     ran = shoal("plan", *arguments(shoal, job, name), "--estimate", "--out", tmp_path / "plan.json")

@@ -16,6 +16,8 @@ from shoal.cli.main import main
 from shoal.cli.watching import has_screen
 from shoal.launch.prepare import prepare
 
+pytestmark = pytest.mark.system
+
 JOB = """
 name = "tiny"
 [model]

@@ -34,8 +34,9 @@ def test_the_tiers_follow_folders_fixtures_and_markers(pytester: pytest.Pytester
         @pytest.mark.parametrize("n", [pytest.param(0, marks=pytest.mark.slow), 1, 2])
         def test_cases(crowd, n): ...
     """
-    pytester.makepyfile(**{"unit/test_unit": tests, "worker/test_runs": "def test_run(): ..."})
+    pair = "def test_contract(): ...\ndef test_detail(): ..."
+    pytester.makepyfile(**{"mixing/test_one": pair, "unit/test_unit": tests, "worker/test_runs": pair})
     items, _ = pytester.inline_genitems("--import-mode=importlib")
-    assert len(items) == 7
+    assert len(items) == 10
     quick = [item.name for item in items if not item.get_closest_marker("system")]
-    assert quick == ["test_plain", "test_smoke", "test_cases[1]"]
+    assert quick == ["test_contract", "test_plain", "test_smoke", "test_cases[1]"]

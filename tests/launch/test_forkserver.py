@@ -13,6 +13,8 @@ import pytest
 
 from shoal.launch.forkserver import ForkServer
 
+pytestmark = pytest.mark.system
+
 WORKER = """
 import json, os, signal, sys
 ready = "torch._dynamo" in sys.modules

@@ -26,6 +26,8 @@ from shoal.peering.invitation import Charter, Contact, Invitation
 from shoal.peering.keys import machine_secret, peer_name, public_key, secret_of
 from shoal.peering.lobby import Lobby, unheard
 
+pytestmark = pytest.mark.system
+
 JOB = """
 name = "tiny"
 [model]

@@ -23,6 +23,8 @@ from shoal.launch.trained import name_of
 from shoal.models.gpt import GPT
 from shoal.peering.parcels import Parcel
 
+pytestmark = pytest.mark.system
+
 OWN = """
 from torch import nn
 

@@ -15,6 +15,8 @@ from shoal.launch import processes
 from shoal.launch.processes import Ending, launch
 from shoal.worker import Report, RunFolder
 
+pytestmark = pytest.mark.system
+
 PEERS = ("a", "b", "c")
 FakeWorker = Callable[[str], Callable[[str], Sequence[str]]]
 

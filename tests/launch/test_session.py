@@ -17,6 +17,8 @@ from shoal.launch.processes import launch, log_path
 from shoal.plan import Costs, Plan
 from shoal.worker import RunFolder
 
+pytestmark = pytest.mark.system
+
 MIXED = """
 [[device]]
 name = "slow"

@@ -11,6 +11,8 @@ import torch
 
 from shoal.memory._place import Disk
 
+pytestmark = pytest.mark.system
+
 
 def private_mb() -> float:
     """What this process has in memory, but for files."""

@@ -9,6 +9,8 @@ import pytest
 
 from shoal import registry
 
+pytestmark = pytest.mark.quick
+
 DOC = (Path(__file__).parents[2] / "docs" / "mixings.md").read_text(encoding="utf-8")
 
 

@@ -11,6 +11,8 @@ from torch import nn
 
 from shoal import data, job, models
 
+pytestmark = pytest.mark.system
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "digits" / "job.toml"
 
 

@@ -18,6 +18,8 @@ from shoal.transport.reader import Reader
 from soak import some
 from transport.suite import TransportSuite
 
+pytestmark = pytest.mark.system
+
 
 class TestEndpoint(TransportSuite):
     name = "peering.as_transport:Endpoints"

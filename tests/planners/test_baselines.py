@@ -17,6 +17,8 @@ from shoal.planners.even import even
 from shoal.planners.manual import Options, manual
 from shoal.registry import NoOptions
 
+pytestmark = pytest.mark.quick
+
 
 def sizes(draft: Draft) -> list[int]:
     ((_, stages),) = draft.routes

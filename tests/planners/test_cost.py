@@ -16,6 +16,8 @@ from shoal.planners._partition import StageCosts
 from shoal.report.planning import plan_lines
 from shoal.worker.stage import segment_work
 
+pytestmark = pytest.mark.quick
+
 BOUND = {"computing": (1e9, 1e18), "memory": (1e18, 1e9)}
 """What a device is short of → its FLOP/s and bytes/s."""
 

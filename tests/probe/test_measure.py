@@ -11,6 +11,8 @@ from shoal.errors import ShoalError
 from shoal.probe import Progress, Settings, as_text, measure, to_cluster
 from shoal.probe.measure import Spec
 
+pytestmark = pytest.mark.system
+
 SMALL = Settings(seconds=0.5, nbytes=20e6, pings=10, repeats=2, window=0.1, patience=60.0)
 
 

@@ -28,6 +28,8 @@ from shoal.probe.profile import Asked, profile, save, time_layers
 from shoal.worker.compute import fetch
 from shoal.world import Work
 
+pytestmark = pytest.mark.system
+
 FLOPS, BYTES = 1e9, 1e8
 JOB = """
 [model]

@@ -17,6 +17,8 @@ from shoal.topology._weights import OWN, best_constant, matrix_of, metropolis, o
 from shoal.topology.fmmd import Design, design, designs, select
 from topology.building import EXACT, assert_doubly_stochastic, matrices_of, peers_of
 
+pytestmark = pytest.mark.system
+
 Pairs = list[tuple[int, int]]
 
 

@@ -16,6 +16,8 @@ from shoal.world import Peer, Tag, World
 from shoal.worlds.open import take_part
 from worlds.test_open import counting
 
+pytestmark = pytest.mark.system
+
 STEPS = 30
 
 

@@ -20,6 +20,8 @@ from shoal.worlds.seeds import derive, generator
 from worlds.processes import Crowd, Ending, Launch
 from worlds.test_process_failures import arrive, lost, nothing_is_left
 
+pytestmark = pytest.mark.system
+
 NAMES = ["a", "b", "c"]
 GROUPS = [("a", "b"), ("b", "c"), ("a", "c"), ("a", "b", "c")]
 

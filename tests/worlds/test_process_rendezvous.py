@@ -16,6 +16,8 @@ from shoal.transport.engines import HashStore
 from shoal.worlds import process_addresses as addresses
 from shoal.worlds.rendezvous import Coordinator, Rendezvous, from_environment, keep_store, meet
 
+pytestmark = pytest.mark.system
+
 T = TypeVar("T")
 PATIENCE = 90.0  # torch's store looks up names backwards, which takes long where the name service is poor
 
