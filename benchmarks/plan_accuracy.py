@@ -1,0 +1,143 @@
+"""How well plans predict the peak memory and the step time of published models.
+
+    python benchmarks/plan_accuracy.py test.jsonl                  all jobs, about eight minutes
+    python benchmarks/plan_accuracy.py test.jsonl --jobs 135m-lora gpt2-full
+
+The data are records with a question and an answer, such as GSM8K's. Each job takes the route of a user: `shoal probe`,
+`shoal plan`, `shoal train`, unpaced, with one thread for each worker. Memory is anonymous and shared memory; mapped
+files are shown separately. Exits with 1 if a worker takes more memory than was predicted for it. Linux only. Step times
+mean something only on an otherwise idle machine with two cores.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+
+import _memory
+
+from shoal.text import aligned
+
+SHOAL = (sys.executable, "-m", "shoal")
+SMALL, MEDIUM = "HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"
+GPT2 = "distilbert/distilgpt2"
+LORA, NF4 = 'model.adapt = { name = "lora" }', 'model.adapt = { name = "lora", frozen = "nf4" }'
+STAGES, RECOMPUTE = 'plan.name = "equal-compute"', "plan.recompute = true"
+
+
+@dataclass(frozen=True)
+class Case:
+    model: str
+    workers: int
+    sequence: int
+    batch: int
+    micro: int
+    lines: tuple[str, ...] = ()
+
+
+JOBS = {
+    "135m-lora": Case(SMALL, 1, 512, 1, 1, (LORA,)),
+    "135m-nf4-parallel": Case(SMALL, 2, 256, 2, 1, (NF4,)),
+    "135m-full": Case(SMALL, 1, 192, 2, 2),
+    "135m-lora-stages": Case(SMALL, 2, 256, 4, 1, (LORA, STAGES)),
+    "360m-lora-recompute": Case(MEDIUM, 1, 256, 1, 1, (LORA, RECOMPUTE)),
+    "360m-nf4-stages": Case(MEDIUM, 2, 192, 2, 1, (NF4, STAGES)),
+    "gpt2-full": Case(GPT2, 2, 256, 2, 1),
+    "gpt2-lora-long": Case(GPT2, 1, 1024, 1, 1, (LORA,)),
+    "gpt2-full-stages-recompute": Case(GPT2, 2, 256, 4, 2, (STAGES, RECOMPUTE)),
+}
+
+
+@dataclass(frozen=True)
+class Result:
+    """Args:
+    workers: name → (predicted bytes, its process).
+    """
+
+    workers: dict[str, tuple[float, _memory.Process]]
+    predicted_s: float
+    measured_s: float
+
+
+def shoal(*words: str, cwd: Path) -> str:
+    done = subprocess.run([*SHOAL, *words], cwd=cwd, capture_output=True, text=True, timeout=900, check=False)
+    if done.returncode:
+        sys.exit(f"shoal {' '.join(words)} failed:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def downloaded(name: str) -> str:
+    from huggingface_hub import snapshot_download
+
+    return snapshot_download(name, allow_patterns=["*.json", "*.safetensors", "*.txt"], ignore_patterns=["*/*"])
+
+
+def measure(name: str, case: Case, data: Path, steps: int, folder: Path) -> Result:
+    cluster = f"cluster-{case.workers}.toml"
+    if not (folder / cluster).exists():
+        shoal("probe", "--workers", str(case.workers), "--seconds", "1", "--out", cluster, cwd=folder)
+    lines = [
+        f'name = "{name}"',
+        f'cluster = "{cluster}"',
+        f"model.pretrained = {json.dumps(downloaded(case.model))}",
+        f'data = {{ source = "records", files = [{json.dumps(str(data))}], sequence = {case.sequence} }}',
+        f"batch = {{ size = {case.batch}, micro = {case.micro} }}",
+        f'run = {{ steps = {steps}, log_every = 1, eval_batches = 1, threads = 1, precision = "float32" }}',
+    ]
+    (folder / f"{name}.toml").write_text("\n".join([*lines, *case.lines, ""]))
+    prediction = json.loads(shoal("plan", f"{name}.toml", "--json", cwd=folder))["prediction"]
+    run = _memory.run([*SHOAL, "train", f"{name}.toml"], cwd=folder, timeout=1800)
+    if run.code:
+        sys.exit(f"shoal train {name}.toml failed:\n{run.output}")
+    largest = sorted(run.processes[1:], key=lambda process: -process.anonymous)[: len(prediction["loads"])]
+    started = sorted(largest, key=lambda process: process.pid)  # workers start in the order of their names
+    loads = sorted(prediction["loads"].items())
+    ends = [at for at, line in run.lines if re.match(r"step +[1-9]\d*/\d+\s+loss", line)]
+    return Result(
+        workers={peer: (load["memory_bytes"], each) for (peer, load), each in zip(loads, started, strict=True)},
+        predicted_s=prediction["step_s"],
+        measured_s=median(b - a for a, b in pairwise(ends)),
+    )
+
+
+def rows(name: str, result: Result) -> list[list[str]]:
+    off = f"{result.predicted_s / result.measured_s - 1:+.1%}"
+    times = [f"{result.predicted_s:.2f} s", f"{result.measured_s:.2f} s", off]
+    found = []
+    for peer, (predicted, process) in result.workers.items():
+        sizes = [f"{nbytes / 1e6:.0f} MB" for nbytes in (predicted, process.anonymous)]
+        memory = [*sizes, f"{predicted / process.anonymous - 1:+.1%}", f"{process.mapped / 1e6:.0f} MB"]
+        found.append(["", peer, *memory, "", "", ""] if found else [name, peer, *memory, *times])
+    return found
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path, help="a JSON-lines file of questions and answers")
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=[*JOBS], metavar="JOB", help=", ".join(JOBS))
+    parser.add_argument("--steps", type=int, default=4, help="of each job, at least 2; the first one is not timed")
+    asked = parser.parse_args()
+    results = {}
+    with tempfile.TemporaryDirectory(prefix="shoal-accuracy-") as folder:
+        for name in asked.jobs:
+            results[name] = measure(name, JOBS[name], asked.data.resolve(), max(2, asked.steps), Path(folder))
+            print("\n".join(aligned(rows(name, results[name]))), file=sys.stderr, flush=True)
+    table = [["job", "worker", "predicted", "peak", "off", "mapped", "predicted step", "measured", "off"]]
+    print("\n".join(aligned(table + [row for name, result in results.items() for row in rows(name, result)])))
+    memory = [told / each.anonymous - 1 for result in results.values() for told, each in result.workers.values()]
+    step = median(abs(result.predicted_s / result.measured_s - 1) for result in results.values())
+    print(f"\nmemory: {min(memory):+.1%} to {max(memory):+.1%} (required: never below; target: at most +15 %)")
+    print(f"step time: {step:.1%} off in the median (target: 5 %)")
+    return int(min(memory) < 0.0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
