@@ -68,18 +68,19 @@ class Work(Passes):
         efficiency: share of the device's speed that these operators reach, if it was measured; of both its speeds, in
             computing and in reading and writing.
         timed: where the passes themselves were timed, as many FLOPs as would take the device so long.
+        recomputed: the fraction of the forward pass that activation checkpointing repeats.
     """
 
     state_bytes: float = 0.0
     efficiency: float = 1.0
     timed: Passes | None = None
+    recomputed: float = 1.0
 
     def cost(self, kind: str, samples: float, recompute: bool = False) -> tuple[float, float]:
         """Where the device does not reach its speed, it takes as long as for more."""
-        if self.timed is not None:
-            return self.timed.cost(kind, samples, recompute)
-        flops, touched = Passes.cost(self, kind, samples, recompute)
-        return flops / self.efficiency, touched / self.efficiency
+        passes, efficiency = (self, self.efficiency) if self.timed is None else (self.timed, 1.0)
+        flops, touched = Passes.cost(passes, kind, samples, recompute * self.recomputed)
+        return flops / efficiency, touched / efficiency
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -453,6 +454,10 @@ class Plan:
         for segment in (segment for route in told["routes"] for segment in route["segments"]):
             if segment["span"] is None:  # so the digest of an older plan stays what it was
                 del segment["span"]
+            if segment["work"] is not None and segment["work"]["recomputed"] == 1.0:
+                del segment["work"]["recomputed"]
+        if not self.costs.smaller:
+            del told["costs"]["smaller"]
         return json.dumps(told, indent=1, sort_keys=True)
 
     @classmethod

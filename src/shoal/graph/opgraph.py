@@ -67,11 +67,11 @@ class Passes:
     touched_bytes: float = 0.0
     saved_bytes: float = 0.0
 
-    def cost(self, kind: str, samples: float, recompute: bool = False) -> tuple[float, float]:
+    def cost(self, kind: str, samples: float, recompute: float = False) -> tuple[float, float]:
         """(FLOPs, bytes touched) of an action (F, B, I or W) on so many samples: what `Device.seconds` asks for.
 
         Args:
-            recompute: a backward pass makes the forward pass again.
+            recompute: a backward pass makes the forward pass again, or this fraction of it.
         """
         flops, touched = {
             "F": (self.forward_flops, self.touched_bytes),
@@ -79,8 +79,8 @@ class Passes:
             "I": (self.backward_flops - self.weight_flops, self.touched_bytes),
             "W": (self.weight_flops, self.touched_bytes),
         }[kind]
-        if recompute and kind in "BI":
-            flops, touched = flops + self.forward_flops, touched + self.touched_bytes
+        if kind in "BI":
+            flops, touched = flops + recompute * self.forward_flops, touched + recompute * self.touched_bytes
         return samples * flops, samples * touched
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import numpy as np
@@ -47,6 +47,26 @@ class Traveller:
         return self.per_sample * samples + self.fixed
 
 
+class _Activations:
+    """Bytes that each layer keeps (`saved` per sample, `fixed`), and needs while it runs (`peak` per sample, `largest`).
+
+    Args:
+        checkpointed: layers that keep only their inputs, and have their activations only while they run.
+    """
+
+    def __init__(self, graph: OpGraph, checkpointed: Collection[str] = ()) -> None:
+        rows = []
+        for layer in graph.layers:
+            if layer.name in checkpointed:
+                values = [graph.by_name[name].value for name in graph.incoming(layer.ops)]
+                inputs = sum(value.per_sample * ITEM_BYTES.get(value.dtype, 4) for value in values)
+                rows.append((inputs, 0.0, inputs + layer.peak_bytes, layer.largest_bytes + layer.saved_fixed_bytes))
+            else:
+                rows.append((layer.saved_bytes, layer.saved_fixed_bytes, layer.peak_bytes, layer.largest_bytes))
+        self.saved, self.fixed, self.peak, self.largest = np.array(rows, dtype=float).T
+        self.saved_sums, self.fixed_sums = running(self.saved), running(self.fixed)
+
+
 class Chain:
     """Sums over layers [i, j) of the problem's graph, made once: ``flops[j] - flops[i]`` and so on.
 
@@ -56,6 +76,7 @@ class Chain:
         trained_bytes: of those elements as the model holds them; layer by layer, no sums.
         other_bytes: of parameters that are not trained, and of buffers.
         travellers: in the graph's order.
+        plain, checkpointed: the layers' activations; the latter if stages checkpoint block by block, else None.
     """
 
     def __init__(self, problem: Problem) -> None:
@@ -72,6 +93,10 @@ class Chain:
         held = [layer.parameter_bytes + layer.buffer_bytes for layer in layers]
         self.other_bytes = running([all_of_it - own for all_of_it, own in zip(held, trained, strict=True)])
         self.travellers = _travellers(graph)
+        self.plain = _Activations(graph)
+        self.checkpointed = None if problem.blocks is None else _Activations(graph, problem.blocks)
+        self._in_blocks = np.array([problem.blocks is None or layer.name in problem.blocks for layer in layers])
+        self._again: dict[str, tuple[np.ndarray, np.ndarray]] = {}
 
     def total(self, sums: np.ndarray, layers: Sequence[int]) -> float:
         """The sum over `layers`, which need not be neighbours."""
@@ -94,7 +119,18 @@ class Chain:
             state_bytes=self._state(take),
             efficiency=self._efficiency(take, device),
             timed=self._took(take, device),
+            recomputed=self._recomputed(take, device),
         )
+
+    def _recomputed(self, take: Take, device: str) -> Any:
+        """The fraction of the taken layers' forward pass that checkpointing repeats."""
+        if self.problem.blocks is None:
+            return 1.0
+        if device not in self._again:
+            forward = (self._timed[device] or self.sums)["forward_flops"]
+            self._again[device] = running(np.diff(forward) * self._in_blocks), forward
+        again, forward = map(take, self._again[device])
+        return np.divide(again, forward, out=np.zeros_like(forward), where=np.greater(forward, 0.0))[()]
 
     def _took(self, take: Take, device: str) -> Passes | None:
         """The passes over the taken layers, as FLOPs that take `device` as long; None where they were not timed."""
@@ -135,20 +171,26 @@ class Chain:
 
     def kept(self, layers: Sequence[int]) -> Kept[float]:
         """What a stage of these layers holds."""
-        members = [self.graph.layers[k] for k in layers]
-        peaks = zip(running([layer.saved_bytes for layer in members]), members, strict=False)
-        largest = float(max(layer.largest_bytes for layer in members))
-        return self._kept(self.over(layers), largest, max(before + layer.peak_bytes for before, layer in peaks))
+        take, at = self.over(layers), list(layers)
+
+        def of(held: _Activations) -> Kept[float]:
+            peak = float(np.max(running(held.saved[at])[:-1] + held.peak[at]))
+            return self._kept(take, held, float(held.largest[at].max()), peak)
+
+        return replace(of(self.plain), by_block=self.checkpointed and of(self.checkpointed))
 
     def kept_by_runs(self) -> Kept[np.ndarray]:
         """The same of every run of layers: row i, column j is of layers [i, j)."""
-        layers, saved = self.graph.layers, self.sums["saved_bytes"]
-        peaks = _largest(saved[:-1] + [layer.peak_bytes for layer in layers]) - saved[:, None]
-        return self._kept(runs, _largest([float(layer.largest_bytes) for layer in layers]), peaks)
 
-    def _kept(self, take: Take, largest: Bytes, peak: Bytes) -> Kept[Bytes]:
-        saved, fixed, deferred = (take(self.sums[f"{kind}_bytes"]) for kind in ("saved", "saved_fixed", "deferred"))
-        saved, fixed, deferred, peak = map(self.padded, (saved, fixed, deferred, peak))
+        def of(held: _Activations) -> Kept[np.ndarray]:
+            saved = held.saved_sums
+            return self._kept(runs, held, _largest(held.largest), _largest(saved[:-1] + held.peak) - saved[:, None])
+
+        return replace(of(self.plain), by_block=self.checkpointed and of(self.checkpointed))
+
+    def _kept(self, take: Take, held: _Activations, largest: Bytes, peak: Bytes) -> Kept[Bytes]:
+        sums = (held.saved_sums, held.fixed_sums, self.sums["deferred_bytes"])
+        saved, fixed, deferred, peak = map(self.padded, (*map(take, sums), peak))
         return Kept(state=self._state(take), largest=largest, saved=saved, fixed=fixed, deferred=deferred, peak=peak)
 
     def padded(self, activations: Any) -> Any:
@@ -197,7 +239,7 @@ def _largest(values: Sequence[float] | np.ndarray) -> np.ndarray:
     return found
 
 
-def running(costs: Sequence[float]) -> np.ndarray:
+def running(costs: Sequence[float] | np.ndarray) -> np.ndarray:
     """0, and the sums of the first 1, 2, …"""
     return np.concatenate([[0.0], np.cumsum(np.array(costs, dtype=float))])
 

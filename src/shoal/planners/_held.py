@@ -2,7 +2,8 @@
 
 A micro-batch in flight keeps what autograd saved, from its forward pass (F) until its backward pass. A split backward
 pass (I, W) lets that go at I, and keeps until W what weights' gradients are made of. With recomputing a micro-batch in
-flight keeps what the stage was handed, and only the one that is on its way back has anything saved.
+flight keeps what the stage was handed, and only the one that is on its way back has anything saved. A stage
+that checkpoints block by block keeps each block's input, and has one block's activations at a time.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ class Kept(Generic[Bytes]):
         largest: of the gradient that is about to be added to a parameter's.
         fixed: saved by every micro-batch, whatever its samples.
         saved, deferred, peak: per sample; the latter while it is computed, forward or back. See `shoal.graph.Layer`.
+        by_block: what it holds instead with recomputing, if it checkpoints each block rather than itself as a whole.
     """
 
     state: Bytes
@@ -38,6 +40,7 @@ class Kept(Generic[Bytes]):
     fixed: Bytes
     deferred: Bytes
     peak: Bytes
+    by_block: Kept[Bytes] | None = None
 
 
 ALL_AT_A_TIME = ("gpipe", "ministages")
@@ -110,6 +113,8 @@ def most(
         inputs, borders: of a micro-batch. See `shoal.planners._traffic.Traffic`.
         micro, share: samples of a micro-batch, and of the step.
     """
+    if recompute and kept.by_block is not None:
+        kept, recompute = kept.by_block, False
     left = share - micro  # samples that the other micro-batches can have
     always = kept.state + kept.largest + inputs  # one waits for its turn
     during = micro * kept.peak + kept.fixed + borders
@@ -138,6 +143,8 @@ def most_by_order(
     Args:
         kept, inputs, borders: of each stage.
     """
+    if recompute and all(k.by_block is not None for k in kept.values()):
+        kept, recompute = {s: k.by_block or k for s, k in kept.items()}, False
     whole = {s: micro * k.saved + k.fixed + borders[s] for s, k in kept.items()}
     before = {s: inputs[s] for s in kept} if recompute else whole
     during = {s: micro * k.peak + k.fixed + borders[s] for s, k in kept.items()}

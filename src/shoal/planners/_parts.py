@@ -91,23 +91,27 @@ class Parts:
             copies: bytes of other stages' parameters that it holds.
         """
         problem, name = self.problem, own[0].device
-        layers = [problem.graph.layers[k] for stage in own for k in stage.layers]
-        working = self.chain.padded(micro * max(layer.peak_bytes - layer.saved_bytes for layer in layers))
         holds = [
             Hold(
                 parts=tuple(self._pieces(stage, micro, recompute=recompute) for stage in own),
                 held=nbytes + arriving,
                 arriving=arriving,
-                flying=1 if recompute else flying,
+                flying=1 if recompute and problem.blocks is None else flying,
                 updated=UPDATE_BYTES_PER_ELEMENT * sum(map(self.elements, own)),
                 recompute=recompute,
-                pinned=copies + working + max(layer.largest_bytes for layer in layers),
+                pinned=copies + self._working(own, micro, recompute=recompute),
             )
             for recompute, nbytes in held.items()
         ]
         device = replace(problem.cluster.device(name), below_bytes=self.memory.room_below(name))
         stay = cheapest(device, self.memory.room(name), holds, count, problem.memory, problem.refuses)
         return replace(stay, held=stay.held - (0.0 if stay.blocks_below else arriving))
+
+    def _working(self, own: Sequence[Stage], micro: int, *, recompute: bool) -> float:
+        """The most that one layer of these stages needs while it runs, in addition to what it keeps."""
+        held = (self.chain.checkpointed if recompute else None) or self.chain.plain
+        at = [k for stage in own for k in stage.layers]
+        return float(self.chain.padded(micro * (held.peak - held.saved)[at].max()) + held.largest[at].max())
 
     def _pieces(self, stage: Stage, micro: int, *, recompute: bool) -> tuple[Piece, ...]:
         """The layers of `stage`, or the pages of the whole model, with their seconds for a micro-batch."""
@@ -128,6 +132,8 @@ class Parts:
             )
         layers = [self.problem.graph.layers[k] for k in stage.layers]
         total = sum(layer.flops for layer in layers) or 1.0
+        by_block = self.chain.checkpointed if recompute else None
+        held = by_block or self.chain.plain
         return tuple(
             Piece(
                 parameters=layer.parameter_bytes,
@@ -135,10 +141,10 @@ class Parts:
                 state=layer.trainable_numel * self.problem.state_bytes_per_element
                 + layer.parameter_bytes
                 - self.chain.trained_bytes[k],
-                saved=self.chain.padded(micro * layer.saved_bytes + layer.saved_fixed_bytes),
+                saved=self.chain.padded(float(micro * held.saved[k] + held.fixed[k])),
                 forward_s=forward * layer.flops / total,
                 backward_s=backward * layer.flops / total,
-                unit=0 if recompute else None,
+                unit=k if by_block else 0 if recompute else None,
             )
             for k, layer in zip(stage.layers, layers, strict=True)
         )

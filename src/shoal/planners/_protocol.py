@@ -62,6 +62,7 @@ class Problem:
             ones. A policy may compress a link by how slow it is beside the others.
         anonymous_codecs: `codecs` depends on speeds alone, not on devices' names, so results may be reused for others.
         recompute: forget activations and make them again.
+        blocks: names of the layers that are then checkpointed one by one; None: each stage is, as a whole.
         memory: what all segments get for their own, see `Segment.memory`; or "auto": a device that lacks memory gets
             what is fastest of all that fits.
         refuses: (of such a choice, kind of a device) → would its worker refuse it?
@@ -88,6 +89,7 @@ class Problem:
     codecs: Callable[[Mapping[Link, float]], Coded] | None = None
     anonymous_codecs: bool = False
     recompute: bool = False
+    blocks: frozenset[str] | None = None
     memory: Chosen = "resident"
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False
     pages: tuple[Page, ...] = ()

@@ -31,7 +31,7 @@ class Hop:
 class Traffic:
     """Args:
     forward, backward: with every micro-batch; values, and their gradients.
-    once, back_once: once a step; parameters, and their gradients.
+    once, back_once: once a step; trained parameters, and their gradients.
     after: stage → (later stage that reads a value of it, seconds for the value to get there, seconds for the gradient
         to come back). On one device both are 0; minus infinity means that nothing comes back.
     inputs: stage → bytes that it is handed with a micro-batch, by its own device or by another.
@@ -157,7 +157,8 @@ class _Sorter:
                 self.depends[source, target] = value.gradient or self.depends.get((source, target), False)
             if there not in reached:
                 reached.add(there)
-                sending[source, target] += self._coded(value, here, there, nbytes, back=False)
+                if value.gradient or not value.per_step:  # of a frozen parameter every reader has its own copy
+                    sending[source, target] += self._coded(value, here, there, nbytes, back=False)
                 self.copies[target] += nbytes * (1 + 2 * value.gradient) * value.per_step
             if value.gradient and there != here:
                 returning[target, source] += self._coded(value, there, here, nbytes, back=True)

@@ -15,6 +15,7 @@ from shoal import costs, ingredients, link_codecs, registry
 from shoal.cluster import Cluster
 from shoal.data.text import TextCorpus
 from shoal.graph import OpGraph
+from shoal.graph.layers import repeated
 from shoal.graph.slicing import sliced
 from shoal.ingredients import Ingredients
 from shoal.job import AUTO, Job
@@ -245,6 +246,9 @@ def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredie
     captured = ingredients.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
     problem = pose(job, cluster, captured)
+    if captured.graph.of_modules:
+        blocks = {*repeated(loaded.model)}
+        problem = replace(problem, blocks=frozenset(name for name, m in loaded.model.named_modules() if m in blocks))
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
 
 
