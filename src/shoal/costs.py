@@ -27,6 +27,9 @@ from shoal.graph.loss import Loss, total_and_weight
 from shoal.graph.opgraph import Op, OpGraph, Value, group
 from shoal.graph.recomputing import recomputing
 
+WHOLE = "all"
+"""The name of the whole model as one operator."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
@@ -139,7 +142,7 @@ def as_graph(model: nn.Module, seen: Profile, *, share: float = 1.0, elsewhere: 
     parameters = list(model.parameters())
     spared = elsewhere * parameters[0].element_size()
     op = Op(
-        name="all",
+        name=WHOLE,
         kind="loss",
         value=Value(per_sample=0.0, fixed=1.0),
         parameters=seen.ready_order,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -89,11 +90,17 @@ def profile(
     one file: kinds, dtypes and sizes of micro-batches stand side by side in it.
     """
     from shoal import job as jobs
+    from shoal.launch.prepare import cluster_of, with_threads
+    from shoal.launch.seats import on_this_machine
     from shoal.planners._profile import Profile, read
     from shoal.probe.profile import SECONDS, save
     from shoal.probe.profile import profile as measure
 
     loaded = jobs.load(job, overrides or [])
+    if loaded.model.pretrained is not None:  # its times count as they are, so with the threads of its workers
+        cluster = cluster_of(loaded)
+        together = max(Counter(device.host for device in cluster.devices).values())
+        loaded = with_threads(loaded, on_this_machine(together))
     target = out or job.parent / NAME
     check_target(target)
     if target.exists():

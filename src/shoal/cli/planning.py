@@ -127,6 +127,21 @@ class _Made:
         return self.plan.prediction.step_s if self.plan.prediction else float("inf")
 
 
+def _timed_here(made: _Made, tell: Tell) -> _Made | None:
+    """`made` with a prediction by the measured speed of the model's blocks, if it has devices on this machine."""
+    from shoal.predict.step import step_time
+    from shoal.probe.retime import devices_to_time, retimed
+
+    if not (devices := devices_to_time(made.job, made.cluster, made.plan)):
+        return None
+    tell(0, 0, "timing a block and the head")
+    if (timed := retimed(made.job, made.plan, devices)) is None:
+        return None
+    prediction = step_time(made.job, made.cluster, timed, "rehearsal")
+    note = f"computing time of {', '.join(device.name for device in devices)}: a block and the head were timed here"
+    return replace(made, plan=replace(timed, prediction=prediction), notes=(*made.notes, note))
+
+
 def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made:
     from shoal.job import AUTO
     from shoal.launch.prepare import located
@@ -139,6 +154,8 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made
     job = settled(before, cluster, tell=tell)
     found = located(job, lambda: fitted(job, cluster, rehearse=rehearse))
     made = _Made(before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes)
+    if rehearse and job.model.pretrained is not None and (timed := _timed_here(made, tell)) is not None:
+        return timed
     if before.mixing.bucket != AUTO:
         return made
     with suppress(UserError):  # some mixings want more blocks than that

@@ -48,7 +48,7 @@ class Traveller:
 
 
 class _Activations:
-    """Bytes that each layer keeps (`saved` per sample, `fixed`), and needs while it runs (`peak` per sample, `largest`).
+    """Bytes that each layer keeps (`saved` per sample, `fixed`) and needs to run (`peak` per sample, `largest`).
 
     Args:
         checkpointed: layers that keep only their inputs, and have their activations only while they run.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from shoal.cluster import Cluster, Device, roofline_s
@@ -21,13 +21,16 @@ from shoal.planners import _profile
 from shoal.planners._protocol import Took
 
 if TYPE_CHECKING:
+    from shoal.graph.capture import Captured
     from shoal.graph.choice import Graph
+
+Durations = Mapping[tuple[str, str], Took]
 
 WORTH_SAYING = 0.02
 """Of all seconds, so many must be guessed for it to be said."""
 
 
-def durations(job: Job, cluster: Cluster, captured: Graph) -> dict[tuple[str, str], Took]:
+def durations(job: Job, cluster: Cluster, captured: Captured) -> Durations:
     """(layer, device) → what its passes take per sample, for `Problem.durations`. Empty where the job's profile knows
     no operators.
 
@@ -51,17 +54,59 @@ def durations(job: Job, cluster: Cluster, captured: Graph) -> dict[tuple[str, st
         for device in cluster.devices:
             if device.kind == kind:
                 for layer in captured.graph.layers:
-                    took[layer.name, device.name] = _on(device, of_kind, layer, layers[layer.name])
+                    took[layer.name, device.name] = _on(device, next(iter(of_kind.values())), layer, layers[layer.name])
     return took
 
 
-def whole(took: Mapping[tuple[str, str], Took], layer: str) -> dict[tuple[str, str], Took]:
-    """The same of the whole model as one `layer`."""
+def of_modules(job: Job, cluster: Cluster, modules: Graph, operators: Callable[[], Captured]) -> Durations:
+    """The same for a graph of modules: by ``shoal plan --measure``, else by what their `operators` take.
+
+    Raises:
+        UserError: the profile cannot be read, or is of another model.
+    """
+    found, took = _profile.named(job), dict[tuple[str, str], Took]()
+    names = {layer.name for layer in modules.graph.layers}
+    if found is not None and found[1].operators and not names <= {timing.layer for timing in found[1].entries}:
+        fine = operators()
+        seconds = durations(job, cluster, fine)
+        for device in {device for _, device in seconds}:
+            into = modules.graph.layers[0].name
+            took |= {(name, device): Took(0.0, 0.0) for name in names}
+            for layer in fine.graph.layers:
+                into = layer.name if layer.name in names else into
+                took[into, device] = _sum(took[into, device], seconds[layer.name, device])
+        return took
+    for kind, timings in _profile.by_kind(job, cluster, modules).items():
+        for device in (device for device in cluster.devices if device.kind == kind):
+            for layer in modules.graph.layers:
+                timing = timings[layer.name]
+                each = Took(timing.forward_s / timing.samples, timing.backward_s / timing.samples)
+                same = measured_on(cluster, device, timing.host)
+                took[layer.name, device.name] = each if same else _on(device, timing, layer, each)
+    return took
+
+
+def measured_on(cluster: Cluster, device: Device, host: str | None) -> bool:
+    """Is `device` on the machine called `host`? That of a run without a cluster file is wherever the job is."""
+    return host is not None and (device.host == host or (cluster.name == "local" and len(cluster.hosts) == 1))
+
+
+def whole(took: Durations, layer: str, blocks: Collection[str] | None = None) -> Durations:
+    """The same of the whole model as one `layer`.
+
+    Args:
+        blocks: the only layers that checkpointing repeats. A whole model's two passes are one computation, so the
+            forward time of the others is counted as backward time.
+    """
     sums: dict[tuple[str, str], Took] = {}
-    for (_, device), each in took.items():
-        before = sums.get((layer, device), Took(0.0, 0.0))
-        sums[layer, device] = Took(before.forward_s + each.forward_s, before.backward_s + each.backward_s)
+    for (name, device), each in took.items():
+        counted = each if blocks is None or name in blocks else Took(0.0, each.forward_s + each.backward_s)
+        sums[layer, device] = _sum(sums.get((layer, device), Took(0.0, 0.0)), counted)
     return sums
+
+
+def _sum(one: Took, other: Took) -> Took:
+    return Took(one.forward_s + other.forward_s, one.backward_s + other.backward_s)
 
 
 def _layers(
@@ -88,9 +133,8 @@ def _layers(
     return found
 
 
-def _on(device: Device, curves: Mapping[str, Curve], layer: Layer, took: Took) -> Took:
+def _on(device: Device, curve: Curve | _profile.Timing, layer: Layer, took: Took) -> Took:
     """On a device of the same kind, as much faster or slower as its speeds promise for this layer."""
-    curve = next(iter(curves.values()))
     flops, touched = (sum(amounts) for amounts in zip(layer.cost("F", 1), layer.cost("B", 1), strict=True))
     measured = roofline_s(flops, touched, curve.flops_per_s, curve.bytes_per_s)
     ratio = device.seconds(flops, touched) / measured if measured else curve.flops_per_s / device.flops

@@ -44,6 +44,7 @@ class Timing(BaseModel):
         roofline_s: what both would take together at `flops_per_s` and `bytes_per_s`.
         flops_per_s, bytes_per_s: the device's speed in large matrix products and large copies.
         repeats: how many runs the medians are of.
+        host: the machine, as `shoal probe` names it, where that was noted.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
@@ -59,6 +60,7 @@ class Timing(BaseModel):
     flops_per_s: float = Field(gt=0)
     bytes_per_s: float = Field(gt=0)
     repeats: int = Field(ge=1)
+    host: str | None = None
 
     @property
     def key(self) -> Key:
@@ -106,7 +108,7 @@ class Profile(BaseModel):
         """The file, a line for each entry, operator and case."""
 
         def lines(rows: Sequence[BaseModel]) -> str:
-            return ",\n".join(f"  {row.model_dump_json()}" for row in rows)
+            return ",\n".join(f"  {row.model_dump_json(exclude_none=isinstance(row, Timing))}" for row in rows)
 
         optional = {"operators": self.operators, "cases": self.cases}
         more = "".join(f',\n "{key}": [\n{lines(rows)}\n ]' for key, rows in optional.items() if rows)

@@ -14,7 +14,7 @@ from torch import nn
 from shoal import costs, ingredients, link_codecs, registry
 from shoal.cluster import Cluster
 from shoal.data.text import TextCorpus
-from shoal.graph import OpGraph
+from shoal.graph import OpGraph, weightless
 from shoal.graph.layers import repeated
 from shoal.graph.slicing import sliced
 from shoal.ingredients import Ingredients
@@ -26,7 +26,7 @@ from shoal.planners._assemble import routes_of
 from shoal.planners._blocks import blocks_of, in_blocks, with_pages
 from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
 from shoal.planners._check import DoesNotFit, check, check_memory
-from shoal.planners._durations import durations, whole
+from shoal.planners._durations import Durations, durations, of_modules, whole
 from shoal.planners._estimate import Estimator
 from shoal.planners._memory import Memory
 from shoal.planners._overhead import overhead_of
@@ -212,13 +212,16 @@ class _Scoring:
         return self._known[draft]
 
 
-def pose(job: Job, cluster: Cluster, captured: Graph) -> Problem:
+def pose(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | None = None) -> Problem:
     """The job as a planner sees it.
+
+    Args:
+        loaded: what was captured; needed for a graph of modules.
 
     Raises:
         UserError: the profile that it names cannot be used.
     """
-    took = durations(job, cluster, captured)
+    took = _timed(job, cluster, captured, loaded)
     named = _profile.named(job)
     return _problem(
         job,
@@ -227,9 +230,27 @@ def pose(job: Job, cluster: Cluster, captured: Graph) -> Problem:
         schedule=job.plan.schedule,
         efficiency={} if took else _profile.efficiency(job, cluster, captured),
         durations=took,
+        blocks=_blocks(captured, loaded),
         linear=captured.linear_maps() if sync.takes_factors(job) else (),
         experience=() if named is None else named[1].cases,
     )
+
+
+def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | None) -> Durations:
+    from shoal.graph.capture import Captured  # torch.export takes a second to import
+
+    if isinstance(captured, Captured):
+        return durations(job, cluster, captured)
+    operators = partial(ingredients.capture_operators, job)
+    return of_modules(job, cluster, captured, lambda: operators(loaded) if loaded else ingredients.look(job, operators))
+
+
+def _blocks(captured: Graph, loaded: Ingredients | None) -> frozenset[str] | None:
+    """For `Problem.blocks`."""
+    if loaded is None or not captured.graph.of_modules:
+        return None
+    blocks = {*repeated(loaded.model)}
+    return frozenset(path for path, module in loaded.model.named_modules() if module in blocks)
 
 
 def problem_of(job: Job, cluster: Cluster) -> Problem:
@@ -245,10 +266,7 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
 def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
     captured = ingredients.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
-    problem = pose(job, cluster, captured)
-    if captured.graph.of_modules:
-        blocks = {*repeated(loaded.model)}
-        problem = replace(problem, blocks=frozenset(name for name, m in loaded.model.named_modules() if m in blocks))
+    problem = pose(job, cluster, captured, loaded)
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
 
 
@@ -258,18 +276,18 @@ def _largest_id(loaded: Ingredients) -> int:
 
 
 def _pose_whole(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
-    """The same for a planner that does not cut the model. Its cost is found by a pass over two samples."""
+    """The same for a planner that does not cut the model. Its cost is found by one pass."""
     servers, kinds = sync.servers(job, cluster.peers), {device.kind for device in cluster.devices}
     seen, share, took = _profiled(job, cluster, loaded), 1.0, dict[tuple[str, str], Took]()
     if job.plan.profile is not None:
         captured = ingredients.capture(job, loaded)
-        took = durations(job, cluster, captured)
+        took = whole(_timed(job, cluster, captured, loaded), costs.WHOLE, _blocks(captured, loaded))
         measured = {} if took else _profile.by_kind(job, cluster, captured)
         if measured and len(kinds) == 1:  # a plan says the model's cost in one number
             share = _profile.of_whole(measured[kinds.pop()], seen.forward_flops + seen.backward_flops)
     spared = elsewhere(loaded.model, len(cluster.peers)) if _says(job, "spreads") else 0
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
-    problem = _problem(job, cluster, graph, servers=servers, durations=whole(took, graph.layers[0].name))
+    problem = _problem(job, cluster, graph, servers=servers, durations=took)
     if job.plan.recompute:
         problem = replace(problem, forgotten_bytes=_forgotten(job, cluster, loaded, seen.pass_bytes))
     if job.memory.name in (AUTO, "resident"):
@@ -284,10 +302,12 @@ def _forgotten(job: Job, cluster: Cluster, loaded: Ingredients, kept: float) -> 
 
 def _profiled(job: Job, cluster: Cluster, loaded: Ingredients, **how: bool) -> costs.Profile:
     dtype, corpus = ingredients.DTYPES[job.run.precision], loaded.corpus.train
+    free = weightless.is_weightless(loaded.model)  # then a whole micro-batch: not all memory grows with its samples
+    samples = [k % len(corpus) for k in range(_micro(job, cluster) if free else 2)]
     return costs.profile(
         loaded.model,
         loaded.loss,
-        tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch([0, 1 % len(corpus)])),
+        tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch(samples)),
         micro=_micro(job, cluster),
         precision=torch.autocast("cpu", torch.bfloat16, enabled=job.run.precision == "bfloat16"),
         most_flops=loaded.most_flops,

@@ -14,6 +14,7 @@ import torch
 from shoal.cgroups import memory_bytes
 from shoal.errors import UserError
 from shoal.probe.figures import About
+from shoal.probe.places import allowed_name
 from shoal.worlds.process_addresses import machine_name
 
 LAB_HOST = "SHOAL_LAB_HOST"
@@ -56,6 +57,11 @@ def about_me(device: torch.device, environment: Mapping[str, str] = os.environ) 
         host_memory_bytes=memory_bytes(),
         below_bytes=memory_bytes() if device.type == "cuda" else float(shutil.disk_usage(Path.cwd()).free),
     )
+
+
+def host_name() -> str:
+    """What `shoal probe` calls this machine."""
+    return allowed_name(platform.node())
 
 
 def _boot() -> str:

@@ -87,7 +87,7 @@ def _names(abouts: Mapping[Peer, About], names: Mapping[Peer, tuple[str, str]]) 
         elif about.machine in host_of:
             host = host_of[about.machine]
         else:
-            host = wanted = _fit(about.host)
+            host = wanted = allowed_name(about.host)
             if about.named and host in machine_of:
                 raise _two_machines(host, found, peer)
             number = 2
@@ -108,6 +108,6 @@ def _two_machines(host: str, found: Mapping[Peer, str], peer: Peer) -> UserError
     )
 
 
-def _fit(name: str) -> str:
+def allowed_name(name: str) -> str:
     """`name` with only what a cluster file allows in names."""
     return re.sub(r"[^A-Za-z0-9._-]", "-", name.partition(".")[0]).lstrip("._-") or "host"

@@ -2,6 +2,7 @@
 
 Layers run one after another on a real micro-batch, each from detached values of those before, forward and backward, as
 a stage of a pipeline does. A layer's parameters are on the device only while it is measured, so the model need not fit.
+Of a published model only a block and the head are timed: see `shoal.probe.blocks`.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ from shoal.errors import UserError
 from shoal.files import write_whole
 from shoal.graph import Layer
 from shoal.graph.capture import Captured
+from shoal.graph.choice import Graph
 from shoal.graph.program import Pass, Program
 from shoal.job import Job
+from shoal.placeholders import values as values_of
 from shoal.planners._profile import Profile, Timing, read, shapes_of
+from shoal.probe.blocks import Timed, time_modules
 from shoal.probe.device import measure_device
 from shoal.probe.figures import Settings
-from shoal.probe.here import about_me
+from shoal.probe.here import about_me, host_name
 from shoal.probe.protocol import Progress, Tell
 from shoal.worker.compute import fetch, precision
 from shoal.world import Work, World
@@ -55,25 +59,39 @@ def profile(
     Raises:
         UserError: the model cannot be captured, or a layer does not fit into the device's memory.
     """
-    loaded = ingredients.load(job)
-    captured = ingredients.capture_operators(job, loaded)
     about = about_me(device)
+    memory_bytes = about.memory_bytes or about.host_memory_bytes
+    in_process = partial(
+        run_process, me="profile", peers=["profile"], device=device, seed=job.run.seed, threads=job.run.threads or 1
+    )
+    if job.model.pretrained is not None:
+        modules = ingredients.look(job, partial(ingredients.capture, job))
+        if modules.graph.of_modules:
+            speed = in_process(lambda world: _speed(world, job, memory_bytes, repeats))
+            tell(Progress(done=0, total=0, text="timing a block and the head"))
+            return _of_modules(job, modules, speed, time_modules(job, device, repeats=repeats))
+    loaded = ingredients.skeleton(job)
+    captured = ingredients.capture_operators(job, loaded)
     asked = Asked(
         job=job,
         loaded=loaded,
         captured=captured,
-        memory_bytes=about.memory_bytes or about.host_memory_bytes,
+        memory_bytes=memory_bytes,
         repeats=repeats,
         seconds=seconds,
     )
-    return run_process(
-        lambda world: time_layers(world, asked, tell),
-        me="profile",
-        peers=["profile"],
-        device=device,
-        seed=job.run.seed,
-        threads=job.run.threads or 1,
-    )
+    return in_process(lambda world: time_layers(world, asked, tell))
+
+
+def _of_modules(job: Job, modules: Graph, device: Device, timed: Timed) -> tuple[Timing, ...]:
+    graph, micro = modules.graph, job.batch.micro
+    assert graph.cuts is not None
+    found = []
+    for layer, interval in zip(graph.layers, graph.cuts.intervals, strict=True):
+        took = timed.of(interval.modules)
+        timing = _timing(job, modules, layer, device, [(micro * took.forward_s, micro * took.backward_s)])
+        found.append(timing.model_copy(update={"repeats": timed.repeats, "host": host_name()}))
+    return tuple(found)
 
 
 def save(measured: Profile, path: Path) -> Profile:
@@ -108,7 +126,7 @@ class Asked:
 async def time_layers(world: World, asked: Asked, tell: Tell) -> tuple[Timing, ...]:
     """`profile`, on this world's device and by its clock."""
     job, graph = asked.job, asked.captured.graph
-    device = await _speed(world, asked)
+    device = await _speed(world, job, asked.memory_bytes, asked.repeats)
     chain = _Chain(world, asked)
     await world.run(chain.begin, Work("profile begin"))
     began, timings = world.now(), []
@@ -116,35 +134,35 @@ async def time_layers(world: World, asked: Asked, tell: Tell) -> tuple[Timing, .
         until = began + asked.seconds * (k + 1) / len(graph.layers)
         work = Work(f"profile {layer.name}", flops=layer.flops * job.batch.micro, seed=("profile", k))
         runs = await world.run(partial(chain.time, k, until), work)
-        timings.append(_timing(asked, layer, device, runs))
+        timings.append(_timing(job, asked.captured, layer, device, runs))
         tell(Progress(done=k + 1, total=len(graph.layers), text=layer.name))
     return tuple(timings)
 
 
-async def _speed(world: World, asked: Asked) -> Device:
+async def _speed(world: World, job: Job, memory_bytes: float, repeats: int) -> Device:
     """This device as a cluster file would say it, at the job's precision."""
-    settings, dtype = Settings(repeats=asked.repeats), asked.job.run.precision
-    found = await measure_device(world, asked.memory_bytes, settings, precisions=(dtype,))
+    settings, dtype = Settings(repeats=repeats), job.run.precision
+    found = await measure_device(world, memory_bytes, settings, precisions=(dtype,))
     if dtype not in found["flops"]:
         problem = "this device cannot multiply matrices of that dtype"
-        raise asked.job.error("run.precision", problem, mend='write "float32"')
+        raise job.error("run.precision", problem, mend='write "float32"')
     return Device(
         name=world.me,
         host=world.me,
         kind=world.device.type,
         flops=found["flops"][dtype]["value"],
-        memory_bytes=asked.memory_bytes,
+        memory_bytes=memory_bytes,
         memory_bandwidth_bytes_per_s=found["memory_bandwidth"]["value"],
     )
 
 
-def _timing(asked: Asked, layer: Layer, device: Device, runs: Sequence[tuple[float, float]]) -> Timing:
-    samples = asked.job.batch.micro
+def _timing(job: Job, captured: Graph, layer: Layer, device: Device, runs: Sequence[tuple[float, float]]) -> Timing:
+    samples = job.batch.micro
     return Timing(
         layer=layer.name,
-        inputs=shapes_of(asked.captured, layer),
+        inputs=shapes_of(captured, layer),
         samples=samples,
-        dtype=asked.job.run.precision,
+        dtype=job.run.precision,
         kind=device.kind,
         forward_s=median(seconds for seconds, _ in runs),
         backward_s=median(seconds for _, seconds in runs),
@@ -202,12 +220,13 @@ class _Chain:
         by_name, device = self._captured.graph.by_name, self._world.device
         values = {}
         for name in program.inputs:
-            value = self._values[name] if by_name[name].kind != "variable" else self._parameters[name].to(device)
+            shared = by_name[name].kind == "variable"
+            value = values_of(self._parameters[name]).to(device) if shared else self._values[name]
             values[name] = value.detach().requires_grad_(by_name[name].value.gradient)
         parameters = {name: self._parameters[name] for name in program.parameters}
         return {
             "values": values,
-            "parameters": {n: p.detach().to(device).requires_grad_(p.requires_grad) for n, p in parameters.items()},
+            "parameters": {n: values_of(p).to(device).requires_grad_(p.requires_grad) for n, p in parameters.items()},
             "buffers": {name: self._buffers[name].to(device, copy=True) for name in program.buffers},
             "batch": self._batch,
         }

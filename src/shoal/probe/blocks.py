@@ -1,0 +1,181 @@
+"""What each layer of a published model takes on a device, from timing a copy with only a block or two.
+
+The copy keeps the embedding, the head and the first blocks of each shape. Only their weights are read; if the folder
+has none, they are random. It runs the job's own loss on real samples, so fused kernels and skipped positions count.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from statistics import median
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from shoal import ingredients, placeholders
+from shoal.errors import UserError
+from shoal.graph.layers import module_layers, repeated
+from shoal.graph.loss import total_and_weight
+from shoal.ingredients import Ingredients
+from shoal.job import Job
+from shoal.planners._protocol import Took
+from shoal.worker.compute import fetch, precision
+from shoal.world import Work, World
+from shoal.worlds.process import run_process
+
+KEPT = 2
+"""Blocks of each shape. The first one may need no gradient for its input, so the second stands for the others."""
+SECONDS = 3.0
+"""After a warm-up, passes are repeated for about this long; one is always timed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timed:
+    """Args:
+    layers: path → seconds per sample, from its call until that of the next layer, and of the way back.
+    blocks: paths of the repeated ones.
+    repeats: passes that the medians are of.
+    """
+
+    layers: Mapping[str, Took]
+    blocks: frozenset[str]
+    repeats: int
+
+    def of(self, paths: Iterable[str]) -> Took:
+        """Of these layers together."""
+        found = [self.layers[path] for path in sorted(paths) if path in self.layers]
+        return Took(sum(each.forward_s for each in found), sum(each.backward_s for each in found))
+
+
+def time_modules(job: Job, device: torch.device, *, repeats: int = 7, seconds: float = SECONDS) -> Timed:
+    """Time the layers of the job's model on `device`, with the job's micro-batch, precision and threads.
+
+    Raises:
+        UserError: the model cannot be loaded, or a micro-batch does not fit into the device.
+    """
+    loaded = ingredients.skeleton(job)
+    return run_process(
+        lambda world: world.run(partial(_time, world, job, loaded, repeats, seconds), Work("profile blocks")),
+        me="profile",
+        peers=["profile"],
+        device=device,
+        seed=job.run.seed,
+        threads=job.run.threads or 1,
+    )
+
+
+def _time(world: World, job: Job, loaded: Ingredients, repeats: int, seconds: float) -> Timed:
+    device = world.device
+    model, micro, count = loaded.model, job.batch.micro, len(loaded.corpus.train)
+    paths = {model.get_submodule(path): path for path in module_layers(model)}
+    blocks = frozenset(paths[block] for block in repeated(model) if block in paths)
+    stands_for = {paths[gone]: paths[kept] for gone, kept in _shorten(model).items() if gone in paths}
+    placeholders.replace(model, partial(_with_values, device))
+    model.to(device)
+    watch, runs, until = _Stopwatch(world), list[Mapping[str, Took]](), 0.0
+    try:
+        with watch.on(paths), torch.enable_grad():
+            for run in range(1 + repeats):
+                samples = [(run * count // (1 + repeats) + k) % count for k in range(micro)]
+                batch = fetch(loaded, job, device, samples, train=True)
+                watch.start()
+                with precision(job, device):
+                    total, _ = total_and_weight(loaded.loss, model, batch)
+                watch.turn()
+                total.backward()
+                runs.append(watch.stop())
+                until = until or world.now() + seconds
+                if run and world.now() > until:
+                    break
+    except torch.OutOfMemoryError:
+        problem = f"a block and the head do not fit into this device with {micro} samples"
+        raise job.error("batch.micro", problem, mend="write less", shown=False) from None
+    found = {}
+    for path in paths.values():
+        timed = [run.get(stands_for.get(path, path), Took(0.0, 0.0)) for run in runs[1:]]
+        found[path] = Took(median(t.forward_s for t in timed) / micro, median(t.backward_s for t in timed) / micro)
+    return Timed(found, blocks, len(runs) - 1)
+
+
+def _shorten(model: nn.Module) -> dict[nn.Module, nn.Module]:
+    """Remove all but `KEPT` repeated blocks of each shape; returns removed block → the one that stands for it."""
+    blocks, removed = {*repeated(model)}, dict[nn.Module, nn.Module]()
+    for parent in [module for module in model.modules() if isinstance(module, nn.ModuleList | nn.Sequential)]:
+        seen, last = Counter[Hashable](), dict[Hashable, nn.Module]()
+        for block in (child for child in parent if child in blocks):
+            shape = tuple((name, p.shape, p.dtype, p.requires_grad) for name, p in block.named_parameters())
+            seen[shape] += 1
+            if seen[shape] > KEPT:
+                removed[block] = last[shape]
+            else:
+                last[shape] = block
+        for k in reversed([k for k, child in enumerate(parent) if child in removed]):
+            del parent[k]
+    return removed
+
+
+def _with_values(device: torch.device, old: nn.Parameter) -> nn.Parameter:
+    if not placeholders.is_placeholder(old):
+        return old
+    try:
+        values = placeholders.values(old).to(device)
+    except UserError:  # the folder has only a configuration
+        values = torch.empty(old.shape, dtype=old.dtype, device=device)
+        values = values.uniform_(-0.03, 0.03) if values.is_floating_point() else values.random_(0, 127)
+    return nn.Parameter(values, old.requires_grad)
+
+
+class _Stopwatch:
+    """Charges the time of a pass to the layer that was called last, or whose gradients are being computed."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._device, self._since, self._backward = world, world.device, 0.0, False
+        self._layer: str | None = None
+        self._seconds: dict[str, list[float]] = defaultdict(lambda: [0.0, 0.0])
+
+    @contextmanager
+    def on(self, paths: Mapping[nn.Module, str]) -> Iterator[None]:
+        with ExitStack() as stack:
+            for module, path in paths.items():
+                stack.enter_context(module.register_forward_pre_hook(partial(self._called, path), with_kwargs=True))
+            yield
+
+    def start(self) -> None:
+        self._seconds.clear()
+        self._layer, self._backward, self._since = None, False, self._now()
+
+    def turn(self) -> None:
+        """The backward pass begins."""
+        self._switch(self._layer)
+        self._backward = True
+
+    def stop(self) -> dict[str, Took]:
+        self._switch(None)
+        return {path: Took(*seconds) for path, seconds in self._seconds.items()}
+
+    def _called(self, path: str, module: nn.Module, args: Any, kwargs: Any) -> None:
+        if self._backward:  # the model checkpoints it
+            return
+        before = self._layer
+        self._switch(path)
+        trained = next((x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.requires_grad), None)
+        if trained is not None and before is not None and not trained.is_leaf:
+            trained.register_hook(lambda _: self._switch(before) if self._layer == path else None)
+
+    def _switch(self, layer: str | None) -> None:
+        if self._layer is not None:
+            now = self._now()
+            self._seconds[self._layer][self._backward] += now - self._since
+            self._since = now
+        self._layer = layer
+
+    def _now(self) -> float:
+        if self._device.type != "cpu":
+            torch.get_device_module(self._device).synchronize(self._device)
+        return self._world.now()
