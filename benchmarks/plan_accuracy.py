@@ -19,11 +19,14 @@ import sys
 import tempfile
 from dataclasses import dataclass
 from itertools import pairwise
+from math import isnan, nan
 from pathlib import Path
 from statistics import median
 
 import _memory
 
+from shoal import cluster as clusters
+from shoal.plan import Plan
 from shoal.text import aligned
 
 SHOAL = (sys.executable, "-m", "shoal")
@@ -74,36 +77,34 @@ def shoal(*words: str, cwd: Path) -> str:
     return done.stdout
 
 
-def downloaded(name: str) -> str:
-    from huggingface_hub import snapshot_download
-
-    return snapshot_download(name, allow_patterns=["*.json", "*.safetensors", "*.txt"], ignore_patterns=["*/*"])
-
-
-def measure(name: str, case: Case, data: Path, steps: int, folder: Path) -> Result:
+def measure(name: str, case: Case, data: Path, steps: int, folder: Path, *, timed: bool) -> Result:
     cluster = f"cluster-{case.workers}.toml"
-    if not (folder / cluster).exists():
+    if not timed:
+        (folder / cluster).write_text(clusters.dump(clusters.local(case.workers)))
+    elif not (folder / cluster).exists():
         shoal("probe", "--workers", str(case.workers), "--seconds", "1", "--out", cluster, cwd=folder)
     lines = [
         f'name = "{name}"',
         f'cluster = "{cluster}"',
-        f"model.pretrained = {json.dumps(downloaded(case.model))}",
+        f"model.pretrained = {json.dumps(case.model)}",
         f'data = {{ source = "records", files = [{json.dumps(str(data))}], sequence = {case.sequence} }}',
         f"batch = {{ size = {case.batch}, micro = {case.micro} }}",
         f'run = {{ steps = {steps}, log_every = 1, eval_batches = 1, threads = 1, precision = "float32" }}',
     ]
     (folder / f"{name}.toml").write_text("\n".join([*lines, *case.lines, ""]))
-    prediction = json.loads(shoal("plan", f"{name}.toml", "--json", cwd=folder))["prediction"]
+    step_s = json.loads(shoal("plan", f"{name}.toml", "--json", cwd=folder))["prediction"]["step_s"] if timed else nan
     run = _memory.run([*SHOAL, "train", f"{name}.toml"], cwd=folder, timeout=1800)
     if run.code:
         sys.exit(f"shoal train {name}.toml failed:\n{run.output}")
-    largest = sorted(run.processes[1:], key=lambda process: -process.anonymous)[: len(prediction["loads"])]
+    plan = Plan.from_json((folder / "runs" / name / "1" / "plan.json").read_text())
+    loads = plan.prediction.loads if plan.prediction else {}
+    told = {peer: loads[peer].memory_bytes if loads else plan.costs.memory_of(peer) for peer in plan.peers}
+    largest = sorted(run.processes[1:], key=lambda process: -process.anonymous)[: len(told)]
     started = sorted(largest, key=lambda process: process.pid)  # workers start in the order of their names
-    loads = sorted(prediction["loads"].items())
     ends = [at for at, line in run.lines if re.match(r"step +[1-9]\d*/\d+\s+loss", line)]
     return Result(
-        workers={peer: (load["memory_bytes"], each) for (peer, load), each in zip(loads, started, strict=True)},
-        predicted_s=prediction["step_s"],
+        workers={peer: (told[peer], each) for peer, each in zip(plan.peers, started, strict=True)},
+        predicted_s=step_s,
         measured_s=median(b - a for a, b in pairwise(ends)),
     )
 
@@ -111,6 +112,7 @@ def measure(name: str, case: Case, data: Path, steps: int, folder: Path) -> Resu
 def rows(name: str, result: Result) -> list[list[str]]:
     off = f"{result.predicted_s / result.measured_s - 1:+.1%}"
     times = [f"{result.predicted_s:.2f} s", f"{result.measured_s:.2f} s", off]
+    times = ["–"] * 3 if isnan(result.predicted_s) else times
     found = []
     for peer, (predicted, process) in result.workers.items():
         sizes = [f"{nbytes / 1e6:.0f} MB" for nbytes in (predicted, process.anonymous)]
@@ -124,18 +126,21 @@ def main() -> int:
     parser.add_argument("data", type=Path, help="a JSON-lines file of questions and answers")
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=[*JOBS], metavar="JOB", help=", ".join(JOBS))
     parser.add_argument("--steps", type=int, default=4, help="of each job, at least 2; the first one is not timed")
+    parser.add_argument("--memory-only", action="store_true", help="time nothing, as on a machine that is busy")
     asked = parser.parse_args()
+    data, steps = asked.data.resolve(), max(2, asked.steps)
     results = {}
     with tempfile.TemporaryDirectory(prefix="shoal-accuracy-") as folder:
         for name in asked.jobs:
-            results[name] = measure(name, JOBS[name], asked.data.resolve(), max(2, asked.steps), Path(folder))
+            results[name] = measure(name, JOBS[name], data, steps, Path(folder), timed=not asked.memory_only)
             print("\n".join(aligned(rows(name, results[name]))), file=sys.stderr, flush=True)
     table = [["job", "worker", "predicted", "peak", "off", "mapped", "predicted step", "measured", "off"]]
     print("\n".join(aligned(table + [row for name, result in results.items() for row in rows(name, result)])))
     memory = [told / each.anonymous - 1 for result in results.values() for told, each in result.workers.values()]
     step = median(abs(result.predicted_s / result.measured_s - 1) for result in results.values())
     print(f"\nmemory: {min(memory):+.1%} to {max(memory):+.1%} (required: never below; target: at most +15 %)")
-    print(f"step time: {step:.1%} off in the median (target: 5 %)")
+    if not asked.memory_only:
+        print(f"step time: {step:.1%} off in the median (target: 5 %)")
     return int(min(memory) < 0.0)
 
 
