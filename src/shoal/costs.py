@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -26,6 +26,7 @@ from shoal.graph.counting import FlopCount
 from shoal.graph.loss import Loss, total_and_weight
 from shoal.graph.opgraph import Op, OpGraph, Value, group
 from shoal.graph.recomputing import recomputing
+from shoal.graph.shortening import Run, shortened
 
 WHOLE = "all"
 """The name of the whole model as one operator."""
@@ -56,6 +57,7 @@ def profile(
     largest: int = 0,
     saved_below: bool = False,
     recompute: bool = False,
+    shorten: bool = False,
 ) -> Profile:
     """Run one forward and backward of `model` on `batch` (first dimension: samples) and leave it as it was.
 
@@ -65,6 +67,7 @@ def profile(
         largest: the largest id in the data, for which the model's table must have a row.
         recompute: repeated parts forget what they make, and make it again.
         saved_below: as if what autograd saves were somewhere else until the backward pass asks for it.
+        shorten: a model without memory runs only a few of its equal blocks, which stand for the others.
         most_flops: of that pass; more raise `TooLarge`, unless the model has no memory and computes nothing.
 
     Raises:
@@ -77,7 +80,12 @@ def profile(
                 return _pass(model, loss, batch, micro, precision, most_flops, largest, saved_below, recompute)
         with weightless.mode_of(model):  # it has nothing that a pass could change
             batch = weightless.like(batch, model)
-            return _pass(model, loss, batch, micro, precision, math.inf, largest, saved_below, recompute)
+            run = partial(_pass, model, loss, batch, micro, precision, math.inf, largest, saved_below, recompute)
+            if shorten:
+                with suppress(UserError), shortened(model, _Stretch.KEPT) as runs:  # it may need all of its blocks
+                    if len(runs) == 1:
+                        return run(runs[0])
+            return run()
     finally:
         torch.set_rng_state(state)
 
@@ -92,6 +100,7 @@ def _pass(
     largest: int,
     saved_below: bool,
     recompute: bool,
+    short: Run | None = None,
 ) -> Profile:
     trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     if not trainable:
@@ -105,6 +114,8 @@ def _pass(
     live = LiveBytes(lasting, model.parameters(), samples=samples, aim=micro or samples)
     try:
         with _tables_of_at_least(largest, model, batch), FlopCount(most_flops) as counter, live:
+            stretch = None if short is None else _Stretch(model, short, counter, live)
+            hooks += stretch.hooks if stretch else []
             again, below = recomputing(model) if recompute else nullcontext(), live.without_saved()
             with precision, again, below if saved_below else nullcontext():
                 total, _ = total_and_weight(loss, model, batch)
@@ -124,12 +135,56 @@ def _pass(
             hook.remove()
     least = 2.0 * sum(p.numel() for _, p in trainable)  # models of elementwise operations count as zero
     seen = set(order)
-    return Profile(
+    found = Profile(
         forward_flops=max(forward / samples, least),
         backward_flops=max((both - forward) / samples, 2 * least),
         ready_order=(*order, *(name for name, _ in trainable if name not in seen)),
         pass_bytes=live.most,
     )
+    return found if stretch is None else stretch.whole(found, samples)
+
+
+class _Stretch:
+    """Extends a pass of a shortened model to the whole one, as if the removed blocks ran before the last kept one.
+
+    What each of them adds is measured on the block before that, from its call to the next call and back.
+    """
+
+    KEPT = 3
+
+    def __init__(self, model: nn.Module, run: Run, counter: FlopCount, live: LiveBytes) -> None:
+        self._run, self._counter, self._live = run, counter, live
+        self._marks: list[tuple[float, float, float]] = []  # FLOPs, bytes held, and the most since the mark before
+        blocks = map(model.get_submodule, run.kept[-2:])
+        self.hooks = [block.register_forward_pre_hook(self._called, with_kwargs=True) for block in blocks]
+
+    def _called(self, block: nn.Module, args: Any, kwargs: Any) -> None:
+        self._mark()
+        trained = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.requires_grad]
+        for x in trained[:1]:
+            x.register_hook(self._mark)
+
+    def _mark(self, *_: object) -> None:
+        self._marks.append((self._counter.flops, self._live.held, self._live.recent))
+        self._live.recent = self._live.held
+
+    def whole(self, seen: Profile, samples: int) -> Profile:
+        """Raises:
+        UserError: the blocks were not each run once, forward and back.
+        """
+        if len(self._marks) != 4:
+            raise UserError("its blocks do not stand for each other", key="model")
+        (flops, held, _), (later_flops, later_held, _), (back, _, inside), (later_back, _, _) = self._marks
+        count, last = len(self._run.removed), f"{self._run.kept[-1]}."
+        own = [name.removeprefix(last) for name in seen.ready_order if name.startswith(last)]
+        at = next((k for k, name in enumerate(seen.ready_order) if name.startswith(last)), 0)
+        more = [f"{path}.{name}" for path in reversed(self._run.removed) for name in own]
+        return Profile(
+            forward_flops=seen.forward_flops + count * (later_flops - flops) / samples,
+            backward_flops=seen.backward_flops + count * (later_back - back) / samples,
+            ready_order=(*seen.ready_order[:at], *more, *seen.ready_order[at:]),
+            pass_bytes=max(seen.pass_bytes, inside + count * (later_held - held)),
+        )
 
 
 def as_graph(model: nn.Module, seen: Profile, *, share: float = 1.0, elsewhere: int = 0) -> OpGraph:
@@ -226,8 +281,9 @@ class LiveBytes(TorchDispatchMode):
         self._stay, self._counts = frozenset(self._known), True
         self._shapes = {shape for p in parameters for shape in (p.shape, p.shape[::-1])}
         self._factor = aim / samples
-        self._held = 0.0
-        self.most = 0.0
+        self.held = self.most = 0.0
+        self.recent = 0.0
+        """As `most`, but the caller may reset it."""
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -269,10 +325,10 @@ class LiveBytes(TorchDispatchMode):
             return
         nbytes = memory.nbytes() * (1.0 if made.shape in self._shapes and made.ndim > 1 else self._factor)
         self._known.add(key)
-        self._held += nbytes
-        self.most = max(self.most, self._held)
+        self.held += nbytes
+        self.most, self.recent = max(self.most, self.held), max(self.recent, self.held)
         weakref.finalize(memory, self._gone, key, nbytes)
 
     def _gone(self, key: int, nbytes: float) -> None:
         self._known.discard(key)
-        self._held -= nbytes
+        self.held -= nbytes

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -152,7 +153,7 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))
 
     job = settled(before, cluster, tell=tell)
-    found = located(job, lambda: fitted(job, cluster, rehearse=rehearse))
+    found = located(job, lambda: fitted(job, cluster, rehearse=rehearse, progress=partial(tell, 0, 0)))
     made = _Made(before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes)
     if rehearse and job.model.pretrained is not None and (timed := _timed_here(made, tell)) is not None:
         return timed

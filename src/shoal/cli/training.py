@@ -221,6 +221,7 @@ class _Asked:
                 world=world,
                 judge=judge,
                 settle=partial(settled, tell=tell),
+                progress=partial(tell, 0, 0),
                 **found,
             )
         if not self.as_json and not made.resume:

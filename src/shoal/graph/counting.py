@@ -37,6 +37,8 @@ class FlopCount(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
+        if func.namespace == "prim":  # fake tensors ask for their device all the time
+            return out
         packet = func._overloadpacket
         formula = _ATTENTION.get(packet)
         if formula is not None:

@@ -77,6 +77,7 @@ def prepare(
     judge: planning.Judge | None = None,
     settle: Callable[[Job, Cluster], Job] = lambda job, cluster: job,
     weights: bool = True,
+    progress: Callable[[str], None] = lambda doing: None,
 ) -> Prepared:
     """Read the job and its cluster, check them, plan the run and write all three into its folder.
 
@@ -94,6 +95,7 @@ def prepare(
         judge: predicts plans by the virtual world, to choose between the planner's last few.
         settle: chooses what the job leaves open (``mixing.name = "auto"``).
         weights: the run computes values, so the weights of a model on the Hub are downloaded now.
+        progress: called with the name of each phase of planning.
 
     Raises:
         UserError: something a person wrote cannot be used.
@@ -114,7 +116,7 @@ def prepare(
         gpus = _gpus(cluster, taken, ours=not (seats or names) and _file(asked, cluster_file) is not None)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
     job = settle(with_threads(asked, taken), cluster)
-    fitted = located(job, partial(planning.fit, job, cluster, judge=judge))
+    fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
     job, plan = fitted.job, fitted.plan
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)

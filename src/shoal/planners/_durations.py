@@ -30,7 +30,7 @@ WORTH_SAYING = 0.02
 """Of all seconds, so many must be guessed for it to be said."""
 
 
-def durations(job: Job, cluster: Cluster, captured: Captured) -> Durations:
+def durations(job: Job, cluster: Cluster, captured: Graph) -> Durations:
     """(layer, device) → what its passes take per sample, for `Problem.durations`. Empty where the job's profile knows
     no operators.
 

@@ -74,6 +74,7 @@ class Problem:
         linear: the maps whose gradients may travel as their factors.
         experience: what planners came to in the user's own runs and rehearsals.
         overhead: the memory that a worker needs in addition to its tensors.
+        progress: called with what is being done, for the user.
     """
 
     graph: OpGraph
@@ -100,6 +101,7 @@ class Problem:
     linear: tuple[LinearMap, ...] = ()
     experience: tuple[Case, ...] = ()
     overhead: Overhead = field(default_factory=Overhead)
+    progress: Callable[[str], None] = lambda doing: None
 
     @property
     def codecs_see_names(self) -> bool:

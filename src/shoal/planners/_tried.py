@@ -27,6 +27,7 @@ def best_of(
     """
     found, refused = list[Draft](), list[UserError]()
     for name in names:
+        problem.progress(f"searching with {name}")
         try:
             draft = registry.strategy("planners", name)(problem, registry.options("planners", name), score)
             found.append(replace(draft, found_by=name))

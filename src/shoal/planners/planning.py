@@ -69,13 +69,20 @@ def plan(job: Job, cluster: Cluster, *, loaded: Ingredients | None = None, judge
     return _Attempts(job, cluster, loaded, judge).first_to_fit([job], [job])[1]
 
 
-def fit(job: Job, cluster: Cluster, *, judge: Judge | None = None) -> Fitted:
+def fit(
+    job: Job, cluster: Cluster, *, judge: Judge | None = None, progress: Callable[[str], None] = lambda doing: None
+) -> Fitted:
     """As `plan`, but ``batch.micro`` and ``plan.recompute`` are chosen to fit into memory if `job` does not set them.
-    Offloading is the last resort."""
+    Offloading is the last resort.
+
+    Args:
+        progress: called with the name of each phase.
+    """
+    progress("planning: measuring the model's layers")
     attempts = _Attempts(job, cluster, None, judge)
     sizes = _fitting.smaller(job, attempts.loaded.model, _micro(job, cluster) if attempts.whole else job.batch.micro)
     again = [] if attempts.spreads else [each for size in sizes for each in _fitting.checkpointed(size)]
-    found, made = attempts.first_to_fit([*sizes, *again], sizes)
+    found, made = attempts.first_to_fit([*sizes, *again], sizes, progress)
     return Fitted(found, made, (*_fitting.chosen(job, found), *faster_alone(attempts.posed(found), made)))
 
 
@@ -102,7 +109,9 @@ class _Attempts:
             self._known[key] = replace(self._pose(job, self._cluster, self.loaded)[1], **self._workers)
         return self._known[key]
 
-    def first_to_fit(self, jobs: Sequence[Job], offloading: Sequence[Job]) -> tuple[Job, Plan]:
+    def first_to_fit(
+        self, jobs: Sequence[Job], offloading: Sequence[Job], progress: Callable[[str], None] = lambda doing: None
+    ) -> tuple[Job, Plan]:
         """The first of `jobs` that has a plan; else, if memory is left to "auto", the first of `offloading`.
 
         Raises:
@@ -112,8 +121,12 @@ class _Attempts:
             offloading = ()
         refused = None
         for job, problem in self._worth_trying(jobs, offloading):
+            how = " with offloading" if problem.memory == AUTO else " with checkpointing" * problem.recompute
+            phase = f"planning micro-batches of {job.batch.micro}{how}"
+            progress(phase)
+            told = replace(problem, progress=lambda doing, phase=phase: progress(f"{phase}: {doing}"))
             try:
-                made = _best(job, problem, self.loaded.model, self._judge)
+                made = _best(job, told, self.loaded.model, self._judge)
             except DoesNotFit as error:
                 refused = error, job, problem
             else:
@@ -124,9 +137,10 @@ class _Attempts:
     def _worth_trying(self, jobs: Sequence[Job], offloading: Sequence[Job]) -> Iterator[tuple[Job, Problem]]:
         """The last one always is: if nothing fits, it tells how much is lacking."""
         possible = _fitting.state_fits(self.posed(self._job))
+        screened = self.posed(self._job).graph.of_modules  # else a team may fit where no pipeline does
         for job in jobs:
             last = job is jobs[-1] and not offloading
-            if last or (possible and (job is jobs[0] or self._may_fit(job, jobs))):
+            if last or (possible and ((job is jobs[0] and not screened) or self._may_fit(job, jobs))):
                 yield job, self.posed(job)
         possible = bool(offloading) and _fitting.state_fits(replace(self.posed(self._job), memory=AUTO))
         for job in offloading if possible else offloading[-1:]:
@@ -312,6 +326,7 @@ def _profiled(job: Job, cluster: Cluster, loaded: Ingredients, **how: bool) -> c
         precision=torch.autocast("cpu", torch.bfloat16, enabled=job.run.precision == "bfloat16"),
         most_flops=loaded.most_flops,
         largest=_largest_id(loaded),
+        shorten=job.model.pretrained is not None,
         **how,
     )
 

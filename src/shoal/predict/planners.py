@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -99,9 +99,11 @@ def predicted(job: Job, cluster: Cluster, *, rehearse: bool = True) -> Plan:
     return with_prediction(job, cluster, planning.plan(job, cluster, judge=judge if rehearse else None), rehearse)
 
 
-def fitted(job: Job, cluster: Cluster, *, rehearse: bool = True) -> planning.Fitted:
+def fitted(
+    job: Job, cluster: Cluster, *, rehearse: bool = True, progress: Callable[[str], None] = lambda doing: None
+) -> planning.Fitted:
     """As `predicted`, with the memory settings that a run would choose."""
-    found = planning.fit(job, cluster, judge=judge if rehearse else None)
+    found = planning.fit(job, cluster, judge=judge if rehearse else None, progress=progress)
     return replace(found, plan=with_prediction(found.job, cluster, found.plan, rehearse))
 
 

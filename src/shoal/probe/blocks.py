@@ -6,8 +6,8 @@ has none, they are random. It runs the job's own loss on real samples, so fused 
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -22,6 +22,7 @@ from shoal import ingredients, placeholders
 from shoal.errors import UserError
 from shoal.graph.layers import module_layers, repeated
 from shoal.graph.loss import total_and_weight
+from shoal.graph.shortening import shortened
 from shoal.ingredients import Ingredients
 from shoal.job import Job
 from shoal.planners._protocol import Took
@@ -71,53 +72,43 @@ def time_modules(job: Job, device: torch.device, *, repeats: int = 7, seconds: f
 
 
 def _time(world: World, job: Job, loaded: Ingredients, repeats: int, seconds: float) -> Timed:
-    device = world.device
-    model, micro, count = loaded.model, job.batch.micro, len(loaded.corpus.train)
+    model, micro = loaded.model, job.batch.micro
     paths = {model.get_submodule(path): path for path in module_layers(model)}
     blocks = frozenset(paths[block] for block in repeated(model) if block in paths)
-    stands_for = {paths[gone]: paths[kept] for gone, kept in _shorten(model).items() if gone in paths}
-    placeholders.replace(model, partial(_with_values, device))
-    model.to(device)
-    watch, runs, until = _Stopwatch(world), list[Mapping[str, Took]](), 0.0
-    try:
-        with watch.on(paths), torch.enable_grad():
-            for run in range(1 + repeats):
-                samples = [(run * count // (1 + repeats) + k) % count for k in range(micro)]
-                batch = fetch(loaded, job, device, samples, train=True)
-                watch.start()
-                with precision(job, device):
-                    total, _ = total_and_weight(loaded.loss, model, batch)
-                watch.turn()
-                total.backward()
-                runs.append(watch.stop())
-                until = until or world.now() + seconds
-                if run and world.now() > until:
-                    break
-    except torch.OutOfMemoryError:
-        problem = f"a block and the head do not fit into this device with {micro} samples"
-        raise job.error("batch.micro", problem, mend="write less", shown=False) from None
-    found = {}
+    with shortened(model, KEPT) as runs, _Stopwatch(world).on(paths) as watch:
+        try:
+            placeholders.replace(model, partial(_with_values, world.device))
+            model.to(world.device)
+            passes = _passes(world, job, loaded, watch, repeats, seconds)
+        except torch.OutOfMemoryError:
+            problem = f"a block and the head do not fit into this device with {micro} samples"
+            raise job.error("batch.micro", problem, mend="write less", shown=False) from None
+        except (IndexError, KeyError, AttributeError, ValueError) as error:
+            problem = f"the model does not run with fewer blocks ({type(error).__name__}: {error})"
+            raise UserError(problem, key="model.pretrained", mend="use `shoal probe --from-run` instead") from error
+    stands_for, found = {path: run.kept[-1] for run in runs for path in run.removed}, {}
     for path in paths.values():
-        timed = [run.get(stands_for.get(path, path), Took(0.0, 0.0)) for run in runs[1:]]
+        timed = [each.get(stands_for.get(path, path), Took(0.0, 0.0)) for each in passes]
         found[path] = Took(median(t.forward_s for t in timed) / micro, median(t.backward_s for t in timed) / micro)
-    return Timed(found, blocks, len(runs) - 1)
+    return Timed(found, blocks, len(passes))
 
 
-def _shorten(model: nn.Module) -> dict[nn.Module, nn.Module]:
-    """Remove all but `KEPT` repeated blocks of each shape; returns removed block → the one that stands for it."""
-    blocks, removed = {*repeated(model)}, dict[nn.Module, nn.Module]()
-    for parent in [module for module in model.modules() if isinstance(module, nn.ModuleList | nn.Sequential)]:
-        seen, last = Counter[Hashable](), dict[Hashable, nn.Module]()
-        for block in (child for child in parent if child in blocks):
-            shape = tuple((name, p.shape, p.dtype, p.requires_grad) for name, p in block.named_parameters())
-            seen[shape] += 1
-            if seen[shape] > KEPT:
-                removed[block] = last[shape]
-            else:
-                last[shape] = block
-        for k in reversed([k for k, child in enumerate(parent) if child in removed]):
-            del parent[k]
-    return removed
+def _passes(
+    world: World, job: Job, loaded: Ingredients, watch: _Stopwatch, repeats: int, seconds: float
+) -> list[Mapping[str, Took]]:
+    """Those after the warm-up, on samples from all over the corpus."""
+    count, passes, until = len(loaded.corpus.train), list[Mapping[str, Took]](), 0.0
+    while len(passes) < 2 or (len(passes) <= repeats and world.now() < until):
+        samples = [(len(passes) * count // (1 + repeats) + k) % count for k in range(job.batch.micro)]
+        batch = fetch(loaded, job, world.device, samples, train=True)
+        watch.start()
+        with torch.enable_grad(), precision(job, world.device):
+            total, _ = total_and_weight(loaded.loss, loaded.model, batch)
+        watch.turn()
+        total.backward()
+        passes.append(watch.stop())
+        until = until or world.now() + seconds
+    return passes[1:]
 
 
 def _with_values(device: torch.device, old: nn.Parameter) -> nn.Parameter:
@@ -140,11 +131,11 @@ class _Stopwatch:
         self._seconds: dict[str, list[float]] = defaultdict(lambda: [0.0, 0.0])
 
     @contextmanager
-    def on(self, paths: Mapping[nn.Module, str]) -> Iterator[None]:
+    def on(self, paths: Mapping[nn.Module, str]) -> Iterator[_Stopwatch]:
         with ExitStack() as stack:
             for module, path in paths.items():
                 stack.enter_context(module.register_forward_pre_hook(partial(self._called, path), with_kwargs=True))
-            yield
+            yield self
 
     def start(self) -> None:
         self._seconds.clear()

@@ -1,0 +1,132 @@
+"""Plans of published models: what stages hold and send, and speeds from timing a block."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+
+from shoal import cluster as clusters
+from shoal import costs, ingredients, placeholders
+from shoal import job as jobs
+from shoal.data.tokenizer import save_bytes
+from shoal.graph import weightless
+from shoal.job import Job
+from shoal.plan import Plan
+from shoal.planners import planning
+from shoal.planners._profile import Profile
+from shoal.predict.step import step_time
+from shoal.probe import blocks, retime
+from shoal.probe.here import host_name
+from shoal.probe.profile import profile, save
+
+transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+
+LAYERS, WIDTH, SEQUENCE, VOCAB = 8, 32, 16, 4096
+LORA = "model.adapt.name=lora"
+Load = Callable[..., Job]
+
+
+@pytest.fixture(scope="module")
+def load(tmp_path_factory: pytest.TempPathFactory) -> Load:
+    """A job of a Llama with a tied embedding, of which there is only the configuration."""
+    folder = tmp_path_factory.mktemp("published")
+    sizes = {"num_hidden_layers": LAYERS, "hidden_size": WIDTH, "intermediate_size": 64, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(vocab_size=VOCAB, tie_word_embeddings=True, dtype="bfloat16", **sizes)
+    config.save_pretrained(folder / "model")
+    save_bytes(folder / "model")
+    (folder / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 40)
+    (folder / "job.toml").write_text(
+        f'model.pretrained = "model"\ndata = {{ source = "files", files = ["text.txt"], sequence = {SEQUENCE} }}\n'
+        'batch = { size = 4, micro = 1 }\ncompress.name = "none"\nrun = { threads = 1, precision = "float32" }\n'
+    )
+    return lambda *settings: jobs.load(folder / "job.toml", settings)
+
+
+def pair(name: str = "pc", speed: str = "1 GFLOP/s") -> clusters.Cluster:
+    return clusters.parse(
+        f'host = [{{ name = "{name}" }}]\n'
+        f'device = [{{ name = "core", host = "{name}", per_host = 2, speed = "{speed}", memory = "1 GB" }}]'
+    )
+
+
+def loads(plan: Plan) -> list[Any]:
+    assert plan.prediction is not None
+    return [plan.prediction.loads[segment.device] for segment in plan.routes[0].segments]
+
+
+def test_a_frozen_tied_embedding_is_held_twice_and_never_sent(load: Load) -> None:
+    first, last = loads(planning.plan(load(LORA, "plan.name=even"), pair()))
+    assert first.sent_bytes == last.sent_bytes == 4 * SEQUENCE * WIDTH * 4
+    assert min(first.memory_bytes, last.memory_bytes) > VOCAB * WIDTH * 2
+
+
+def test_a_stage_that_checkpoints_holds_one_block_and_does_not_repeat_the_head(load: Load) -> None:
+    job = partial(load, LORA, "plan.name=even")
+    plain, again = planning.plan(job(), pair()), planning.plan(job("plan.recompute=true"), pair())
+    first, last = (segment.work for segment in again.routes[0].segments)
+    assert first is not None and last is not None
+    assert first.recomputed == 1.0 and 0.0 < last.recomputed < 0.5
+    # two micro-batches are in flight; as a whole, the stage would still hold all activations of one
+    assert loads(plain)[0].memory_bytes - loads(again)[0].memory_bytes > 1.3 * first.saved_bytes
+
+
+@pytest.mark.parametrize(
+    ("settings", "how"), [((LORA,), {}), ((LORA,), {"recompute": True}), ((), {}), ((), {"saved_below": True})]
+)
+def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...], how: dict[str, bool]) -> None:
+    def both(loaded: ingredients.Ingredients) -> list[costs.Profile]:
+        assert weightless.is_weightless(loaded.model)
+        calls = list[int]()
+        last = next(m for name, m in loaded.model.named_modules() if name.endswith(f"layers.{LAYERS - 1}"))
+        last.register_forward_pre_hook(lambda *_: calls.append(1))
+        run = partial(costs.profile, loaded.model, loaded.loss, loaded.corpus.train.batch([0, 1]), **how)
+        found = [run(shorten=True), run()]
+        assert len(calls) == 1
+        return found
+
+    short, whole = ingredients.look(load(*settings), both)
+    assert short.pass_bytes == pytest.approx(whole.pass_bytes, rel=0.01)
+    assert replace(short, pass_bytes=0.0) == replace(whole, pass_bytes=0.0)
+
+
+def test_timing_reads_two_blocks_and_tells_all(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, values = list[int](), placeholders.values
+    monkeypatch.setattr(placeholders, "values", lambda p: read.append(p.numel()) or values(p))
+    timed = blocks.time_modules(load(LORA), torch.device("cpu"), repeats=2)
+    block = 4 * WIDTH**2 + 3 * 64 * WIDTH + 2 * WIDTH
+    assert sum(read) == VOCAB * WIDTH + 2 * block + WIDTH
+    assert len(timed.blocks) == LAYERS
+    assert all(timed.layers[path].forward_s > 0 < timed.layers[path].backward_s for path in timed.blocks)
+    assert timed.of(timed.layers.keys() - timed.blocks).forward_s > 0
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("planner", ["data-parallel", "even"])
+def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever speed the cluster file states; by a profile, and when `shoal plan` times the blocks itself."""
+    job = load(LORA, f"plan.name={planner}")
+    timed = blocks.time_modules(job, torch.device("cpu"), repeats=1)
+    for module in (retime.__name__, profile.__module__):
+        monkeypatch.setattr(f"{module}.time_modules", lambda *_, **__: timed)
+    (job.base / "profile.json").unlink(missing_ok=True)
+    save(Profile.of(profile(job, device=torch.device("cpu"), repeats=1)), job.base / "profile.json")
+    took, here = timed.of(timed.layers), pair(host_name(), "0.1 GFLOP/s")
+    plan, profiled = planning.plan(job, here), load(LORA, f"plan.name={planner}", "plan.profile=profile.json")
+    assert not retime.devices_to_time(job, pair("elsewhere"), plan)
+    for each in (retime.retimed(job, plan, retime.devices_to_time(job, here, plan)), planning.plan(profiled, here)):
+        assert each is not None
+        computing = sum(load.compute_s for load in step_time(job, here, each, "rehearsal").loads.values())
+        assert computing == pytest.approx(4 * (took.forward_s + took.backward_s), rel=0.01)
+    assert json.loads((job.base / "profile.json").read_text())["entries"][0]["host"] == host_name()
+
+
+def test_phases_are_named(load: Load) -> None:
+    phases = list[str]()
+    planning.fit(load(LORA, "plan.name=metainf"), pair(), progress=phases.append)
+    assert "measuring" in phases[0] and "micro-batches of 1: searching with" in phases[-1]
