@@ -8,7 +8,7 @@ READY := $(VENV)/.ready
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help train adapt test test-system test-all gpu quick all lint style types format bench setup clean
+.PHONY: help train finetune adapt test test-system test-all gpu quick all lint style types format bench setup clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -25,6 +25,9 @@ setup: $(READY) ## make the virtual environment
 
 train: $(READY) ## train the example: four workers on two islands, no leader
 	@$(BIN)/shoal train examples/first-light/job.toml $(ARGS)
+
+finetune: $(READY) ## fine-tune a published model in two stages; downloads 270 MB once
+	@$(BIN)/shoal train examples/finetune/job.toml $(ARGS)
 
 adapt: $(READY) ## adapt a small pretrained GPT to other text, on three unlike workers
 	@$(BIN)/python examples/adapt/adapt.py $(ARGS)

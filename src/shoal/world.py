@@ -138,6 +138,7 @@ class Work:
         seed: seeds the device's default generators before the computation, together with the world's job seed;
             ``()`` leaves them alone. Must name everything that the draw may depend on (peer, step, micro-batch).
         moves: what passes between the device and the level below it meanwhile, for a world with a model of that way.
+        slow: it may take long although its cost is not modelled (loading, saving), so it must not block the event loop.
     """
 
     label: str
@@ -147,6 +148,7 @@ class Work:
     marks: Mapping[Hashable, float] = field(default_factory=dict)
     seed: Key = ()
     moves: Sequence[Move] = ()
+    slow: bool = False
 
 
 @dataclass(frozen=True, slots=True)

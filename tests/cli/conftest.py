@@ -26,7 +26,7 @@ def shoal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
     servers = []
 
-    def start() -> ForkServer | None:
+    def start(*_: object) -> ForkServer | None:
         servers.append(forks.server())
         return servers[-1]
 

@@ -32,7 +32,7 @@ def refusal(shoal: Callable[..., Any], tiny_job: Path, tmp_path: Path, monkeypat
         launched.append(prepared)
         return 0
 
-    monkeypatch.setattr("shoal.launch.forkserver.ForkServer.start", lambda: None)
+    monkeypatch.setattr("shoal.launch.forkserver.ForkServer.start", lambda *_: None)
     monkeypatch.setattr("shoal.cli.running.in_processes", launch)
     monkeypatch.setattr("shoal.cli.opening.in_open_run", launch)
     for name in ("CONFIG", "CACHE", "STATE"):

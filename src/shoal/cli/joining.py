@@ -121,7 +121,7 @@ def host(
     lasting = read("--invite-for", invite_for, seconds)
     from shoal.launch.forkserver import ForkServer
 
-    server = ForkServer.start()
+    server = ForkServer.start(starting(silent=as_json))
     with starting(silent=as_json):
         from shoal.cli import opening, running
     from shoal.launch.hosting import begin
@@ -178,7 +178,7 @@ def join(
     else:
         found = Invitation.find(" ".join(invitation)) if invitation else _pasted()
 
-    server = ForkServer.start()
+    server = ForkServer.start(starting(silent=as_json))
     with starting(silent=as_json):
         from shoal.cli import opening, running
     from shoal.launch.joining import bring, move_in

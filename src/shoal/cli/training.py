@@ -117,7 +117,7 @@ def train(
     from shoal.launch.place import as_started, place
 
     here = place() if world is World.processes else None
-    server = ForkServer.start() if here is None and world is not World.virtual else None
+    server = ForkServer.start(starting(silent=as_json)) if here is None and world is not World.virtual else None
     with starting(silent=as_json or here is not None):
         from shoal.cli import running
 

@@ -18,7 +18,7 @@ import sys
 import time
 import traceback
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import BinaryIO, NoReturn
@@ -55,15 +55,19 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         self._pid, self._connection = pid, connection
 
     @classmethod
-    def start(cls) -> ForkServer | None:
+    def start(cls, importing: AbstractContextManager[object] | None = None) -> ForkServer | None:
         """Import torch and fork the server, unless that is not safe here; then workers start as any program does.
 
         It is safe on Linux in a process that has not imported torch before, and so has never computed with it.
+
+        Args:
+            importing: entered for the imports, and left before the fork.
         """
         if sys.platform != "linux" or "torch" in sys.modules:
             return None
-        for name in OF_BOTH:
-            importlib.import_module(name)
+        with importing or nullcontext():
+            for name in OF_BOTH:
+                importlib.import_module(name)
         return cls.begin()
 
     @classmethod

@@ -96,7 +96,7 @@ class ExpertGroup(Group):
                 continue
             if home.source is None and anew is None:
                 load = partial(ingredients.unloaded, self._job)
-                anew = (await world.run(load, Work("load", lane="to_device"))).model
+                anew = (await world.run(load, Work("load", lane="to_device", slow=True))).model
             message = None
             if home.source is not None:
                 own = home.source == me

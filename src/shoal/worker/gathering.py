@@ -55,7 +55,7 @@ async def gather(
             await world.send(devices[0], Tag("whole", step, (name,)), dense(mine[name].contiguous()))
         return None
     # In the host's memory: the device may have none to spare. And beside the loop, which others wait to hear of.
-    work = Work("load", lane="to_device")
+    work = Work("load", lane="to_device", slow=True)
     whole = await world.run(lambda: ingredients.load(job).model, work)
     state = _state(whole)
     for name, tensor in mine.items():

@@ -71,7 +71,7 @@ class OpenRun(Run):
     async def _prepare(self) -> None:
         """What can be done before the others know of me."""
         if self._wishes.resume and self._saver is not None:
-            found = await self._world.run(self._saver.load_alone, Work("load", lane="to_device"))
+            found = await self._world.run(self._saver.load_alone, Work("load", lane="to_device", slow=True))
             if found is not None:
                 self._done, meta = found
                 self._seen_to = self._done

@@ -25,7 +25,7 @@ from shoal.worker.handshake import agree
 from shoal.worker.meter import Meter, Tally
 from shoal.worker.remaining import remaining
 from shoal.worker.saving import Saver
-from shoal.worker.setup import Parts, assemble, hello
+from shoal.worker.setup import Loaded, Parts, assemble, hello
 from shoal.worker.stopping import Stopping
 from shoal.worker.telling import Outcome, Report
 from shoal.world import Work, World
@@ -49,7 +49,7 @@ class Run:
     everyone = False
     """Does each peer have a person who watches, and not only the leader?"""
 
-    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes) -> None:
+    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes, loaded: Loaded | None = None) -> None:
         self._world, self._job, self._plan, self._wishes = world, job, plan, wishes
         self._folder, self._tell_person = wishes.folder, wishes.tell
         self._stopping: Stopping | None = None
@@ -66,7 +66,7 @@ class Run:
         self._thawed: set[str] = set()
         self._named: set[str] = set()
         self._checkpoint: str | None = None
-        self._begin(assemble(world, job, plan))
+        self._begin(assemble(world, job, plan, loaded=loaded))
 
     def _begin(self, parts: Parts) -> None:
         """Build what knows peers. It lasts as long as nobody comes or goes."""
@@ -126,7 +126,7 @@ class Run:
             mine = hello(self._plan, parts, offers)
             found = await agree(self._world, mine)
             if found is not None and self._saver is not None:
-                await self._world.run(partial(self._saver.load, found), Work("load", lane="to_device"))
+                await self._world.run(partial(self._saver.load, found), Work("load", lane="to_device", slow=True))
                 first = self._saved = found
                 self._world.event("resume", step=found)
                 notes = self._saver.notes(found)
@@ -402,7 +402,7 @@ class Run:
             return ""
         model = self._parts.ingredients.model
         tensors = [*model.parameters(), *model.buffers()]
-        digest = await self._world.run(partial(loading.digest_of, tensors), Work("digest", lane="update"))
+        digest = await self._world.run(partial(loading.digest_of, tensors), Work("digest", lane="update", slow=True))
         self._world.event("digest", step=done, digest=digest)
         return digest
 

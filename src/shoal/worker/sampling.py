@@ -69,7 +69,7 @@ async def alone(pipeline: Pipeline, model: nn.Module, prompt: Prompt, *, keep: b
 
     written: list[int] = []
     while window := _window(pipeline, prompt, written):
-        written.append(await world.run(partial(token, window), Work(SAMPLE, seed=(SAMPLE,))))
+        written.append(await world.run(partial(token, window), Work(SAMPLE, slow=True)))
     return written
 
 
@@ -90,7 +90,7 @@ async def through_stages(pipeline: Pipeline, model: nn.Module, prompt: Prompt, s
     written: list[int] = []
     while window := _window(pipeline, prompt, written):
         tag = Tag(SAMPLE, step, (len(written),))
-        made = await forward(pipeline, tag, model, send, partial(compute, window), samples=0, lent=lent)
+        made = await forward(pipeline, tag, model, send, partial(compute, window), samples=1, lent=lent)
         if made is None:
             drawn = (await world.recv(tag, source=last)).one(torch.zeros(1, dtype=torch.int64))
         else:

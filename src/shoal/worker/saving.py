@@ -95,7 +95,7 @@ class Saver:
             await self._mixing.settle()
         try:
             async with self._learner.still():
-                mine = await self._world.run(lambda: self._write(step), Work("checkpoint", lane="to_host"))
+                mine = await self._world.run(lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True))
         except OSError as error:
             mine = self._failed(error)
         self._saved = step

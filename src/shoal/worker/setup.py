@@ -6,7 +6,7 @@ import platform
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import nn
@@ -17,7 +17,7 @@ from shoal.errors import UserError
 from shoal.ingredients import Ingredients
 from shoal.job import Job
 from shoal.mixing import Context, Groups, Mixing
-from shoal.plan import BlockSpec, Plan, Segment
+from shoal.plan import BlockSpec, Plan
 from shoal.state import Block, Gate, make_blocks
 from shoal.tensors import is_given
 from shoal.worker.expert_trainer import ExpertTrainer
@@ -61,23 +61,31 @@ class Parts:
     residents: Residents | None = None
 
 
-def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None) -> Parts:
+class Loaded(NamedTuple):
+    """My part of the model, as in `Parts`; `captured` is the operator graph, if my stages run it."""
+
+    keeping: Keeping | None
+    ingredients: Ingredients | None
+    described: list[tuple[str, str]]
+    captured: Captured | None
+    blocks: list[Block]
+
+
+def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None, loaded: Loaded | None = None) -> Parts:
     """Build this peer's part of the plan.
 
     Args:
         before: goes on with its model and blocks, among the world's present peers; only for whole models, and for
             whoever keeps its stages among pools.
+        loaded: what `load` has given.
 
     Raises:
         UserError: the plan is of other peers or another model, or a strategy cannot be used.
     """
-    if plan.peers != world.peers:
-        raise UserError("the plan is of other devices", value=list(plan.peers), mend="make the plan anew")
+    _check_peers(world, plan)
     route = plan.route_of(world.me)
     if before is None:
-        mine = plan.segments_of(world.me)
-        keeping = Keeping(world, job, mine) if world.numeric else None
-        ingredients, described, captured, blocks = _load(world, job, plan, mine, keeping)
+        keeping, ingredients, described, captured, blocks = loaded or load(world, job, plan)
     else:
         ingredients, described, captured, blocks = before.ingredients, before.described, None, before.blocks
         keeping = before.keeping
@@ -129,18 +137,26 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None)
     )
 
 
-def _load(
-    world: World, job: Job, plan: Plan, mine: Sequence[Segment], keeping: Keeping | None
-) -> tuple[Ingredients | None, list[tuple[str, str]], Captured | None, list[Block]]:
-    """My part of the model, in blocks; `Parts.described`; and the graph, if the model is cut."""
+def _check_peers(world: World, plan: Plan) -> None:
+    if plan.peers != world.peers:
+        raise UserError("the plan is of other devices", value=list(plan.peers), mend="make the plan anew")
+
+
+def load(world: World, job: Job, plan: Plan) -> Loaded:
+    """The slow part of `assemble`, which may run inside a computation. Errors as there."""
+    _check_peers(world, plan)
+    mine = plan.segments_of(world.me)
     names, cut = {name for segment in mine for name in segment.blocks}, bool(mine[0].ops)
     specs = [spec for spec in plan.blocks if spec.name in names or not cut]
     if plan.experts is not None:
         specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
-    if keeping is None:
-        return None, [], None, _shapes(world, plan, specs)
+    if not world.numeric:
+        return Loaded(None, None, [], None, _shapes(world, plan, specs))
+    keeping = Keeping(world, job, mine)
     ingredients, described, captured = load_part(world, job, plan, specs, keeping)
-    return ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
+    return Loaded(
+        keeping, ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
+    )
 
 
 def _owners(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 
 from shoal.job import Job
 from shoal.plan import Plan
 from shoal.worker.folder import RunFolder
 from shoal.worker.open_run import OpenRun
 from shoal.worker.run import Run, Wishes
+from shoal.worker.setup import load
 from shoal.worker.telling import Outcome, Report
-from shoal.world import World
+from shoal.world import Work, World
 
 
 async def work(
@@ -34,4 +36,11 @@ async def work(
     In timing mode only the training steps are rehearsed: evaluation, checkpoints and reports of losses are left out.
     """
     wishes = Wishes(folder=folder, resume=resume, tell=tell, should_stop=should_stop, last_step=last_step, saves=saves)
-    return await (OpenRun if world.open else Run)(world, job, plan, wishes).go()
+    if world.open:
+        return await OpenRun(world, job, plan, wishes).go()
+    loaded = None
+    if world.numeric and (
+        job.model.pretrained or job.model.weights
+    ):  # it may take minutes, and peers expect heartbeats
+        loaded = await world.run(partial(load, world, job, plan), Work("load", slow=True))
+    return await Run(world, job, plan, wishes, loaded).go()

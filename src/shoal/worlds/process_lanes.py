@@ -199,7 +199,7 @@ class Lanes:
 
     def _fits_the_loop(self, work: Work) -> bool:
         tiny = work.flops == 0 and work.touched_bytes < INLINE_BYTES and not work.seed and self._device.type == "cpu"
-        tiny = tiny and (self._pace is None or self._pace.seconds(work) < LEAST_S)
+        tiny = tiny and not work.slow and (self._pace is None or self._pace.seconds(work) < LEAST_S)
         return tiny and (work.lane not in self._lanes or self._lanes[work.lane].idle)
 
     def _asked(self) -> Event | None:
