@@ -1,35 +1,51 @@
-"""What people who use Shoal have written down: names to import and their arguments, commands, strategies, options."""
+"""What people who use Shoal have written down: names to import and their arguments, commands, strategies, keys."""
 
 from __future__ import annotations
 
+import dis
 import importlib
 import inspect
 import pkgutil
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 import typer
 
 import shoal
-from shoal import registry
+from shoal import registry, schema
 from shoal.cli.main import app
+from shoal.cluster.file import ClusterFile
+from shoal.job import Job
+from shoal.lab.script import ScriptFile
 
 DOCUMENTED = (
     "shoal:DecentralizedDataParallel",
     "shoal.errors:UserError",
+    "shoal.graph:cuts",
+    "shoal.graph:split",
     "shoal.integrations.hugging_face:decentralized",
     "shoal.integrations.hugging_face:prepare",
     "shoal.integrations.lightning:ShoalStrategy",
     "shoal.models.games:adversarial",
+    "shoal.models.games:frozen",
     "shoal.models.gpt:GPT",
     "shoal.models.hugging_face:causal",
+    "shoal.models.hugging_face:pretrained",
+    "shoal.models.local:head",
     "shoal.models.losses:classification",
     "shoal.models.losses:masked_token",
     "shoal.models.losses:next_token",
+    "shoal.models.mixture:Mixture",
+    "shoal.models.mixture_gpt:MixtureGPT",
+    "shoal.models.projected:ProjectedGPT",
+    "shoal.models.subspace:SubspaceGPT",
     "shoal.report.compare:compare",
     "shoal.report.measured:summarise",
 )
-"""What the docs name beside what packages hand out."""
+"""What the docs name beside what packages hand out. An older release lacks some."""
+MODULES = ("shoal.transport.engines", "shoal.world")
+"""Modules that are handed out or documented as a whole."""
 
 
 def everything() -> dict[str, dict[str, list[str]]]:
@@ -39,18 +55,29 @@ def everything() -> dict[str, dict[str, list[str]]]:
         "attributes": dict(attributes()),
         "commands": dict(commands(typer.main.get_command(app), "shoal")),
         "strategies": dict(strategies()),
+        "keys": dict(keys()),
     }
 
 
 def handed_out() -> Iterator[tuple[str, Any]]:
     """``"package:name"`` → what it is."""
-    for package in pkgutil.iter_modules(shoal.__path__, "shoal."):
+    for package in pkgutil.walk_packages(shoal.__path__, "shoal."):
         if package.ispkg:
             module = importlib.import_module(package.name)
             yield from ((f"{package.name}:{name}", getattr(module, name)) for name in getattr(module, "__all__", ()))
-    for place in DOCUMENTED:
-        module, _, name = place.partition(":")
-        yield place, getattr(importlib.import_module(module), name)
+    for module in MODULES:
+        for name, value in vars(importlib.import_module(module)).items():
+            if not name.startswith("_") and getattr(value, "__module__", None) == module:
+                yield f"{module}:{name}", value
+    yield from ((place, value) for place in DOCUMENTED if (value := resolve(place)) is not None)
+
+
+def resolve(place: str) -> Any:
+    """What ``"package.module:name.name"`` names, or None."""
+    try:
+        return pkgutil.resolve_name(place)
+    except (ImportError, AttributeError):
+        return None
 
 
 def python() -> Iterator[tuple[str, list[str]]]:
@@ -66,13 +93,31 @@ def attributes() -> Iterator[tuple[str, list[str]]]:
     """Classes → their properties, fields and constants."""
     for place, value in handed_out():
         if inspect.isclass(value):
-            fields = [name for name in vars(value).get("__annotations__", {}) if not name.startswith("_")]
-            yield place, sorted({*fields, *(name for name, found in public(value) if not inspect.isroutine(found))})
+            others = (name for name, found in public(value) if not inspect.isroutine(found))
+            yield place, sorted({*fields(value), *others})
+
+
+def fields(value: Any) -> set[str]:
+    """What instances of a class have: its annotated names, and those that its methods assign to ``self``."""
+    found = set[str]()
+    for kind in lineage(value):
+        found.update(vars(kind).get("__annotations__", {}))
+        for method in filter(inspect.isfunction, vars(kind).values()):
+            for before, step in pairwise(dis.get_instructions(method)):
+                loaded = before.argval[-1:] if isinstance(before.argval, tuple) else (before.argval,)
+                if step.opname == "STORE_ATTR" and loaded == ("self",):
+                    found.add(step.argval)
+    return {name for name in found if not name.startswith("_")}
+
+
+def lineage(value: Any) -> list[type]:
+    """A class and its bases, as far as they are Shoal's."""
+    return [kind for kind in getattr(value, "__mro__", ()) if kind.__module__.startswith("shoal.")]
 
 
 def public(value: Any) -> Iterator[tuple[str, Any]]:
-    """What a class defines itself."""
-    for name in vars(value) if inspect.isclass(value) else ():
+    """What a class defines or inherits."""
+    for name in dict.fromkeys(name for kind in lineage(value) for name in vars(kind)):
         if not name.startswith("_"):
             yield name, getattr(value, name)
 
@@ -106,3 +151,16 @@ def strategies() -> Iterator[tuple[str, list[str]]]:
         for name in registry.names(seam):
             options = getattr(registry.load(seam, name), "Options", registry.NoOptions)
             yield f"{seam} {name}", sorted(options.model_fields)
+
+
+def tables() -> Iterator[tuple[str, schema.Table]]:
+    """The tables of the files that people write."""
+    for file, model in {"job": Job, "cluster": ClusterFile, "faults": ScriptFile}.items():
+        yield from ((f"{file} {table.header}".strip(), table) for table in schema.tables(model))
+
+
+def keys() -> Iterator[tuple[str, list[str]]]:
+    """Table → its keys, and ``key=choice`` for each choice that a key has."""
+    for name, table in tables():
+        choices = [f"{key}={choice}" for key, known in table.keys.items() for choice in schema.choices(known)]
+        yield name, sorted([*table.keys, *choices])

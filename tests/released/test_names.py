@@ -1,4 +1,4 @@
-"""What could be written at the release can be written here: ``names.json`` has all of it. Additions are free.
+"""What could be written at a release can be written here: ``promised/`` has all of it. Additions are free.
 
 Whoever takes something away leaves a successor that answers to the old name and says in one line what to write.
 """
@@ -7,65 +7,77 @@ from __future__ import annotations
 
 import inspect
 import json
-import pkgutil
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import pytest
 import typer
+from pydantic import TypeAdapter, ValidationError
 
 from released import names, runs
-from shoal import registry
+from shoal import registry, schema
 from shoal.cli.main import app
 from shoal.errors import UserError
 
-RECORDED: dict[str, dict[str, list[str]]] = json.loads((runs.HERE / "names.json").read_text())
-LEFT = {
-    "shoal.planners:Estimator.efficiency": "a stage's work says it",
-    "shoal.predict:Forecast": "people get it and never make one",
-    **dict.fromkeys(
-        (
-            f"shoal.state:LentBlock.{name}"
-            for name in ("gather", "scatter", "give_back", "check_lent", "group", "sparse")
-        ),
-        "the drop-in alone used it, and has its own way",
-    ),
-    "shoal.state:ShardBlock.check_lent": "likewise",
-}
-"""What has gone, or takes other arguments, on purpose → why nobody misses it."""
+Names = dict[str, dict[str, list[str]]]
+
+
+@pytest.fixture(params=["bc442e9", "4182ea3"])
+def recorded(request: pytest.FixtureRequest) -> Names:
+    return json.loads((runs.HERE / "promised" / f"{request.param}.json").read_text())
 
 
 def none_of(lost: Iterable[tuple[str, str]]) -> None:
     """Fail if anything is lost, and say what."""
-    lines = [f"{name}: {why}" for name, why in lost if name not in LEFT]
+    lines = [f"{name}: {why}" for name, why in lost]
     assert not lines, "\n".join(["as released, but not here:", *lines])
 
 
-def test_functions_and_classes_are_there_and_take_the_same_arguments() -> None:
-    none_of((place, why) for place, said in RECORDED["python"].items() for why in uncallable(place, said))
+def test_functions_and_classes_are_there_and_take_the_same_arguments(recorded: Names) -> None:
+    none_of((place, why) for place, said in recorded["python"].items() for why in uncallable(place, said))
 
 
-def test_classes_have_the_same_attributes() -> None:
+def test_classes_have_the_same_attributes(recorded: Names) -> None:
     none_of(
         (f"{place}.{name}", "is gone")
-        for place, attributes in RECORDED["attributes"].items()
-        for name in attributes
-        if not has(resolve(place), name)
+        for place, attributes in recorded["attributes"].items()
+        for name in lost_attributes(names.resolve(place), attributes)
     )
 
 
-def test_commands_take_the_same_options() -> None:
-    none_of(lacking(RECORDED["commands"], dict(names.commands(typer.main.get_command(app), "shoal"))))
+def test_commands_take_the_same_options(recorded: Names) -> None:
+    none_of(lacking(recorded["commands"], dict(names.commands(typer.main.get_command(app), "shoal"))))
 
 
-def test_strategies_take_the_same_options() -> None:
+def test_files_take_the_same_keys(recorded: Names) -> None:
+    found = {
+        name: [said for said in recorded["keys"].get(name, ()) if takes(table, said)] for name, table in names.tables()
+    }
+    none_of(lacking(recorded["keys"], found))
+
+
+def takes(table: schema.Table, said: str) -> bool:
+    """Whether `table` takes ``key`` or ``key=choice``; a choice need not be offered any more."""
+    key, _, choice = said.partition("=")
+    known = table.keys.get(key)
+    if known is None or not choice:
+        return known is not None
+    try:
+        TypeAdapter(known.rebuild_annotation()).validate_python(choice)
+    except ValidationError:
+        return False
+    return True
+
+
+def test_strategies_take_the_same_options(recorded: Names) -> None:
     found = {}
-    for strategy in RECORDED["strategies"]:
+    for strategy in recorded["strategies"]:
         try:
             options = getattr(registry.load(*strategy.split()), "Options", registry.NoOptions)
         except UserError:
             continue
         found[strategy] = list(options.model_fields)
-    none_of(lacking(RECORDED["strategies"], found))
+    none_of(lacking(recorded["strategies"], found))
 
 
 def lacking(recorded: dict[str, list[str]], found: dict[str, list[str]]) -> Iterator[tuple[str, str]]:
@@ -78,7 +90,7 @@ def lacking(recorded: dict[str, list[str]], found: dict[str, list[str]]) -> Iter
 
 def uncallable(place: str, said: list[str]) -> Iterator[str]:
     """What calls of `place` with the arguments of the release would stumble over."""
-    value = resolve(place)
+    value = names.resolve(place)
     if value is None:
         yield "is gone"
         return
@@ -98,16 +110,7 @@ def uncallable(place: str, said: list[str]) -> Iterator[str]:
         yield from (f"{was} is {name}" for name, was in bound.arguments.items() if was in in_order and was != name)
 
 
-def resolve(place: str) -> Any:
-    """What ``"package.module:name.name"`` names, or None."""
-    try:
-        return pkgutil.resolve_name(place)
-    except (ImportError, AttributeError):
-        return None
-
-
-def has(value: Any, name: str) -> bool:
-    """Does a class, or what is made of it, have this attribute?"""
-    return hasattr(value, name) or any(
-        name in vars(kind).get("__annotations__", {}) for kind in getattr(value, "__mro__", ())
-    )
+def lost_attributes(value: Any, recorded: list[str]) -> list[str]:
+    """Those that neither a class nor its instances have."""
+    fields = names.fields(value)
+    return [name for name in recorded if not hasattr(value, name) and name not in fields]

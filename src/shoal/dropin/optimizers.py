@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from shoal.dropin.lending import lent
 from shoal.errors import UserError
+from shoal.state.lending import lent
 from shoal.state.sharing import refuse_shared
 
 

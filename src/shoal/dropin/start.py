@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 import shoal
-from shoal.dropin.lending import lent
 from shoal.errors import UserError
 from shoal.gpu import is_graphed
 from shoal.settle import settle
+from shoal.state.lending import lent
 from shoal.tensors import held, pieces, to_bytes, write_bytes
 from shoal.worker.handshake import Hello, agree
 from shoal.world import Peer, Tag, Work, World, dense

@@ -31,7 +31,6 @@ from torch.autograd.graph import Node
 
 from shoal.dropin.background import Background
 from shoal.dropin.island import Island
-from shoal.dropin.lending import gather, lent, scatter
 from shoal.dropin.optimizers import parameters_of
 from shoal.dropin.rounds import Parked, Rounds, Until
 from shoal.errors import UserError
@@ -39,6 +38,7 @@ from shoal.gpu import Event
 from shoal.mixing import Mixing
 from shoal.mixing._protocol import LocalStep
 from shoal.state import Block, Watch
+from shoal.state.lending import gather, lent, scatter
 from shoal.tensors import held
 
 MakeMixing = Callable[[Sequence[Block], LocalStep], Mixing]

@@ -200,6 +200,10 @@ class Estimator:
         """As `Parts.work`."""
         return self.parts.work(stage)
 
+    def efficiency(self, stage: Stage) -> float:
+        """Share of its device's speed that the stage's layers reach together: ``work(stage).efficiency``."""
+        return self.work(stage).efficiency
+
     def _memory(
         self,
         stages: Sequence[Stage],

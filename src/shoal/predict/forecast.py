@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
 from shoal import ingredients
@@ -30,13 +30,13 @@ Progress = Callable[[int, int, str], None]
 """``progress(done, total, next)``."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, init=False)
 class Forecast:
     """One mixing's prediction.
 
     Args:
         formula: None for a mixing whose formula we do not have.
-        prediction: the number to go by, and how it is known.
+        prediction: the number to go by, and how it is known. By default that of `rehearsed_s`, else the formula's.
         sent_bytes: of a step, all workers together.
         every: steps from one exchange to the next; more than 1 where workers take local steps.
         dollars: of a step; None where the cluster file has no prices.
@@ -49,6 +49,30 @@ class Forecast:
     sent_bytes: float
     every: int
     dollars: float | None
+
+    def __init__(
+        self,
+        *,
+        choice: Choice,
+        formula: Formula | None,
+        compute_s: float,
+        sent_bytes: float,
+        every: int,
+        dollars: float | None,
+        prediction: Prediction | None = None,
+        rehearsed_s: float | None = None,
+    ) -> None:
+        if rehearsed_s is not None:
+            prediction = Prediction(step_s=rehearsed_s, source="rehearsal", loads={})
+        elif prediction is None:
+            if formula is None:
+                raise TypeError("a forecast needs a prediction, rehearsed_s or a formula")
+            prediction = Prediction(
+                step_s=formula.step_s, source="formula" if formula.sharp else "rough formula", loads={}
+            )
+        values = (choice, formula, prediction, compute_s, sent_bytes, every, dollars)
+        for known, value in zip(fields(self), values, strict=True):
+            object.__setattr__(self, known.name, value)
 
     @property
     def step_s(self) -> float:

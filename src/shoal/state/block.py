@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from shoal.errors import Race, UserError
 from shoal.plan import BlockSpec
-from shoal.state.home import Home, Shards, Vectors, home_of
+from shoal.state.home import Home, Vectors, home_of
 from shoal.state.layout import DTYPES, Layout, gradient_dtype, local_shape, slice_key
 from shoal.state.local_optimizer import LocalOptimizer, OptimizerFactory, Value
 from shoal.state.matrices import as_matrix
@@ -365,24 +365,6 @@ class Block:
                 f"checkpoint: {self.spec.slices[k].name}: shape {tuple(value.shape)}, this model has {shape}",
                 mend="resume with the model that was saved",
             )
-
-
-class LentBlock(Block):
-    """``Block(spec, owners, params, None)``, with memory for gradients from the beginning if `gradients`."""
-
-    def __init__(self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], *, gradients: bool) -> None:
-        super().__init__(spec, owners, params, None)
-        if gradients:
-            self.make_room()
-
-
-class ShardBlock(Block):
-    """The same of parameters that stay where they are; `shards` are their parts in this process."""
-
-    def __init__(
-        self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], shards: Sequence[Tensor]
-    ) -> None:
-        super().__init__(spec, owners, params, None, home=Shards(shards))
 
 
 def _check_params(spec: BlockSpec, params: Sequence[Tensor]) -> None:
