@@ -11,7 +11,11 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
+
+PROTOCOL = 2
+"""Peers train together if this is equal, whatever their `__version__`. Raise it when a message, a job or a plan that
+one peer gives another changes its form or meaning. Shoal 0.1.0 has protocol 1."""
 
 WINDOWS = "Shoal runs on Linux; on Windows use WSL: type wsl --install, and install Shoal there"
 """Said before anything is imported that Windows does not have."""

@@ -156,12 +156,19 @@ def test_texts_that_are_here_do_not_travel(
     assert taken.held["tokens"] == there
 
 
+def test_another_version_with_the_same_protocol_is_taken(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = prepared()
+    assert hand_over(made, tmp_path, monkeypatch, {"shoal": "9.9"}).plan == made.plan
+
+
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
         (
-            {"shoal": "9.9"},
-            rf"this run is of shoal 9\.9, and here is {shoal.__version__}; .* pip install 'shoal==9\.9'",
+            {"shoal": "9.9", "protocol": 99, "parcels": "in a form that is yet to come"},
+            rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); in .* 'shoal==9\.9'",
         ),
         ({"torch": "1.13"}, r"this run is of torch 1\.13, and here is 2\.\d+; .* pip install 'torch==1\.13\.\*'"),
     ],

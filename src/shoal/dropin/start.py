@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-import torch
 from torch import Tensor, nn
 
-import shoal
 from shoal.errors import UserError
 from shoal.gpu import is_graphed
 from shoal.settle import settle
 from shoal.state.lending import lent
 from shoal.tensors import held, pieces, to_bytes, write_bytes
-from shoal.worker.handshake import Hello, agree
+from shoal.worker.handshake import Hello, agree, engine
 from shoal.world import Peer, Tag, Work, World, dense
 
 
@@ -35,12 +33,12 @@ async def compare(world: World, model: nn.Module, about: Sequence[tuple[str, str
         UserError: names the first peer that differs, and in what.
     """
     described = [(name, _described(name, t)) for name, t in [*model.named_parameters(), *model.named_buffers()]]
-    engine = f"shoal {shoal.__version__}, torch {torch.__version__}"
-    hello = Hello(plan="", corpus="", engine=engine, checkpoints=(), model=(*about, *described))
+    hello = Hello(plan="", corpus="", engine=engine(), checkpoints=(), model=(*about, *described))
     try:
         await agree(world, hello)
     except UserError as error:
-        raise UserError(error.problem, mend="build the same model, optimizers and wrapper in every process") from None
+        mend = "build the same model, optimizers and wrapper in every process, with the same versions"
+        raise UserError(error.problem, mend=mend) from None
 
 
 async def islands(world: World, machine: str) -> Mapping[Peer, int]:

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-import torch
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 import shoal
@@ -32,6 +31,7 @@ from shoal.launch import consent, trained
 from shoal.launch.prepare import Prepared
 from shoal.peering.parcels import Parcel, Porter, Shelf
 from shoal.plan import Plan
+from shoal.worker.handshake import torch_release
 
 MOST_BYTES = {"luggage": 64e6, "job": 1e6, "plan": 256e6, "tokenizer": 256e6}
 """What a newcomer takes of each; of tokens as much as there is room for on the disk."""
@@ -44,7 +44,16 @@ Progress = Callable[[int, int, str], None]
 """``progress(bytes that are there, of so many, what)``."""
 
 
-class Luggage(BaseModel):
+class Versions(BaseModel):
+    """The part of `Luggage` that has the same form in every version, and is read first. `shoal` is for messages."""
+
+    model_config = ConfigDict(strict=True, frozen=True)
+    protocol: int = 1
+    shoal: str
+    torch: str
+
+
+class Luggage(Versions):
     """The list of all parcels.
 
     Args:
@@ -52,9 +61,6 @@ class Luggage(BaseModel):
         rows: the digest of the tokens, and how many of them are trained on; empty where data are no text.
     """
 
-    model_config = ConfigDict(strict=True, frozen=True)
-    shoal: str
-    torch: str
     corpus: str
     rows: str = ""
     parcels: dict[str, Parcel]
@@ -83,8 +89,9 @@ def pack(prepared: Prepared, folder: Path) -> None:
     write_whole(held["job"], jobs.dump(job.model_copy(update={"folder": ".", "cluster": None, **changes})))
     write_whole(held["plan"], prepared.plan.to_json())
     found = Luggage(
+        protocol=shoal.PROTOCOL,
         shoal=shoal.__version__,
-        torch=_release(torch.__version__),
+        torch=torch_release(),
         corpus=corpus.digest(),
         rows=rows,
         parcels={label: Parcel.of(path) for label, path in held.items()},
@@ -139,8 +146,8 @@ async def take(
         PeerLost: nobody is there any more.
     """
     content = await porter.fetch_bytes(catalogue, most=MOST_BYTES["luggage"])
+    _check_versions(_sense(host, lambda: Versions.model_validate_json(content)))
     luggage = _sense(host, lambda: Luggage.model_validate_json(content))
-    _check_versions(luggage)
     cache, held = tokens.cache_folder(), dict[str, Path]()
     cache.mkdir(parents=True, exist_ok=True)
 
@@ -186,13 +193,19 @@ async def take(
     return Taken(job=job, plan=plan, luggage=content, held=held)
 
 
-def _check_versions(luggage: Luggage) -> None:
-    here = {"shoal": shoal.__version__, "torch": _release(torch.__version__)}
-    for name, there in (("shoal", luggage.shoal), ("torch", luggage.torch)):
-        if here[name] != there:
-            more = ".*" if name == "torch" else ""
-            mend = f"in the environment of shoal: pip install '{name}=={there}{more}'"
-            raise UserError(f"this run is of {name} {there}, and here is {here[name]}", mend=mend)
+def _check_versions(there: Versions) -> None:
+    if there.protocol != shoal.PROTOCOL:
+        problem = (
+            f"this run is of shoal {there.shoal} (protocol {there.protocol}),"
+            f" and here is {shoal.__version__} (protocol {shoal.PROTOCOL})"
+        )
+        mend = f"in the environment of shoal: pip install 'shoal=={there.shoal}'"
+        if there.protocol < shoal.PROTOCOL:
+            mend = f"ask the host to update Shoal and go on with --resume, or {mend}"
+        raise UserError(problem, mend=mend)
+    if there.torch != torch_release():
+        mend = f"in the environment of shoal: pip install 'torch=={there.torch}.*'"
+        raise UserError(f"this run is of torch {there.torch}, and here is {torch_release()}", mend=mend)
 
 
 def _check(job: Job, plan: Plan, luggage: Luggage) -> None:
@@ -222,11 +235,6 @@ def _known(cache: Path, rows: str) -> Path | None:
 
 def _rows(found: tokens.Tokens) -> str:
     return f"{found.digest}:{len(found.train)}:{len(found.held_out)}"
-
-
-def _release(version: str) -> str:
-    """``2.13.1+cpu`` → ``2.13``: what comes behind makes no difference to those who only exchange tensors."""
-    return ".".join(version.split(".")[:2])
 
 
 def _sense(host: str, make: Callable[[], T]) -> T:

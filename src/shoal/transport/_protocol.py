@@ -7,12 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from shoal import PROTOCOL
 from shoal.transport.engines import Store
 from shoal.transport.frame import Frame
 from shoal.world import Peer
-
-VERSION = 1
-"""Version of the wire. Peers of different versions refuse each other."""
 
 URGENT = 1_000_000
 """Priority of what worlds tell each other: it overtakes all payloads that wait, and may pass one that is on its way."""
@@ -28,7 +26,7 @@ class Hello:
     run: str
     peer: Peer
     digest: str = ""
-    version: int = VERSION
+    version: int = PROTOCOL
 
 
 def refusal(mine: Hello, theirs: Hello) -> str | None:
@@ -36,7 +34,9 @@ def refusal(mine: Hello, theirs: Hello) -> str | None:
     if theirs.run != mine.run:
         return "it belongs to another run"
     if theirs.version != mine.version:
-        return f"it speaks version {theirs.version} of the wire, this peer {mine.version}; install one version of Shoal"
+        return (
+            f"it uses protocol version {theirs.version}, this peer {mine.version}; install one version of Shoal"
+        )
     if theirs.digest != mine.digest:
         return (
             f"it was handed plan {theirs.digest or '(none)'}, this peer plan {mine.digest or '(none)'}; "

@@ -11,6 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+import torch
+
+from shoal import PROTOCOL
 from shoal.errors import BadMessage, UserError
 from shoal.settle import settle
 from shoal.world import Peer, Tag, World
@@ -31,11 +34,19 @@ class Hello:
     given: tuple[str, ...] = ()
 
 
+def torch_release() -> str:
+    """``2.13`` of ``2.13.1+cpu``: the patch level and the build do not matter to peers that exchange tensors."""
+    return ".".join(torch.__version__.split("+")[0].split(".")[:2])
+
+
+def engine() -> str:
+    """`Hello.engine`: the versions that all peers must share."""
+    return f"shoal protocol {PROTOCOL} with torch {torch_release()}"
+
+
 def brief(hello: Hello) -> dict[str, str]:
     """What must be the same at all members of an open run, by name. Weights need to be only where a run begins."""
-    shoal, torch, _ = hello.engine.split(", ")  # friends have processors and graphics cards of all kinds
-    version = f"{shoal}, {'.'.join(torch.split('.')[:2])}"
-    said = {"plan": hello.plan, "data": hello.corpus, "version": version, "weights": _digest(hello.model)}
+    said = {"version": hello.engine, "plan": hello.plan, "data": hello.corpus, "weights": _digest(hello.model)}
     if hello.given:
         said["pretrained model"] = _digest([one for one in hello.model if one[0] in hello.given])
     return said
@@ -99,6 +110,8 @@ def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
 
 def _difference(leader: str, mine: Hello, peer: str, other: Hello) -> tuple[str, str]:
     who = f"peers {leader!r} and {peer!r}"
+    if mine.engine != other.engine:  # first, since it may cause any other difference
+        return f"{who} run {mine.engine} and {other.engine}", "install the same versions of Shoal and torch everywhere"
     for (name, here), (their_name, there) in zip(mine.model, other.model, strict=False):
         if name != their_name:
             return f"{who} hold different models: {name!r} here, {their_name!r} there", "start all peers from one job"
@@ -110,8 +123,6 @@ def _difference(leader: str, mine: Hello, peer: str, other: Hello) -> tuple[str,
         return f"{who} were handed different plans", "give all peers the same job and cluster files"
     if mine.corpus != other.corpus:
         return f"{who} read different data", "give all peers the same files"
-    if mine.engine != other.engine:
-        return f"{who} run {mine.engine} and {other.engine}", "install one version everywhere"
     return "", ""
 
 

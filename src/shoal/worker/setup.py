@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import platform
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import nn
 
-import shoal
 from shoal import optim, registry, topology
 from shoal.errors import UserError
 from shoal.ingredients import Ingredients
@@ -22,7 +20,7 @@ from shoal.state import Block, Gate, make_blocks
 from shoal.tensors import is_given
 from shoal.worker.expert_trainer import ExpertTrainer
 from shoal.worker.flow_trainer import FlowTrainer
-from shoal.worker.handshake import Hello
+from shoal.worker.handshake import Hello, engine
 from shoal.worker.keeping import Keeping
 from shoal.worker.loading import load_part
 from shoal.worker.pipeline import Pipeline
@@ -210,7 +208,7 @@ def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
     return Hello(
         plan=plan.digest(),
         corpus=parts.corpus,
-        engine=f"shoal {shoal.__version__}, torch {torch.__version__}, Python {platform.python_version()}",
+        engine=engine(),
         checkpoints=tuple(checkpoints),
         model=tuple(parts.described),
         given=tuple(name for name, p in parts.ingredients.model.named_parameters() if is_given(p)),

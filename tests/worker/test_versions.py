@@ -1,0 +1,51 @@
+"""Peers compare Shoal's protocol and torch's release, not package versions and builds."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import shoal
+from shoal.errors import UserError
+from shoal.transport import _protocol as transport
+from shoal.worker import handshake
+from shoal.worker.handshake import Hello, brief, judge, refuse_unlike
+
+
+def hello(*, package: str = "0.2.0", protocol: int = 2, build: str = "2.13.0+cpu", plan: str = "p") -> Hello:
+    """Of a peer that has these versions installed."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shoal, "__version__", package)
+        patch.setattr(handshake, "PROTOCOL", protocol)
+        patch.setattr(torch, "__version__", build)
+        return Hello(plan=plan, corpus="c", engine=handshake.engine(), checkpoints=(), model=())
+
+
+@pytest.mark.parametrize("other", [hello(package="0.2.7"), hello(build="2.13.0+cu130"), hello(build="2.13.1")])
+def test_other_patch_levels_and_builds_train_together(other: Hello) -> None:
+    assert not judge({"a": hello(), "b": other})["problem"]
+    assert brief(hello()) == brief(other)
+
+
+RELEASED = Hello(plan="q", corpus="c", engine="shoal 0.1.0, torch 2.13.0+cpu, Python 3.11.7", checkpoints=(), model=())
+
+
+@pytest.mark.parametrize(
+    ("other", "named"),
+    [
+        (hello(protocol=3, plan="q"), "protocol 3"),
+        (hello(build="2.12.0+cpu", plan="q"), "torch 2.12"),
+        (RELEASED, "shoal 0.1.0"),
+    ],
+)
+def test_another_version_is_named_before_what_follows_from_it(other: Hello, named: str) -> None:
+    problem = judge({"a": hello(), "b": other})["problem"]
+    assert "protocol 2 with torch 2.13" in problem and named in problem
+    with pytest.raises(UserError, match=f"another version: .*{named}.* there, shoal protocol 2"):
+        refuse_unlike(brief(hello()), brief(other), "b")
+
+
+def test_a_released_peer_is_refused_when_it_connects() -> None:
+    released = transport.Hello(run="r", peer="b", digest="q", version=1)
+    why = transport.refusal(transport.Hello(run="r", peer="a", digest="p"), released)
+    assert why == f"it uses protocol version 1, this peer {shoal.PROTOCOL}; install one version of Shoal"
