@@ -1,9 +1,10 @@
 """Writes what a release does into the files that the tests of this folder compare with.
 
-The released code is commit bc442e9. To record with it, check it out and put it in front::
+The releases are commits bc442e9 and 4182ea3. To record with one, check it out and put it in front::
 
     git worktree add ../released bc442e9
-    PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, names, stored
+    PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored
+    PYTHONPATH=../released/src python tests/released/record.py names bc442e9    # or project bc442e9
 
 Results are recorded anew only where a fault of the release is mended, with the code that mends it. Then only the cases
 that it touches are named, and the commit message names the fault::
@@ -24,8 +25,7 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
 import shoal  # noqa: E402
-from dropin.loops import Loops  # noqa: E402
-from released import names, runs, stored  # noqa: E402
+from released import names, projects, runs, stored  # noqa: E402
 from released.cases import PLANNED, cases  # noqa: E402
 
 
@@ -46,13 +46,31 @@ def plans(only: Sequence[str]) -> None:
     write(file, {"plans": found})
 
 
-def everything_named(_: Sequence[str]) -> None:
-    """``names.json``: what could be written at the release."""
-    write(HERE / "names.json", names.everything())
+def everything_named(words: Sequence[str]) -> None:
+    """``promised/RELEASE.json``: what could be written at a release."""
+    (release,) = words
+    write(HERE / "promised" / f"{release}.json", names.everything())
+
+
+def project(words: Sequence[str]) -> None:
+    """``project/stored/``: a release's runs, or those named after it; ``project/went_on.json``: what came of them."""
+    release, *only = words
+    file = projects.PROJECT / "went_on.json"
+    known = json.loads(file.read_text()) if file.exists() else {"runs": {}}
+    with runs.steady() as process:
+        for name in only or [name for name, run in projects.RUNS.items() if run.release == release]:
+            with TemporaryDirectory() as first, TemporaryDirectory() as second:
+                process.submit(projects.store, name, Path(first)).result()
+                known["runs"][name] = process.submit(projects.go_on, name, Path(second)).result()
+            sys.stderr.write("".join([f"{name}:\n", *known["runs"][name].pop("said").values()]))
+            write(file, known)
+        write(file, known | {"canary": process.submit(projects.canary).result()})
 
 
 def stored_runs(_: Sequence[str]) -> None:
     """``stored/``: what is on a disk after runs and a loop, and ``went_on.json``: what came of it."""
+    from dropin.loops import Loops
+
     with TemporaryDirectory() as made, runs.steady() as process:
         process.submit(stored.store, Path(made)).result()
         loops = Loops()
@@ -81,4 +99,5 @@ def write(file: Path, value: Mapping[str, object]) -> None:
 
 if __name__ == "__main__":
     sys.stderr.write(f"recording {shoal.__file__}\n")
-    {"digests": digests, "plans": plans, "names": everything_named, "stored": stored_runs}[sys.argv[1]](sys.argv[2:])
+    kinds = {"digests": digests, "plans": plans, "names": everything_named, "stored": stored_runs, "project": project}
+    kinds[sys.argv[1]](sys.argv[2:])

@@ -13,6 +13,7 @@ from typing import Literal, TypeVar
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal import registry
 from shoal.cluster import Cluster
 from shoal.errors import Notice, UserError
 from shoal.files import write_whole
@@ -130,6 +131,8 @@ def prepare(
     if resume:
         refuse_to_resume(folder.checkpoints, job)
     before = _last_job(folder) if resume else asked
+    if resume and before is not None and before.mixing == job.mixing:
+        plan = _with_stored_graphs(plan, cluster, folder)
     prepared = Prepared(
         job=job,
         cluster=cluster,
@@ -279,6 +282,18 @@ def _as_stored(job: Job, *, runs: Path, world: World) -> Job:
         raise _cannot_write(error, runs) from error
     stored = _last_job(found) if found and (world == "open" or committed(found.checkpoints)) else None
     return job if stored is None else resumed(job, stored)
+
+
+def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:
+    """`plan` with the graphs that were designed for the run in `folder`, if it is the same run on the same cluster:
+    another version may design other ones."""
+    try:
+        stored = read(folder)
+    except (UserError, ValueError):
+        return plan
+    designed = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
+    old, new = (([replace(sync, topology=None) for sync in p.sync], p.blocks, p.peers) for p in (stored.plan, plan))
+    return replace(plan, sync=stored.plan.sync) if designed and old == new and stored.cluster == cluster else plan
 
 
 def _run_name(job: Job, world: World) -> str:

@@ -34,9 +34,7 @@ def refusal(mine: Hello, theirs: Hello) -> str | None:
     if theirs.run != mine.run:
         return "it belongs to another run"
     if theirs.version != mine.version:
-        return (
-            f"it uses protocol version {theirs.version}, this peer {mine.version}; install one version of Shoal"
-        )
+        return f"it uses protocol version {theirs.version}, this peer {mine.version}; install one version of Shoal"
     if theirs.digest != mine.digest:
         return (
             f"it was handed plan {theirs.digest or '(none)'}, this peer plan {mine.digest or '(none)'}; "

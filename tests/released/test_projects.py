@@ -1,0 +1,55 @@
+"""Runs that a release has stored are replayed, explained, exported and resumed as that release did it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from concurrent.futures import Executor
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from offline import offline
+from released import projects
+from shoal.errors import UserError
+from shoal.launch import luggage
+
+RECORDED = json.loads((projects.PROJECT / "went_on.json").read_text())
+QUICK = ("cp1252", "bom", "decoded", "nf4")
+
+pytestmark = pytest.mark.xdist_group("released")
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.system) for name in projects.RUNS]
+)
+def test_a_stored_run_opens_and_goes_on(name: str, tmp_path: Path, steady: Executor, exact: dict[str, bool]) -> None:
+    run, recorded = projects.RUNS[name], RECORDED["runs"][name]
+    if run.adapted:
+        pytest.importorskip("peft", reason="needs shoal[hf]")
+    if run.open:
+        with offline() as alone:
+            if not alone:
+                pytest.skip("needs a network of its own")
+    found = steady.submit(projects.go_on, name, tmp_path).result()
+    said = found["said"]
+
+    assert found["exported"].keys() == recorded["exported"].keys(), said
+    for file, tensors in recorded["exported"].items():
+        assert found["exported"][file] == tensors | {"size": pytest.approx(tensors["size"], rel=1e-5)}, file
+    assert "has changed" not in said["resume"]
+    assert found["losses"] == [[*row[:2], pytest.approx(row[2], rel=1e-4)] for row in recorded["losses"]], said
+    assert "a step took" in said["explain"] and "replayed " in said["replay"], said
+    if run.open:  # its replay lacks the friend, and so differs from the step at which the friend joined
+        return
+    if exact["float32"] and (not run.adapted or steady.submit(projects.canary).result() == RECORDED["canary"]):
+        assert "losses and parameters equal to the bit" in said["replay"]
+        assert found["losses"] == recorded["losses"]
+
+
+def test_joining_a_released_host_is_refused_with_both_versions(tmp_path: Path) -> None:
+    listed = (projects.PROJECT / "stored/friends/job-open/1/network/luggage.json").read_bytes()
+    porter = mock.Mock(fetch_bytes=mock.AsyncMock(return_value=listed))
+    with pytest.raises(UserError, match=r"shoal 0\.1\.0 \(protocol 1\), and here is .*; ask the host to update"):
+        asyncio.run(luggage.take(porter, mock.Mock(), "anna", home=tmp_path))
