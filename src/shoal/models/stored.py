@@ -140,7 +140,7 @@ def accumulate(total: Tensor, left: Tensor, right: Tensor, factor: float = 1.0) 
 def multiply(x: Tensor, matrix: Stored) -> Tensor:
     """``x @ matrix`` in the dtype of `x`, outside autograd and without the matrix's update."""
     flat, y = x.reshape(-1, x.shape[-1]), None
-    for rows, tile in matrix.tiles(x.dtype):
+    for rows, tile in (_outline if is_fake(matrix.data) else Stored.tiles)(matrix, x.dtype):
         if len(tile) == matrix.size[0]:
             return F.linear(x, tile) if matrix.flipped else x @ tile
         y = x.new_zeros((*x.shape[:-1], matrix.shape[-1])) if y is None else y
@@ -151,6 +151,14 @@ def multiply(x: Tensor, matrix: Stored) -> Tensor:
             accumulate(into, flat[:, rows], tile)
     assert y is not None
     return y
+
+
+def _outline(matrix: Stored, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
+    """Tiles of a matrix without values: the first, then all other rows as a view of it. The operations and the memory
+    that a planner counts are the same, and it need not wait for every tile."""
+    rows, tile = next(matrix.tiles(dtype))
+    yield rows, tile
+    yield slice(rows.stop, matrix.size[0]), tile[:1].expand(matrix.size[0] - rows.stop, -1)
 
 
 def _groups(x: Tensor, ends: Tensor) -> list[int]:
