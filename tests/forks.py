@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import io
 import multiprocessing
+import multiprocessing.forkserver
 import os
 import signal
 import socket
@@ -46,6 +47,12 @@ def context() -> ForkServerContext | SpawnContext:
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(READY)
     return context
+
+
+def start() -> None:
+    """Start the process that all others are forked from, unless it runs. They inherit its network namespace."""
+    if isinstance(context(), ForkServerContext):
+        multiprocessing.forkserver.ensure_running()
 
 
 class _Server(ForkServer):

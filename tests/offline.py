@@ -10,7 +10,7 @@ hears it::
         with offline():
             yield
 
-Programs that are started meanwhile are in it, too.
+Subprocesses that are started meanwhile are in it, too. Programs of forks.py are not: they must enter it themselves.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from typing import NoReturn
 
 import pytest
 
+import forks
+
 CLONE_NEWNET, _SIOCSIFFLAGS, _IFF_UP = 0x40000000, 0x8914, 1
 _ours: int | None = None  # one for the whole process: the engine's threads stay where they have begun
 
@@ -37,6 +39,7 @@ def offline() -> Iterator[bool]:
     if not hasattr(libc, "unshare"):
         yield False
         return
+    forks.start()  # inside, it would cut off the processes of all later tests
     home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         inside = _enter(libc)
