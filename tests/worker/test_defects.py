@@ -108,7 +108,7 @@ def train(job: Job, n: int, reports: list[Report] | None = None) -> tuple[dict[s
     plan = planning.plan(job, cluster)
     tell = (lambda report: None) if reports is None else reports.append
     models: dict[str, nn.Module] = {}
-    real = loading.load
+    real = loading.skeleton
 
     async def program(world: World) -> Outcome:
         def load(job: Job, **how: Any) -> loading.Ingredients:
@@ -116,7 +116,7 @@ def train(job: Job, n: int, reports: list[Report] | None = None) -> tuple[dict[s
             models[world.me] = loaded.model
             return loaded
 
-        patch.setattr(loading, "load", load)
+        patch.setattr(loading, "skeleton", load)
         return await work(world, job, plan, tell=tell)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -206,7 +206,7 @@ def test_another_frozen_weight_or_buffer_is_found(folder: Path) -> None:
     job = load(folder / "job.toml")
     cluster = clusters.local(2)
     plan = planning.plan(job, cluster)
-    real = loading.load
+    real = loading.skeleton
 
     async def program(world: World) -> Outcome:
         def load(job: Job, **how: Any) -> loading.Ingredients:
@@ -215,7 +215,7 @@ def test_another_frozen_weight_or_buffer_is_found(folder: Path) -> None:
                 loaded.model.get_parameter("frozen.bias").data[0] += 1.0
             return loaded
 
-        patch.setattr(loading, "load", load)
+        patch.setattr(loading, "skeleton", load)
         return await work(world, job, plan)
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(UserError, match=r"'worker-1' differ in 'frozen.bias'"):

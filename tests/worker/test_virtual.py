@@ -109,7 +109,7 @@ def run_keeping_models(job: Job, n: int, kept: dict[str, torch.nn.Module]) -> No
     """Run the virtual workers and keep each one's model, by watching what they load."""
     cluster = clusters.local(n)
     plan = planning.plan(job, cluster)
-    real = loading.load
+    real = loading.skeleton
     patch = pytest.MonkeyPatch()
 
     async def program(world: World) -> Outcome:
@@ -118,7 +118,7 @@ def run_keeping_models(job: Job, n: int, kept: dict[str, torch.nn.Module]) -> No
             kept[world.me] = loaded.model
             return loaded
 
-        patch.setattr(loading, "load", load)
+        patch.setattr(loading, "skeleton", load)
         return await work(world, job, plan)
 
     try:
