@@ -61,7 +61,7 @@ def dequantize(codes: Tensor, scales: Tensor, levels: Tensor | None, dtype: torc
     if levels is None:
         fractions = codes.to(dtype)
     else:
-        pairs = levels.to(dtype).view(_PAIR[dtype.itemsize]).view(-1)  # a gather from a vector is the fastest
+        pairs = levels.to(dtype).contiguous().view(_PAIR[dtype.itemsize]).view(-1)  # a vector is fastest to gather from
         fractions = pairs.index_select(0, codes.view(torch.uint8).view(-1).int()).view(dtype).view(-1, BLOCK)
     return fractions.mul_(scales.to(dtype))
 

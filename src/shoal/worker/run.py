@@ -15,6 +15,7 @@ from shoal import ingredients as loading
 from shoal.errors import PeerLost, UserError
 from shoal.job import Job
 from shoal.plan import Plan
+from shoal.tensors import is_given
 from shoal.worker import sampling
 from shoal.worker.codec_check import check_codecs, lossy_activation_codecs
 from shoal.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
@@ -401,7 +402,8 @@ class Run:
         if self._parts.ingredients is None:
             return ""
         model = self._parts.ingredients.model
-        tensors = [*model.parameters(), *model.buffers()]
+        legacy = self._job.model.kernels == "legacy"  # the recorded digests of earlier versions cover frozen weights
+        tensors = [*(p for p in model.parameters() if legacy or not is_given(p)), *model.buffers()]
         digest = await self._world.run(partial(loading.digest_of, tensors), Work("digest", lane="update", slow=True))
         self._world.event("digest", step=done, digest=digest)
         return digest
