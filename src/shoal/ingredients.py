@@ -99,7 +99,8 @@ def look(job: Job, find: Callable[[Ingredients], T]) -> T:
     corpus, lazy = load_corpus(job), _has_placeholders(job)
     seen, nbytes = None, 0
     with suppress(weightless.TooLarge):
-        first = _with_model(job, corpus, None if lazy else weightless.only_small())
+        with weightless.collecting_later():  # imports, too, make many objects that stay
+            first = _with_model(job, corpus, None if lazy else weightless.only_small())
         if not lazy or (_bytes_of(first.model) <= weightless.LARGE_BYTES and _has_weights(job)):
             placeholders.materialize(first.model)
             return find(replace(first, most_flops=weightless.LARGE_FLOPS))

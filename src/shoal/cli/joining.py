@@ -119,9 +119,9 @@ def host(
     once.
     """
     lasting = read("--invite-for", invite_for, seconds)
-    from shoal.launch.forkserver import ForkServer
+    from shoal.launch.forkserver import ForkServer, modules_for
 
-    server = ForkServer.start(starting(silent=as_json))
+    server = ForkServer.start(starting(silent=as_json), modules_for(job, overrides))
     with starting(silent=as_json):
         from shoal.cli import opening, running
     from shoal.launch.hosting import begin

@@ -113,11 +113,12 @@ def train(
         raise UserError("nothing happens to real machines by a file", key="--faults", value=str(script), mend=mend)
     if lab is not None and world is not World.lab:
         raise UserError("only a lab can be up already", key="--lab", value=lab, mend="add --world lab")
-    from shoal.launch.forkserver import ForkServer
+    from shoal.launch.forkserver import ForkServer, modules_for
     from shoal.launch.place import as_started, place
 
     here = place() if world is World.processes else None
-    server = ForkServer.start(starting(silent=as_json)) if here is None and world is not World.virtual else None
+    forks = here is None and world is not World.virtual
+    server = ForkServer.start(starting(silent=as_json), modules_for(job, overrides)) if forks else None
     with starting(silent=as_json or here is not None):
         from shoal.cli import running
 

@@ -26,9 +26,13 @@ class Card:
     memory_bytes: float
 
 
+def has_gpu_driver() -> bool:
+    return any(map(os.path.exists, _DRIVERS))
+
+
 def gpus() -> tuple[Card, ...]:
     """Those that this process can use. Without a driver there are none, and torch is not imported to say so."""
-    if "torch" not in sys.modules and not any(map(os.path.exists, _DRIVERS)):
+    if "torch" not in sys.modules and not has_gpu_driver():
         return ()
     import torch
 

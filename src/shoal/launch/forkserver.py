@@ -12,6 +12,7 @@ import gc
 import importlib
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -20,15 +21,18 @@ import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, NoReturn
 
 from shoal.imports import is_module, run_module
 from shoal.launch import kernel
+from shoal.launch.devices import has_gpu_driver
 from shoal.launch.signals import FROM_SYSTEM
 
 OF_BOTH, OF_WORKERS = ("torch", "shoal.launch.prepare", "shoal.launch.session"), ("torch._dynamo",)
 """What the launcher and its workers import anyway, and what only workers do: torch, with the first optimizer."""
+OF_PRETRAINED = ("transformers", "peft")
 _REQUEST_BYTES = 1 << 20
 
 
@@ -55,23 +59,25 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         self._pid, self._connection = pid, connection
 
     @classmethod
-    def start(cls, importing: AbstractContextManager[object] | None = None) -> ForkServer | None:
+    def start(
+        cls, importing: AbstractContextManager[object] | None = None, preload: Sequence[str] = ()
+    ) -> ForkServer | None:
         """Import torch and fork the server, unless that is not safe here; then workers start as any program does.
 
         It is safe on Linux in a process that has not imported torch before, and so has never computed with it.
 
         Args:
             importing: entered for the imports, and left before the fork.
+            preload: more modules that the workers will need; see `modules_for`.
         """
         if sys.platform != "linux" or "torch" in sys.modules:
             return None
         with importing or nullcontext():
-            for name in OF_BOTH:
-                importlib.import_module(name)
-        return cls.begin()
+            _import_for_good(OF_BOTH)
+        return cls.begin(preload)
 
     @classmethod
-    def begin(cls) -> ForkServer:
+    def begin(cls, preload: Sequence[str] = ()) -> ForkServer:
         """Fork the server from this process, in which torch has not computed."""
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sys.stdout.flush()
@@ -79,7 +85,7 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         launcher = os.getpid()
         if (pid := os.fork()) == 0:
             ours.close()
-            serve(its, launcher)
+            serve(its, launcher, preload)
         its.close()
         kernel.adopt_orphans()
         return cls(pid, ours)
@@ -120,7 +126,31 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         self._connection.close()
 
 
-def serve(connection: socket.socket, parent: int) -> NoReturn:
+def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
+    """What the workers of a job will probably import. A guess from its text: the server starts before it is read.
+
+    Nothing on a machine with a GPU: these libraries may initialise CUDA, which does not survive a fork.
+    """
+    with suppress(OSError):
+        texts = [job.read_text(errors="replace") if job.is_file() else "", *(overrides or ())]
+        if any(re.search(r"^[^#\n]*\bpretrained\s*=", text, re.MULTILINE) for text in texts) and not has_gpu_driver():
+            return OF_PRETRAINED
+    return ()
+
+
+def _import_for_good(names: Sequence[str]) -> None:
+    """Without garbage collection, which takes a fifth of an import's time, and would later make every forked process
+    copy the memory that they share."""
+    gc.disable()
+    try:
+        for name in names:
+            importlib.import_module(name)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def serve(connection: socket.socket, parent: int, preload: Sequence[str] = ()) -> NoReturn:
     """Be the server until the launcher closes it or `parent`, who started this process, is gone."""
     try:
         os.setsid()  # Ctrl-C is the launcher's
@@ -128,9 +158,9 @@ def serve(connection: socket.socket, parent: int) -> NoReturn:
         kernel.end_with_parent()
         if os.getppid() != parent:
             os._exit(0)
-        for name in OF_WORKERS:
-            importlib.import_module(name)
-        gc.freeze()  # or looking for garbage would make every worker copy the memory that they share
+        _import_for_good(OF_WORKERS)
+        with suppress(ImportError):  # whoever needs them says what is missing
+            _import_for_good(preload)
         while True:
             request, descriptors, _, _ = socket.recv_fds(connection, _REQUEST_BYTES, 3)
             if not request:
