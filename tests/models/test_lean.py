@@ -18,7 +18,7 @@ from shoal.graph.capture import capture
 from shoal.graph.recomputing import recomputing
 from shoal.models import lean, stored
 from shoal.models.compact import compact
-from shoal.models.lean import attention, head
+from shoal.models.lean import attention, causal, head
 from shoal.models.losses import IGNORE, next_token
 
 PACKED = (*BATCH, torch.tensor([[*range(5), *range(7)], [*range(8), *range(3), 0]]))
@@ -29,6 +29,7 @@ def _small_tiles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored, "CPU_TILE", 1000)
     monkeypatch.setattr(head, "_LEAST_WORDS", 64)
     monkeypatch.setattr(attention, "_LEAST_MEAN_LENGTH", 1)
+    monkeypatch.setattr(causal, "_QUERIES", 3)
 
 
 def leaner(model: nn.Module) -> nn.Module:
@@ -55,6 +56,7 @@ def test_losses_and_gradients_are_the_models_own(family: str, make: Callable[[st
     plain = make(family)
     model = leaner(plain)
     assert_equal_training(model, plain)
+    assert_equal_training(model, plain, BATCH)
     assert list(model.state_dict()) == list(plain.state_dict())
     assert saves_logits(plain) and not saves_logits(model)
     with torch.no_grad():
@@ -165,8 +167,10 @@ def test_packed_samples_are_attended_apart_unless_a_window_slides(monkeypatch: p
     monkeypatch.setattr(
         F, "scaled_dot_product_attention", lambda q, *a, **k: seen.append(q.shape[2]) or usual(q, *a, **k)
     )
-    next_token(leaner(miniature("llama")), PACKED)
-    assert seen == [5, 7, 8, 3, 1] * 2
+    monkeypatch.setattr(causal, "LONGEST", 4)
+    plain = miniature("llama")
+    assert_equal_training(leaner(plain), plain)
+    assert seen == [5, 7, 8, 3, 1] * 2 + [12] * 2
     sliding = miniature("mistral", sliding_window=4)
     assert_equal_training(leaner(sliding), sliding)
 
@@ -189,7 +193,8 @@ def test_the_exported_graph_is_the_plain_one() -> None:
     )
 
 
-def test_a_pass_without_values_costs_what_a_real_one_does() -> None:
+def test_a_pass_without_values_costs_what_a_real_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(causal, "_QUERIES", 12)  # torch's formula counts masked scores too
     model, batch = leaner(compact(adapted("llama", torch.bfloat16), "published")), (BATCH[0], BATCH[0])
     real, plain = costs.profile(model, next_token, batch), costs.profile(adapted("llama"), next_token, batch)
     weightless.strip(model)

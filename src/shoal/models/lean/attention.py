@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional as F
 
+from shoal.models.lean import causal
 from shoal.models.lean._common import twin
 from shoal.models.stored import compute_dtype
 
@@ -54,15 +55,24 @@ def _attend(
         return usual(module, query, key, value, mask, *args, **kwargs)
     special = args or kwargs.get("dropout") or any(kwargs.get(k) is not None for k in ("position_bias", "softcap"))
     if by_segments and not special and mask is not None and mask.dtype == torch.bool:
-        lengths = _lengths(mask, query, kwargs.get("sliding_window")) if query.is_cpu else None
+        lengths = _lengths(mask, query, key, kwargs.get("sliding_window")) if query.is_cpu else None
         if lengths is not None:
             return _by_segments(query, key, value, lengths, kwargs.get("scaling")), None
         mask = _additive(mask, compute_dtype(query))
+    if by_segments and not special and mask is None and query.is_cpu and _is_causal(module, query, key, kwargs):
+        return _by_segments(query, key, value, [query.shape[2]] * len(query), kwargs.get("scaling")), None
     groups = query.shape[1] // key.shape[1]
     if groups > 1 and mask is None and not shares_keys(query):
         key, value = (t.repeat_interleave(groups, 1) for t in (key, value))
         module = twin(module, num_key_value_groups=1)
     return usual(module, query, key, value, mask, *args, **kwargs)
+
+
+def _is_causal(module: nn.Module, query: Tensor, key: Tensor, kwargs: dict[str, Any]) -> bool:
+    """Is it causal self-attention without a cache, where no mask is given?"""
+    asked = kwargs.get("is_causal")
+    alike = len(query) == len(key) and query.shape[2] == key.shape[2]
+    return alike and (getattr(module, "is_causal", False) if asked is None else asked)
 
 
 def shares_keys(query: Tensor) -> bool:
@@ -78,16 +88,18 @@ def shares_keys(query: Tensor) -> bool:
 
 def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], scale: float | None) -> Tensor:
     """Causal attention within each segment of the flattened batch; [batch, tokens, heads, width]."""
+    if compute_dtype(query) == torch.float32 and max(lengths) <= causal.LONGEST:
+        return causal.attend(query, key, value, lengths, query.shape[-1] ** -0.5 if scale is None else scale)
     pieces = (t.transpose(1, 2).flatten(0, 1).split(lengths) for t in (query, key, value))
     attend = partial(F.scaled_dot_product_attention, is_causal=True, scale=scale, enable_gqa=True)
     parts = [attend(*(t[None].transpose(1, 2) for t in qkv)).transpose(1, 2) for qkv in zip(*pieces, strict=True)]
     return torch.cat(parts, 1).view(query.shape[0], query.shape[2], query.shape[1], -1)
 
 
-def _lengths(mask: Any, query: Tensor, window: int | None) -> list[int] | None:
+def _lengths(mask: Any, query: Tensor, key: Tensor, window: int | None) -> list[int] | None:
     """The lengths of the segments if `mask` means causal attention within each. Found once for all layers."""
     batch, _, tokens, _ = query.shape
-    if mask.shape != (batch, 1, tokens, tokens):
+    if mask.shape != (batch, 1, tokens, tokens) or len(key) != batch:
         return None
     if is_fake(mask):  # a planner's pass: the most work that packed samples can be
         return [tokens] * batch if window is None or window >= tokens else None

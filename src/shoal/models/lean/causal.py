@@ -1,0 +1,72 @@
+"""Causal attention within short segments, in float32 on a CPU.
+
+torch's kernel skips masked scores only in steps of 512 keys. This one takes a few queries at a time with the keys up to
+them, and all query heads that share a key head in one product. It saves neither scores nor its output.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+LONGEST = 1024
+"""Of a segment. Beyond it the scores leave the cache, and torch's kernel is as fast."""
+_QUERIES = 96
+
+
+def attend(query: Tensor, key: Tensor, value: Tensor, lengths: Sequence[int], scale: float) -> Tensor:
+    """Of inputs [batch, heads, tokens, width], whose batch is cut into `lengths`: [batch, tokens, heads, width]."""
+    return _Causal.apply(query, key, value, lengths, scale)  # type: ignore[return-value]
+
+
+class _Causal(torch.autograd.Function):
+    shoal_exact = True
+
+    @staticmethod
+    def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor, lengths: Sequence[int], scale: float) -> Tensor:
+        heads = key.shape[1]
+        q, k, v = _grouped(query, heads), _grouped(key, heads) * scale, _grouped(value, heads)
+        ctx.save_for_backward(q, k, v)
+        ctx.lengths, ctx.scale, ctx.batch = lengths, scale, len(query)
+        parts = [weights @ v[:, keys] for _, keys, weights in _weights(q, k, lengths)]
+        return _ungrouped(torch.cat(parts, 1), ctx.batch, k.shape[1])
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
+        q, k, v = ctx.saved_tensors
+        dy, dq, dk, dv = _grouped(gradients[0].transpose(1, 2), len(k)), [], torch.zeros_like(k), torch.zeros_like(v)
+        for rows, keys, weights in _weights(q, k, ctx.lengths):
+            dv[:, keys].add_(weights.mT @ dy[:, rows])
+            scores = torch.ops.aten._softmax_backward_data(dy[:, rows] @ v[:, keys].mT, weights, -1, weights.dtype)
+            dq.append(scores @ k[:, keys])
+            dk[:, keys].add_(scores.mT @ q[:, rows])
+        grouped = (torch.cat(dq, 1), dk.mul_(ctx.scale), dv)
+        return *(_ungrouped(t, ctx.batch, k.shape[1]).transpose(1, 2) for t in grouped), None, None
+
+
+def _weights(q: Tensor, k: Tensor, lengths: Sequence[int]) -> Iterator[tuple[slice, slice, Tensor]]:
+    """Rows of `q`, the keys that they see, and their attention weights."""
+    group, start = q.shape[1] // k.shape[1], 0
+    future = q.new_full((_QUERIES, _QUERIES), -torch.inf).triu_(1).repeat_interleave(group, 0)
+    for length in lengths:
+        for first in range(start, start + length, _QUERIES):
+            stop = min(first + _QUERIES, start + length)
+            rows, keys = slice(first * group, stop * group), slice(start, stop)
+            scores = q[:, rows] @ k[:, keys].mT
+            scores[:, :, first - start :].add_(future[: (stop - first) * group, : stop - first])
+            yield rows, keys, torch.threshold_(scores.softmax(-1), 1e-20, 0.0)  # subnormal numbers are slow
+        start += length
+
+
+def _grouped(x: Tensor, heads: int) -> Tensor:
+    """[batch, heads · group, tokens, width] → [heads, batch · tokens · group, width]."""
+    return x.unflatten(1, (heads, -1)).permute(1, 0, 3, 2, 4).reshape(heads, -1, x.shape[-1])
+
+
+def _ungrouped(x: Tensor, batch: int, tokens: int) -> Tensor:
+    """[heads, tokens · group, width] → [batch, tokens / batch, heads · group, width]."""
+    return x.unflatten(1, (tokens, -1)).transpose(0, 1).reshape(batch, tokens // batch, -1, x.shape[-1])
