@@ -10,6 +10,7 @@ of each; and the tests of a file share captured graphs."""
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Hashable, Iterator, Sequence
@@ -25,6 +26,7 @@ from shoal import ingredients
 from shoal.worlds.process_addresses import ask_again_soon
 
 ask_again_soon()
+os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # pretrained models get the same default precision on every CPU
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, usual)

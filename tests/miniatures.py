@@ -31,10 +31,10 @@ _IDS = torch.randint(VOCAB, (2, 13), generator=torch.Generator().manual_seed(0))
 BATCH = (_IDS[:, :-1], _IDS[:, 1:].masked_fill(torch.arange(12) % 5 == 1, IGNORE))
 
 
-def miniature(family: str, **config: Any) -> nn.Module:
+def miniature(family: str, vocab: int = VOCAB, **config: Any) -> nn.Module:
     torch.manual_seed(0)
     config = {"num_hidden_layers": 2, **_CONFIGS.get(family, _LLAMA), **config}
-    model = hugging_face.causal(family, VOCAB, 32, **config)
+    model = hugging_face.causal(family, vocab, 32, **config)
     for parameter in model.parameters():
         parameter.data.add_(torch.randn_like(parameter), alpha=0.05)
     return model

@@ -246,6 +246,8 @@ def _decided(prepared: Prepared) -> str:
     mix, threads = prepared.job.mixing, prepared.job.run.threads or 1
     mixing = mix.name if mix.topology is None else f"{mix.name} on {registry.split(mix.topology)[0]}"
     said = f"run in {prepared.folder.root}: {mixing}, {threads} thread{'s' * (threads > 1)} per worker"
+    if prepared.job.model.pretrained is not None:
+        said += f", {prepared.job.run.precision}"
     workers = sum(device.kind == "cuda" for device in prepared.cluster.devices)
     if not prepared.gpus:
         return said

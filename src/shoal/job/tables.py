@@ -328,7 +328,9 @@ class Run(Table):
     steps: int = Field(default=100, ge=1, description="Steps to train.")
     seed: int = Field(default=0, ge=0, description="Decides everything random: weights, order of the data, dropout.")
     precision: Literal["float32", "bfloat16", "float64"] = Field(
-        default="float32", description='"bfloat16" keeps float32 parameters and computes under autocast.'
+        default="float32",
+        description='"bfloat16" keeps float32 parameters and computes under autocast. A pretrained model gets it by'
+        " default where all devices have it natively.",
     )
     threads: int | None = Field(
         default=None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shoal.cluster import Cluster, Device
@@ -20,10 +21,15 @@ _DRIVERS = ("/dev/nvidiactl", "/dev/dxg", "/dev/nvmap", "/dev/kfd")  # NVIDIA, i
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """A GPU that torch can use. `name` is no other's, whatever number it has in a process."""
+    """A GPU that torch can use. `name` is no other's, whatever number it has in a process.
+
+    Args:
+        bfloat16: it computes in that natively.
+    """
 
     name: str
     memory_bytes: float
+    bfloat16: bool = False
 
 
 def has_gpu_driver() -> bool:
@@ -39,7 +45,21 @@ def gpus() -> tuple[Card, ...]:
     if not torch.cuda.is_available():
         return ()
     found = [torch.cuda.get_device_properties(n) for n in range(torch.cuda.device_count())]
-    return tuple(Card(str(getattr(gpu, "uuid", n)), float(gpu.total_memory)) for n, gpu in enumerate(found))
+    nvidia = torch.version.hip is None  # AMD numbers its generations differently
+    return tuple(
+        Card(str(getattr(gpu, "uuid", n)), float(gpu.total_memory), nvidia and getattr(gpu, "major", 0) >= 8)
+        for n, gpu in enumerate(found)
+    )
+
+
+def cpu_has_bfloat16() -> bool:
+    """Has the CPU instructions for bfloat16 products? ``SHOAL_CPU_BFLOAT16`` = 0 or 1 overrides what Linux says."""
+    if (said := os.environ.get("SHOAL_CPU_BFLOAT16")) in ("0", "1"):
+        return said == "1"
+    try:
+        return not {"avx512_bf16", "amx_bf16"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
+    except OSError:
+        return False
 
 
 def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, played: bool = False) -> torch.device:

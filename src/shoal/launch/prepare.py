@@ -20,6 +20,7 @@ from shoal.files import write_whole
 from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
 from shoal.launch.devices import check_devices
+from shoal.launch.precision import with_precision
 from shoal.launch.seats import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.plan import Plan
 from shoal.planners import planning
@@ -116,7 +117,10 @@ def prepare(
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
         gpus = _gpus(cluster, taken, ours=not (seats or names) and _file(asked, cluster_file) is not None)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
-    job = settle(with_threads(asked, taken), cluster)
+    job = with_threads(asked, taken)
+    if world in ("processes", "lab"):  # the devices of a simulation, and of those who will join, are unknown
+        job = with_precision(job, cluster, taken)
+    job = settle(job, cluster)
     fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
     job, plan = fitted.job, fitted.plan
     for note in fitted.notes:

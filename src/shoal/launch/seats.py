@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from shoal import cgroups
 from shoal.cluster import Cluster
 from shoal.cluster.local import gathered
-from shoal.launch.devices import Card, gpus
+from shoal.launch.devices import Card, cpu_has_bfloat16, gpus
 from shoal.worlds.process_addresses import machine_name
 
 DEFAULT_WORKERS = 2
@@ -28,6 +28,7 @@ class Seat:
     quota: processors' worth of time that its control groups grant to all in them; None without a limit.
     gpus: those that it sees.
     memory_bytes: main memory of the machine; 0 if nobody says.
+        bfloat16: its CPU computes in that natively.
     """
 
     machine: str
@@ -36,6 +37,7 @@ class Seat:
     quota: float | None = None
     gpus: tuple[Card, ...] = ()
     memory_bytes: float = 0.0
+    bfloat16: bool = False
 
     @classmethod
     def here(cls, local: int = 0) -> Seat:
@@ -48,6 +50,7 @@ class Seat:
             quota=cgroups.grant().processors,
             gpus=gpus(),
             memory_bytes=memory if math.isfinite(memory) else 0.0,
+            bfloat16=cpu_has_bfloat16(),
         )
 
     @classmethod
