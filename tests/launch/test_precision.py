@@ -55,5 +55,5 @@ def test_a_resumed_run_keeps_its_precision(tmp_path: Path, monkeypatch: pytest.M
     ending = launch(first.folder, first.workers, threads=1, stop_grace=10.0)
     assert ending.outcomes and not ending.failures
     monkeypatch.setenv("SHOAL_CPU_BFLOAT16", "0")
-    assert prepare(job, **asked, resume=True).job.run.precision == "bfloat16"
+    assert prepare(job, **asked, resume=True, overrides=["run.steps=4"]).job.run.precision == "bfloat16"
     assert prepare(job, **asked).job.run.precision == "float32"

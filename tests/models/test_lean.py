@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -90,12 +91,11 @@ def test_in_bfloat16_the_error_is_no_larger(make: Callable[[str], nn.Module]) ->
     assert 0 < error(leaner(plain)) < 1.5 * error(plain)
 
 
-def test_less_than_two_thirds_is_saved() -> None:
+def test_an_mlp_saves_two_of_its_four_wide_activations() -> None:
     plain = adapted("llama")
-    fewer, usual = (
-        sum(t.nbytes for t in saved_by(m, lambda m=m: next_token(m, PACKED))) for m in (leaner(plain), plain)
-    )
-    assert fewer < 2 / 3 * usual
+    fewer, usual = (saved_by(model, partial(next_token, model, PACKED)) for model in (leaner(plain), plain))
+    assert [sum(t.shape[-1:] == (96,) for t in saved) for saved in (fewer, usual)] == [2 * 2, 2 * 4]
+    assert sum(t.untyped_storage().nbytes() for t in fewer) < 0.75 * sum(t.untyped_storage().nbytes() for t in usual)
 
 
 def test_a_batch_without_labels_has_no_loss() -> None:
