@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
+from torch.distributed import HashStore
 
 import shoal
 from shoal.errors import UserError
+from shoal.launch import torchrun
 from shoal.transport import _protocol as transport
 from shoal.worker import handshake
 from shoal.worker.handshake import Hello, brief, judge, refuse_unlike
@@ -49,3 +51,15 @@ def test_a_released_peer_is_refused_when_it_connects() -> None:
     released = transport.Hello(run="r", peer="b", digest="q", version=1)
     why = transport.refusal(transport.Hello(run="r", peer="a", digest="p"), released)
     assert why == f"it uses protocol version 1, this peer {shoal.PROTOCOL}; install one version of Shoal"
+
+
+def test_the_first_rank_checks_the_others_before_it_gives_them_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torchrun, "ANSWER_SECONDS", 0.0)
+    store = HashStore()
+    store.set("protocol/1", str(shoal.PROTOCOL))
+    torchrun.check_protocols(store, 2)
+    with pytest.raises(UserError, match=r"rank 2 names no protocol version, like Shoal 0\.1\.0; rank 0 uses"):
+        torchrun.check_protocols(store, 3)
+    store.set("protocol/2", "99")
+    with pytest.raises(UserError, match="rank 2 uses protocol version 99"):
+        torchrun.check_protocols(store, 3)

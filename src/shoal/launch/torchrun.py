@@ -19,7 +19,8 @@ from pathlib import Path
 
 from torch.distributed import DistError
 
-from shoal.errors import PeerLost, ShoalError
+from shoal import PROTOCOL
+from shoal.errors import PeerLost, ShoalError, UserError
 from shoal.launch.devices import torch_device
 from shoal.launch.gather import gathered
 from shoal.launch.messages import failure
@@ -38,8 +39,8 @@ from shoal.worlds.rounds import heard
 PLAN_SECONDS = 1800.0
 """How long the others wait for the first process to plan the run."""
 ANSWER_SECONDS = 30.0
-"""How long the first process waits for the others to look into their folders."""
-_FOLDER, _RUN = "folder", "run"
+"""How long the first process waits for each of the others to name its protocol, or to look into its folder."""
+_FOLDER, _RUN, _PROTOCOL = "folder", "run", "protocol"
 
 Make = Callable[[Sequence[Seat], Callable[[Path], int]], Prepared]
 """Prepares the run of those who sit on the seats; the function tells the highest number that a run in a folder has on
@@ -127,6 +128,7 @@ def _prepare(
         return max((int(heard(store, answer, ANSWER_SECONDS) or 0) for answer in answers), default=0)
 
     try:
+        check_protocols(store, size)
         prepared = make(used)
     except Exception as error:
         if not asked:
@@ -148,12 +150,26 @@ def _prepare(
     return prepared
 
 
+def check_protocols(store: Store, size: int) -> None:
+    """Refuse processes that could not read the job. Those of protocol 1 do not name theirs.
+
+    Raises:
+        UserError: names the first rank with another protocol.
+    """
+    for rank in range(1, size):
+        there = heard(store, f"{_PROTOCOL}/{rank}", ANSWER_SECONDS)
+        if there != str(PROTOCOL):
+            uses = f"uses protocol version {there}" if there else "names no protocol version, like Shoal 0.1.0"
+            raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", mend="install one version of Shoal")
+
+
 def _receive(store: Store, here: Place, voices: Voices, home: Path) -> Prepared:
     """The run that the first process prepared, from the folder on this machine, which is filled if it is not shared.
 
     The job's own modules and files are where they are on the first machine, seen from the job file.
     """
     try:
+        store.set(f"{_PROTOCOL}/{here.rank}", str(PROTOCOL))
         if folder := heard(store, _FOLDER, PLAN_SECONDS):
             store.set(f"{_FOLDER}/{here.rank}", str(RunFolder.last_number(Path(folder))))
         run = heard(store, _RUN, PLAN_SECONDS)
