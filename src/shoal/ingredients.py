@@ -196,14 +196,21 @@ def _begin(job: Job, corpus: data.Corpus, model: nn.Module) -> nn.Module:
     if adapt.name == "lora":
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets"})
         model = lora.adapt(model, **settings, freeze_a=adapt.average == "frozen-a")
-        plain_float = not _has_placeholders(job) or job.run.precision == "float64"
+        plain_float = not _has_placeholders(job) or job.run.precision == "float64" or _may_slice(job)
         if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
             model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
     if job.model.local.wanted:
         _make_heads(job, corpus, model)
-    lean.apply(model, fused=job.model.pretrained is not None and job.model.kernels == "lean")
+    lean.apply(model, fused=job.model.pretrained is not None and job.model.kernels == "lean" and not _may_slice(job))
     return model
+
+
+def _may_slice(job: Job) -> bool:
+    """Whether the planner divides weights among devices, which it can do only in torch's own float operators."""
+    known = job.plan.name in registry.names("planners")
+    said = known and getattr(registry.load("planners", job.plan.name), "slices_weights", False)
+    return bool(said(job.options["planners"]) if callable(said) else said)
 
 
 def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
@@ -285,7 +292,7 @@ def _preference(job: Job) -> Preference:
 def _graph_key(job: Job, loaded: Ingredients, purpose: str) -> str:
     told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
     described = job.model_dump(mode="json", include=told)
-    return json.dumps([weightless.is_weightless(loaded.model), purpose, described], sort_keys=True)
+    return json.dumps([weightless.is_weightless(loaded.model), _may_slice(job), purpose, described], sort_keys=True)
 
 
 def _trial_batch(job: Job, loaded: Ingredients) -> tuple[Tensor, ...]:

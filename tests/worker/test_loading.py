@@ -64,7 +64,9 @@ def trained(job: Job, out: Path, workers: int) -> dict[str, Tensor]:
     return dict(merge.merged(found, peers=tuple(sorted(found.shards)), fields=(snapshot.MODEL,))[0])
 
 
-@pytest.mark.parametrize("model", [LORA, {}], ids=["lora", "full"])
+@pytest.mark.parametrize(
+    "model", [LORA, {"adapt": {**LORA["adapt"], "frozen": "nf4"}}, {}], ids=["lora", "qlora", "full"]
+)
 def test_stages_read_each_weight_once_and_train_like_one_worker(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: dict[str, Any]
 ) -> None:
@@ -166,3 +168,10 @@ def test_equal_replicas_are_evaluated_without_a_second_copy(
     monkeypatch.setattr(MeanModel, "refresh", watched)
     trained(job_of(folder, {}, mixing={"name": mixing}), tmp_path, 2)
     assert seen == {shared}
+
+
+def test_tensor_parallel_slices_of_frozen_weights_train_like_one_worker(folder: Path, tmp_path: Path) -> None:
+    whole = trained(job_of(folder, LORA), tmp_path / "whole", 1)
+    job = job_of(folder, LORA, plan={"name": "megatron", "tensor": 2}, compress={"name": "none"})
+    assert planning.plan(job, clusters.local(2)).splits
+    torch.testing.assert_close(trained(job, tmp_path / "sliced", 2), whole, rtol=1e-4, atol=1e-6)

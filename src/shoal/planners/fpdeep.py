@@ -101,5 +101,5 @@ def _corrected(estimator: Estimator, draft: Draft, told: Score, shares: Mapping[
     return found
 
 
-cuts_inside_layers = True
+cuts_inside_layers = slices_weights = True
 strategy = fpdeep

@@ -197,5 +197,5 @@ def _sizes(most: int) -> list[int]:
     return sorted({most, *(1 << power for power in range(most.bit_length()))})
 
 
-cuts_inside_layers = True
+cuts_inside_layers = slices_weights = True
 strategy = hexiscale

@@ -61,3 +61,8 @@ def _places(problem: Problem, cuts: tuple[str, ...]) -> list[int]:
 
 cuts_inside_layers = True
 strategy = manual
+
+
+def slices_weights(options: Options) -> bool:
+    """Only teams of devices divide layers."""
+    return any(not isinstance(own, str) and len(own) > 1 for own in options.devices)

@@ -126,5 +126,5 @@ def _fastest(problem: Problem, teams: Sequence[tuple[str, ...]], count: int) -> 
     return [team for team in teams if team in kept]
 
 
-cuts_inside_layers = True
+cuts_inside_layers = slices_weights = True
 strategy = megatron
