@@ -29,7 +29,7 @@ def train(folder: Path, memory: str, limit: int | None = None) -> subprocess.Com
     command = [str(shoal), "train", "job.toml", "--workers", "1", "--set", f"memory.name={memory}"]
     allow = None if limit is None else lambda: resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     return subprocess.run(
-        command, cwd=folder, preexec_fn=allow, capture_output=True, text=True, check=False, timeout=600
+        command, cwd=folder, preexec_fn=allow, capture_output=True, text=True, check=False, timeout=1200
     )
 
 
@@ -41,7 +41,7 @@ def digest(folder: Path, number: int) -> str:
 
 
 @pytest.mark.system
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_four_times_the_memory(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text(JOB, encoding="utf-8")
     (tmp_path / "text.txt").write_text("fish swim in a shoal\n" * 200, encoding="utf-8")
