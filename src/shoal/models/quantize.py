@@ -12,6 +12,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from shoal.models.scratch import scratch
+
 BLOCK = 64
 _HIGHEST = 127
 _NF4 = (
@@ -56,13 +58,26 @@ def nf4_levels() -> Tensor:
     return torch.tensor(_NF4)[torch.stack([byte & 15, byte >> 4], 1)]
 
 
-def dequantize(codes: Tensor, scales: Tensor, levels: Tensor | None, dtype: torch.dtype) -> Tensor:
-    """The values of some blocks, [blocks, BLOCK]. `levels` are `nf4_levels`, or None for int8."""
+def dequantize(
+    codes: Tensor, scales: Tensor, levels: Tensor | None, dtype: torch.dtype, *, transient: bool = False
+) -> Tensor:
+    """The values of some blocks, [blocks, BLOCK]. `levels` are `nf4_levels`, or None for int8.
+
+    Args:
+        transient: the result may be overwritten by the next call.
+    """
+
+    def converted(name: str, values: Tensor, wide: torch.dtype) -> Tensor:
+        into = scratch(name, values, values.numel(), wide) if transient else None
+        return values.to(wide) if into is None else into.view(values.shape).copy_(values)
+
     if levels is None:
-        fractions = codes.to(dtype)
+        fractions = converted("tile", codes, dtype)
     else:
         pairs = levels.to(dtype).contiguous().view(_PAIR[dtype.itemsize]).view(-1)  # a vector is fastest to gather from
-        fractions = pairs.index_select(0, codes.view(torch.uint8).view(-1).int()).view(dtype).view(-1, BLOCK)
+        index = converted("index", codes.view(torch.uint8).view(-1), torch.int32)
+        into = scratch("tile", codes, codes.numel(), pairs.dtype) if transient else None
+        fractions = torch.index_select(pairs, 0, index, out=into).view(dtype).view(-1, BLOCK)
     return fractions.mul_(scales.to(dtype))
 
 

@@ -17,6 +17,7 @@ from torch.nn import functional as F
 
 from shoal.models.lazy import LazyTensor
 from shoal.models.quantize import BLOCK, dequantize
+from shoal.models.scratch import scratch
 
 CPU_TILE = 2**21
 GPU_TILE = 2**25
@@ -62,23 +63,29 @@ class Stored(LazyTensor):
         last = {one % len(self.size), other % len(self.size)} == {len(self.size) - 2, len(self.size) - 1}
         return self.T if last else self.whole().transpose(one, other)
 
-    def rows(self, start: int, stop: int, dtype: torch.dtype) -> Tensor:
-        """These rows as stored, without the update. The matrices of a stack follow each other."""
+    def rows(self, start: int, stop: int, dtype: torch.dtype, *, transient: bool = False) -> Tensor:
+        """These rows as stored, without the update. The matrices of a stack follow each other.
+
+        Args:
+            transient: the result may be overwritten by the next call.
+        """
         start, stop, columns = self.first + start, self.first + stop, self.size[-1]
         if self.scale is None:
-            return self.data.flatten(0, -2)[start:stop].to(dtype)
+            part = self.data.flatten(0, -2)[start:stop]
+            into = scratch("tile", part, part.numel(), dtype) if transient and part.dtype != dtype else None
+            return part.to(dtype) if into is None else into.view(part.shape).copy_(part)
         blocks, skipped = slice(start * columns // BLOCK, -(-stop * columns // BLOCK)), start * columns % BLOCK
-        values = dequantize(self.data[blocks], self.scale[blocks], self.levels, dtype).view(-1)
+        values = dequantize(self.data[blocks], self.scale[blocks], self.levels, dtype, transient=transient).view(-1)
         return values[skipped : skipped + (stop - start) * columns].view(-1, columns)
 
     def tiles(self, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
-        """The rows of a matrix, a few at a time."""
+        """The rows of a matrix, a few at a time. Each tile overwrites the one before."""
         count, columns = self.size
         step = max(1, (CPU_TILE if self.data.is_cpu else GPU_TILE) // columns)
         step = count if self.scale is None and self.data.dtype == dtype else step - step % 64 or step
         for start in range(0, count, step):
             stop = min(count, start + step)
-            yield slice(start, stop), self.rows(start, stop, dtype)
+            yield slice(start, stop), self.rows(start, stop, dtype, transient=True)
 
     def whole(self, dtype: torch.dtype | None = None) -> Tensor:
         values = self.rows(0, math.prod(self.size[:-1]), dtype or self.dtype).view(self.size)

@@ -1,0 +1,29 @@
+"""Reusable CPU buffers for widened weights.
+
+Allocating megabytes for every product costs page faults, and fragments the heap (see `shoal.launch.heap`).
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+
+import torch
+from torch import Tensor
+from torch._subclasses.fake_tensor import is_fake
+from torch.utils._python_dispatch import _get_current_dispatch_mode
+
+_buffers: ContextVar[dict[str, Tensor]] = ContextVar("scratch")
+"""Of the present thread."""
+
+
+def scratch(name: str, like: Tensor, numel: int, dtype: torch.dtype) -> Tensor | None:
+    """A vector in the buffer of this name, valid until it is asked for again. None where the caller should allocate: on
+    the GPU of `like`, whose allocator caches, and where operators are traced, compiled or watched."""
+    if not like.is_cpu or torch.compiler.is_compiling() or _get_current_dispatch_mode() is not None or is_fake(like):
+        return None
+    buffers, nbytes = _buffers.get({}), numel * dtype.itemsize
+    if name not in buffers or buffers[name].numel() < nbytes:
+        with torch.inference_mode(False):
+            buffers[name] = torch.empty(nbytes, dtype=torch.uint8)
+        _buffers.set(buffers)
+    return buffers[name][:nbytes].view(dtype)
