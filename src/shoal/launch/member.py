@@ -15,7 +15,7 @@ from shoal.launch.bulletin import Doing, Home
 from shoal.launch.luggage import shelf
 from shoal.launch.network import Network
 from shoal.launch.prepare import Prepared
-from shoal.launch.session import logged, program
+from shoal.launch.session import logged, program, within_plan
 from shoal.peering.door import Doorkeeper
 from shoal.peering.endpoint import Endpoint
 from shoal.peering.keys import machine_secret, public_key, secret_of
@@ -60,7 +60,10 @@ def run_member(
     def turned_away() -> str:
         return homes[0].turned_away if homes else ""
 
-    with logged(prepared, peer, secrets.token_hex(8), device, also=doing) as trace:
+    with (
+        logged(prepared, peer, secrets.token_hex(8), device, also=doing) as trace,
+        within_plan(prepared.plan, peer, device),
+    ):
         doing.trace = trace
         outcome = run_open(
             program(prepared, tell=tell, should_stop=lambda: should_stop() or bool(turned_away())),

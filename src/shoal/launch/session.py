@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Any
 
 import torch
 
 from shoal.cluster import Cluster
 from shoal.errors import Notice
+from shoal.launch import heap
 from shoal.launch.held import Held
 from shoal.launch.logs import EventLog, span_file
 from shoal.launch.prepare import Prepared
+from shoal.plan import Plan
 from shoal.trace import Event, Trace
 from shoal.worker import Outcome, Report, work
 from shoal.world import Link, World
@@ -50,7 +52,7 @@ def run_session(
         ShoalError: what the worker or its world raised.
     """
     mine = prepared.cluster.device(peer)
-    with logged(prepared, peer, coordinator.attempt, device) as trace:
+    with logged(prepared, peer, coordinator.attempt, device) as trace, within_plan(prepared.plan, peer, device):
         return run_process(
             program(prepared, tell=tell, should_stop=should_stop),
             WorldSettings.of(prepared.job),
@@ -64,6 +66,13 @@ def run_session(
             links=_predicted(prepared.cluster, peer),
             seconds=(lambda work: mine.seconds(work.flops, work.touched_bytes)) if paced else None,
         )
+
+
+def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextManager[object]:
+    """Keeps the heap of a CPU worker within the memory that `plan` predicts for it."""
+    load = plan.prediction.loads.get(peer) if plan.prediction is not None and plan.pipelined else None
+    budget = plan.costs.memory_of(peer) if load is None else load.memory_bytes
+    return heap.within(budget) if device.type == "cpu" else nullcontext()
 
 
 def program(

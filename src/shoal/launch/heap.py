@@ -1,0 +1,73 @@
+"""Keeps a CPU worker's heap within the memory that its plan promises.
+
+glibc cannot reuse a freed aligned block for one of equal size, so a training step leaves holes that take about as much
+resident memory as its activations. Mapping every tensor separately avoids them, but page faults then slow a step by a
+third. Instead, the holes are returned to the system whenever the process nears its budget.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+MARGIN_BYTES = 40e6
+"""Trimming begins this far below the budget."""
+GROWTH_BYTES = 12e6
+"""Between two trims, so that a process whose tensors fill the budget does not trim all the time."""
+POLL_S = 0.01
+_STATM = Path("/proc/self/statm")
+_MMAP_THRESHOLD, _MAPPED_BYTES = -3, 128 * 1024
+
+
+@contextmanager
+def within(budget_bytes: float) -> Iterator[None]:
+    """Does nothing without glibc, or for a budget that the process exceeds already: one that counts tensors alone."""
+    libc = _glibc()
+    if libc is None or budget_bytes <= private_bytes():
+        yield
+        return
+    if _address_space_is_limited():  # holes count against such a limit even when they are not resident
+        libc.mallopt(_MMAP_THRESHOLD, _MAPPED_BYTES)
+    over = threading.Event()
+    watch = (budget_bytes - MARGIN_BYTES, lambda: libc.malloc_trim(0), over)
+    thread = threading.Thread(target=_trim_above, args=watch, name="heap", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+
+
+def private_bytes() -> int:
+    """Resident memory of this process that no file backs."""
+    resident, shared = map(int, _STATM.read_bytes().split()[1:3])
+    return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+
+
+def _trim_above(limit: float, trim: Callable[[], object], over: threading.Event) -> None:
+    lowest = 0
+    while not over.wait(POLL_S):
+        now = private_bytes()
+        lowest = min(lowest, now)
+        if now > max(limit, lowest + GROWTH_BYTES):
+            trim()
+            lowest = private_bytes()
+
+
+def _glibc() -> Any:
+    libc = ctypes.CDLL(None) if _STATM.exists() else None
+    return libc if hasattr(libc, "malloc_trim") else None
+
+
+def _address_space_is_limited() -> bool:
+    import resource  # not on Windows
+
+    return any(
+        resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)
+    )
