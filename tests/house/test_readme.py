@@ -21,6 +21,7 @@ ELSEWHERE = {
     "make test": "this very run",
     "make test-system": "this very run",
     "make adapt": "a longer run of an example; tests/integrations runs it for two steps",
+    "make finetune": "tests/cli/test_finetuning.py runs its job for fewer steps",
     "make train": "a longer run of the example; tests run its job for fewer steps",
     "pip install FOLDER": "the environment of this very run has it installed",
     "source .venv/bin/activate": "tests start the same program by its module",

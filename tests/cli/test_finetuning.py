@@ -1,0 +1,71 @@
+"""The README's fine-tuning example, in real processes, against a plain transformers and peft loop."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from shoal import ingredients
+from shoal.data import samples_of
+from shoal.launch.prepare import read
+from shoal.worker import RunFolder
+
+EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "finetune"
+CAP_KIB = 10**9 // 1024
+SHORT = ("batch.size=2", "run.log_every=1", "run.eval_batches=1", "run.sample=3", 'compress.name="none"')
+FIXED = ('run.precision="float32"', 'schedule={name="constant"}', "run.threads=1")
+
+
+def shoal(folder: Path, *words: str) -> str:
+    """Run a command, each of whose processes may allocate 1 GB."""
+    command = ["sh", "-c", f'ulimit -d {CAP_KIB} && exec "$@"', "sh", sys.executable, "-m", "shoal", *words]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def plain_losses(run: Path, steps: int) -> list[float]:
+    """Of the same batches and initial adapters, with nothing of Shoal in the model or the loss."""
+    import peft
+    import transformers
+
+    job = read(RunFolder(run)).job
+    ours = ingredients.skeleton(job)
+    base = transformers.AutoModelForCausalLM.from_pretrained(job.model.pretrained, dtype=torch.float32)
+    model = peft.get_peft_model(base, peft.LoraConfig(r=8, lora_alpha=16, target_modules="all-linear")).train()
+    trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    for name, p in trained.items():
+        p.data.copy_(ours.model.get_parameter(name))
+    optimizer, losses = torch.optim.AdamW(trained.values(), lr=job.optimizer.lr, weight_decay=0.0), []
+    for step in range(steps):
+        inputs, targets, positions = ours.corpus.train.batch(samples_of(ours.corpus.train, 0, step, size=2))
+        logits = model(inputs, position_ids=positions, use_cache=False).logits
+        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(loss.item())
+    return losses
+
+
+@pytest.mark.system
+@pytest.mark.timeout(900)
+def test_two_stages_of_1_gb_train_resume_and_export_what_peft_trains(tmp_path: Path) -> None:
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
+    train = ("train", "job.toml", *(word for each in (*SHORT, *FIXED) for word in ("--set", each)))
+    said = shoal(tmp_path, *train, "--steps", "2")
+    assert "2 workers" in said and "before training" in said
+    assert {"prompt", "before", "after"} <= set(said.splitlines())
+    shoal(tmp_path, *train, "--steps", "3", "--resume")
+    run = tmp_path / "runs" / "finetune" / "1"
+    rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    losses = [row["loss"] for row in rows if row["kind"] == "step"]
+    assert losses == pytest.approx(plain_losses(run, 3), abs=1e-4)
+    shoal(tmp_path, "export", str(run), "--layout", "huggingface", "--out", "adapter")
+    assert {"adapter_model.safetensors", "tokenizer.json"} <= {path.name for path in (tmp_path / "adapter").iterdir()}
