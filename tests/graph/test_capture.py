@@ -13,6 +13,7 @@ from shoal import costs
 from shoal.errors import UserError
 from shoal.graph import OpGraph
 from shoal.graph.capture import capture
+from shoal.graph.program import Pass
 from shoal.models import losses
 
 
@@ -109,3 +110,28 @@ def test_one_sample_is_too_few_to_capture() -> None:
     model, loss, batch = gpt()
     with pytest.raises(UserError, match="two samples"):
         capture(model, loss, batch(1))
+
+
+class _Angles(nn.Module):
+    """Makes a tensor inside a ``no_grad`` region, which ``torch.export`` turns into a graph of its own."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.linear = nn.Linear(4, 3)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        y = self.linear(x)
+        with torch.no_grad():
+            angles = (y.float() * torch.arange(3, device=x.device)).cos()
+        return y * angles
+
+
+def test_an_inner_graph_runs_on_another_device_and_under_autocast() -> None:
+    model, meta = _Angles(), torch.device("meta")
+    batch = torch.ones(2, 4), torch.zeros(2, dtype=torch.int64)
+    found = capture(model, losses.classification, batch, autocast=True)
+    program = found.program([op.name for op in found.graph.ops], [found.graph.loss], device=meta)
+    parameters = {name: p.to(meta) for name, p in model.named_parameters()}
+    how = Pass(samples=2, seed=lambda name: None)
+    (loss,) = program(how, values={}, parameters=parameters, buffers={}, batch=[t.to(meta) for t in batch]).values()
+    assert loss.device == meta

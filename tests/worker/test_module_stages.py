@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from shoal import cluster as clusters
 from shoal import ingredients
@@ -13,7 +14,8 @@ from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.plan import Plan
 from shoal.planners import Draft, planning
-from shoal.worker import work
+from shoal.worker import RunFolder, work
+from shoal.worker.export import export, newest
 from shoal.worlds.simulation import Simulation
 from worker.pipelines import BASE, largest_difference, planned, route, single_process, trained
 
@@ -106,6 +108,15 @@ def held_out_loss(job: Job, workers: int) -> float:
     plan, cluster = plan_of(job, workers), clusters.local(workers, islands=2 if workers > 1 else 1)
     outcomes = Simulation(cluster, seed=0, threads=1).run(lambda world: work(world, job, plan), peers=plan.peers)
     return outcomes[plan.peers[0]].eval_loss
+
+
+@pytest.mark.parametrize("execution", ["modules", "graph"])
+def test_a_buffer_that_nothing_uses_is_exported(job_file: Path, tmp_path: Path, execution: str) -> None:
+    job = stack(job_file, "unused buffer", f'plan.execution="{execution}"')
+    plan, folder = plan_of(job, 2), RunFolder(tmp_path / "run").make()
+    Simulation(clusters.local(2, islands=2), threads=1).run(lambda world: work(world, job, plan, folder=folder))
+    written = load_file(export(job, newest(folder.checkpoints, None), tmp_path / "out").path)
+    assert largest_difference({"": written}, single_process(job, 3)) < EXACT
 
 
 def test_evaluation_takes_the_branches_of_evaluation(job_file: Path) -> None:

@@ -31,7 +31,7 @@ CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
     "phi3": ("phi3", DECODER),
     "gemma2": ("gemma2", {**DECODER, "head_dim": 8, "sliding_window": 4}),
     "mixtral": ("mixtral", {**DECODER, "num_local_experts": 3}),
-    "gpt2": ("gpt2", {**SMALL, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}),
+    "gpt2": ("gpt2", {**SMALL, "n_positions": 32, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}),
     "opt": ("opt", {**SMALL, "ffn_dim": 24, "word_embed_proj_dim": 16, "dropout": 0.0}),
 }
 LORA = 'model.adapt={name="lora", rank=2}'
@@ -120,3 +120,13 @@ def test_the_sample_before_training_is_what_transformers_generates(
     ids = model.generate(torch.tensor([corpus.encode(before["prompt"])]), max_new_tokens=6, eos_token_id=0)
     assert (before["step"], after["step"], after["prompt"]) == (0, 1, before["prompt"])
     assert before["text"] == corpus.decode(ids[0].tolist()) != before["prompt"]
+
+
+@pytest.mark.parametrize("planner", ["data-parallel", "even"])
+def test_a_table_of_positions_needs_no_row_for_every_token(job_file: Path, tmp_path: Path, planner: str) -> None:
+    """GPT-2 looks the positions of packed records up in a table with fewer rows than there are tokens."""
+    records = tmp_path / "records.jsonl"
+    records.write_text("".join(f'{{"text": "zz {n}"}}\n' for n in range(200)))
+    data = f'data={{source="records", files=["{records}"], tokenizer="bytes", sequence=16}}'
+    job = published(job_file, tmp_path, "gpt2", data, f'plan.name="{planner}"')
+    assert len(plan_of(job, 2).peers) == 2

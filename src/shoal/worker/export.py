@@ -113,8 +113,16 @@ def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
     lazy = {p: saved[key] for p, key in keys.items() if key in saved and _alike(p, saved[key])}
     unread = {*lazy.values()}
     placeholders.replace(model, lambda p: lazy.get(p, p))
-    snapshot.restore(model, (), {key: p if p in unread else placeholders.values(p) for key, p in saved.items()}, {})
+    tensors = {key: p if p in unread else placeholders.values(p) for key, p in saved.items()}
+    unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
+    snapshot.restore(model, (), unused | tensors, {})
     return model
+
+
+def _buffers(model: nn.Module) -> dict[str, Tensor]:
+    """The persistent ones, by their keys in a checkpoint."""
+    persistent = model.state_dict(keep_vars=True)
+    return {f"{snapshot.MODEL}/{name}": buffer for name, buffer in model.named_buffers() if name in persistent}
 
 
 def _alike(a: Tensor, b: Tensor) -> bool:
