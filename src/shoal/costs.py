@@ -30,6 +30,8 @@ from shoal.graph.shortening import Run, shortened
 
 WHOLE = "all"
 """The name of the whole model as one operator."""
+MAPPED_BYTES = 32 * 2**20
+"""The C library maps a tensor of this size by itself, and returns it to the system when it is freed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,13 +39,15 @@ class Profile:
     """FLOPs per sample, and the names of trainable parameters in the order their gradients become ready.
 
     Parameters that the probing pass did not use come last, in the model's order. `pass_bytes` is the most that a pass
-    over a micro-batch holds beside parameters, gradients and buffers.
+    over a micro-batch holds beside parameters, gradients and buffers; `large_bytes` the most of what was counted
+    apart from that.
     """
 
     forward_flops: float
     backward_flops: float
     ready_order: tuple[str, ...]
     pass_bytes: float
+    large_bytes: float = 0.0
 
 
 def profile(
@@ -58,6 +62,7 @@ def profile(
     saved_below: bool = False,
     recompute: bool = False,
     shorten: bool = False,
+    large_apart: bool = False,
 ) -> Profile:
     """Run one forward and backward of `model` on `batch` (first dimension: samples) and leave it as it was.
 
@@ -68,19 +73,21 @@ def profile(
         recompute: repeated parts forget what they make, and make it again.
         saved_below: as if what autograd saves were somewhere else until the backward pass asks for it.
         shorten: a model without memory runs only a few of its equal blocks, which stand for the others.
+        large_apart: count temporaries in the shape of a large parameter apart, as an allocator keeps them apart.
         most_flops: of that pass; more raise `TooLarge`, unless the model has no memory and computes nothing.
 
     Raises:
         UserError: the loss has no gradient, a table is too small, or nothing is trainable.
     """
     state, precision = torch.get_rng_state(), precision or nullcontext()
+    how = (largest, saved_below, recompute, MAPPED_BYTES if large_apart else math.inf)
     try:
         if not weightless.is_weightless(model):
             with unchanged(model):
-                return _pass(model, loss, batch, micro, precision, most_flops, largest, saved_below, recompute)
+                return _pass(model, loss, batch, micro, precision, most_flops, *how)
         with weightless.mode_of(model):  # it has nothing that a pass could change
             batch = weightless.like(batch, model)
-            run = partial(_pass, model, loss, batch, micro, precision, math.inf, largest, saved_below, recompute)
+            run = partial(_pass, model, loss, batch, micro, precision, math.inf, *how)
             if shorten:
                 with suppress(UserError), shortened(model, _Stretch.KEPT) as runs:  # it may need all of its blocks
                     if len(runs) == 1:
@@ -100,6 +107,7 @@ def _pass(
     largest: int,
     saved_below: bool,
     recompute: bool,
+    large: float,
     short: Run | None = None,
 ) -> Profile:
     trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
@@ -111,7 +119,7 @@ def _pass(
         p.grad = torch.zeros_like(p)  # it is there in training
     samples = max(1, batch[0].shape[0])
     lasting = [*model.parameters(), *model.buffers(), *batch, *(p.grad for _, p in trainable if p.grad is not None)]
-    live = LiveBytes(lasting, model.parameters(), samples=samples, aim=micro or samples)
+    live = LiveBytes(lasting, model.parameters(), samples=samples, aim=micro or samples, large=large)
     try:
         with _tables_of_at_least(largest, model, batch), FlopCount(most_flops) as counter, live:
             stretch = None if short is None else _Stretch(model, short, counter, live)
@@ -140,6 +148,7 @@ def _pass(
         backward_flops=max((both - forward) / samples, 2 * least),
         ready_order=(*order, *(name for name, _ in trainable if name not in seen)),
         pass_bytes=live.most,
+        large_bytes=live.most_large,
     )
     return found if stretch is None else stretch.whole(found, samples)
 
@@ -154,7 +163,7 @@ class _Stretch:
 
     def __init__(self, model: nn.Module, run: Run, counter: FlopCount, live: LiveBytes) -> None:
         self._run, self._counter, self._live = run, counter, live
-        self._marks: list[tuple[float, float, float]] = []  # FLOPs, bytes held, and the most since the mark before
+        self._marks: list[tuple[float, ...]] = []  # FLOPs, bytes held, the most since the mark before, large bytes
         blocks = map(model.get_submodule, run.kept[-2:])
         self.hooks = [block.register_forward_pre_hook(self._called, with_kwargs=True) for block in blocks]
 
@@ -165,7 +174,7 @@ class _Stretch:
             x.register_hook(self._mark)
 
     def _mark(self, *_: object) -> None:
-        self._marks.append((self._counter.flops, self._live.held, self._live.recent))
+        self._marks.append((self._counter.flops, self._live.held, self._live.recent, self._live.held_large))
         self._live.recent = self._live.held
 
     def whole(self, seen: Profile, samples: int) -> Profile:
@@ -174,7 +183,8 @@ class _Stretch:
         """
         if len(self._marks) != 4:
             raise UserError("its blocks do not stand for each other", key="model")
-        (flops, held, _), (later_flops, later_held, _), (back, _, inside), (later_back, _, _) = self._marks
+        (flops, held, _, large), (later_flops, later_held, _, later_large) = self._marks[:2]
+        (back, _, inside, _), (later_back, *_) = self._marks[2:]
         count, last = len(self._run.removed), f"{self._run.kept[-1]}."
         own = [name.removeprefix(last) for name in seen.ready_order if name.startswith(last)]
         at = next((k for k, name in enumerate(seen.ready_order) if name.startswith(last)), 0)
@@ -184,6 +194,7 @@ class _Stretch:
             backward_flops=seen.backward_flops + count * (later_back - back) / samples,
             ready_order=(*seen.ready_order[:at], *more, *seen.ready_order[at:]),
             pass_bytes=max(seen.pass_bytes, inside + count * (later_held - held)),
+            large_bytes=seen.large_bytes + count * (later_large - large),
         )
 
 
@@ -208,6 +219,7 @@ def as_graph(model: nn.Module, seen: Profile, *, share: float = 1.0, elsewhere: 
         trainable_numel=sum(p.numel() for p in parameters if p.requires_grad) - elsewhere,
         buffer_bytes=sum(map(_nbytes, model.buffers())),
         saved_fixed_bytes=seen.pass_bytes,
+        largest_bytes=round(seen.large_bytes),
     )
     return OpGraph(ops=(op,), loss=op.name, weight=op.name, layers=(group([op], op.name),))
 
@@ -270,9 +282,18 @@ class LiveBytes(TorchDispatchMode):
         parameters: their shapes are those of what does not grow.
         samples: of the pass that is watched.
         aim: samples for which `most` is wanted.
+        large: memory in the shape of a parameter, of so many bytes or more, counts in `most_large` instead.
     """
 
-    def __init__(self, lasting: Iterable[Tensor], parameters: Iterable[Tensor], *, samples: int, aim: int) -> None:
+    def __init__(
+        self,
+        lasting: Iterable[Tensor],
+        parameters: Iterable[Tensor],
+        *,
+        samples: int,
+        aim: int,
+        large: float = math.inf,
+    ) -> None:
         super().__init__()
         self._lasting = [
             t.untyped_storage() for t in lasting if t.layout == torch.strided
@@ -281,7 +302,8 @@ class LiveBytes(TorchDispatchMode):
         self._stay, self._counts = frozenset(self._known), True
         self._shapes = {shape for p in parameters for shape in (p.shape, p.shape[::-1])}
         self._factor = aim / samples
-        self.held = self.most = 0.0
+        self._large = large
+        self.held = self.most = self.held_large = self.most_large = 0.0
         self.recent = 0.0
         """As `most`, but the caller may reset it."""
 
@@ -323,12 +345,15 @@ class LiveBytes(TorchDispatchMode):
         key = memory._cdata
         if key in self._known:
             return
-        nbytes = memory.nbytes() * (1.0 if made.shape in self._shapes and made.ndim > 1 else self._factor)
+        fixed = made.shape in self._shapes and made.ndim > 1
+        nbytes = memory.nbytes() * (1.0 if fixed else self._factor)
+        nbytes, large = (0.0, nbytes) if fixed and nbytes >= self._large else (nbytes, 0.0)
         self._known.add(key)
-        self.held += nbytes
+        self.held, self.held_large = self.held + nbytes, self.held_large + large
+        self.most_large = max(self.most_large, self.held_large)
         self.most, self.recent = max(self.most, self.held), max(self.recent, self.held)
-        weakref.finalize(memory, self._gone, key, nbytes)
+        weakref.finalize(memory, self._gone, key, nbytes, large)
 
-    def _gone(self, key: int, nbytes: float) -> None:
+    def _gone(self, key: int, nbytes: float, large: float) -> None:
         self._known.discard(key)
-        self.held -= nbytes
+        self.held, self.held_large = self.held - nbytes, self.held_large - large

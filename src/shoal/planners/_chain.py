@@ -191,7 +191,7 @@ class Chain:
     def _kept(self, take: Take, held: _Activations, largest: Bytes, peak: Bytes) -> Kept[Bytes]:
         sums = (held.saved_sums, held.fixed_sums, self.sums["deferred_bytes"])
         saved, fixed, deferred, peak = map(self.padded, (*map(take, sums), peak))
-        return Kept(state=self._state(take), largest=largest, saved=saved, fixed=fixed, deferred=deferred, peak=peak)
+        return Kept(self._state(take), largest, saved, fixed, deferred, peak, self.problem.overhead.loading_bytes)
 
     def padded(self, activations: Any) -> Any:
         """Bytes of activations with the allocator's slack."""
@@ -206,7 +206,9 @@ class Chain:
             makes = (first <= value.maker) & (value.maker < end)
             reads = ~makes & np.any([(first <= reader) & (reader < end) for reader in value.readers], axis=0)
             if value.per_step:
-                copies += reads * value.fixed * (1 + 2 * value.gradient)
+                messages = self.problem.overhead.message_copies * value.gradient
+                copies += reads * value.fixed * (1 + 2 * value.gradient + messages)
+                copies += (makes & (value.readers[-1] >= end)) * value.fixed * messages
                 continue
             nbytes = value.nbytes(samples)
             inputs += reads * nbytes

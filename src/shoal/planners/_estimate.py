@@ -227,7 +227,8 @@ class Estimator:
                 keeps = occupancy(schedule, at, traffic.returning, count, team=bool(stage.others))
                 handed = traffic.inputs[at], traffic.borders[at]
                 most_held = most(part.kept, *handed, keeps, recompute=recompute, micro=micro, share=share)
-                held[stage.device] += float(most_held) - recompute * self.chain.padded(self.problem.forgotten_bytes)
+                forgotten = recompute * self.chain.padded(self.problem.forgotten_bytes)
+                held[stage.device] += max(float(most_held) - forgotten, part.kept.state + part.kept.loading)
             return held
         teams = tuple(stage.team for stage in stages)
         devices = Stages((stage.device for stage in stages), traffic.readers, traffic.returning, teams)

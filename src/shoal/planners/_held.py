@@ -31,6 +31,7 @@ class Kept(Generic[Bytes]):
         largest: of the gradient that is about to be added to a parameter's.
         fixed: saved by every micro-batch, whatever its samples.
         saved, deferred, peak: per sample; the latter while it is computed, forward or back. See `shoal.graph.Layer`.
+        loading: more than its state while its weights are loaded.
         by_block: what it holds instead with recomputing, if it checkpoints each block rather than itself as a whole.
     """
 
@@ -40,6 +41,7 @@ class Kept(Generic[Bytes]):
     fixed: Bytes
     deferred: Bytes
     peak: Bytes
+    loading: float = 0.0
     by_block: Kept[Bytes] | None = None
 
 
@@ -126,7 +128,7 @@ def most(
 
     found = [during + keeping(*pair, left) for pair in stages.computing]
     found += [keeping(*pair, share) for pair in stages.resting]
-    return always + reduce(np.maximum, found)
+    return np.maximum(always + reduce(np.maximum, found), kept.state + kept.loading)
 
 
 def most_by_order(
@@ -162,4 +164,4 @@ def most_by_order(
         if action.kind == "W":
             peak = max(peak, held + k.largest)
             held -= micro * k.deferred
-    return peak
+    return max(peak, sum(k.state for k in kept.values()) + max(k.loading for k in kept.values()))

@@ -1,30 +1,37 @@
-"""The memory that a worker needs in addition to its tensors.
+"""The memory that a worker needs in addition to the tensors of its model and its passes.
 
 The figures are constants, so that every host computes the same plan. ``benchmarks/plan_accuracy.py`` checks those of
-CPUs against real processes.
+CPUs against real processes; those of GPUs are assumptions.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+import torch
 from torch import nn
 
+from shoal import ingredients, mixing
+from shoal.cluster import Cluster
 from shoal.job import Job
+from shoal.tensors import is_given
 
 MINIATURE = 16_000_000
 """A model with fewer parameters is a scale model, often planned for devices of a few MB: only its tensors count."""
 
-TORCH_BYTES = 280e6
-"""Private memory of a worker process: Python, torch, Shoal and its message buffers."""
+TORCH_BYTES = 300e6
+"""Private memory of a worker process: Python, torch with the buffers of its kernels, Shoal and the data."""
 TRANSFORMERS_BYTES = 100e6
 """What transformers, peft and a tokenizer add."""
 CONTEXT_BYTES = 600e6
 """On a GPU: the CUDA context, loaded kernels and the workspaces of cuBLAS."""
 DRIVER_BYTES = 700e6
 """What the GPU's libraries add to a worker's main memory."""
-SLACK = 0.1
-"""Memory that an allocator holds but cannot reuse, as a fraction of the activations."""
+CPU_SLACK, GPU_SLACK = 0.6, 0.15
+"""Freed memory that an allocator keeps and cannot reuse, as a fraction of the activations. The C library's heap has a
+hole wherever a temporary lay between two saved tensors."""
+MESSAGE_COPIES = 2
+"""Of a tied weight that travels, at each end: the message that arrives, and the one of the step before."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,12 +40,22 @@ class Overhead:
     process_bytes: main memory of each worker.
     context_bytes, driver_bytes: for a worker on a GPU: on that device, and more in main memory.
     slack: allocator fragmentation, as a fraction of the activations.
+    reading_bytes: main memory for the largest tensor on its way to a GPU.
+    loading_bytes: for the largest tensor that is converted or quantised while it is loaded, as it was read.
+    message_copies: of a trained tied weight, on each device that sends or receives it.
+    evaluation_bytes, summing_bytes: per trainable element: of the mean model where replicas differ, and of the other
+        replicas' gradients, which may all arrive before they are added.
     """
 
     process_bytes: float = 0.0
     context_bytes: float = 0.0
     driver_bytes: float = 0.0
     slack: float = 0.0
+    reading_bytes: float = 0.0
+    loading_bytes: float = 0.0
+    message_copies: int = 0
+    evaluation_bytes: float = 0.0
+    summing_bytes: float = 0.0
 
     def on_device(self, kind: str) -> float:
         """Bytes of the memory of a device of this kind."""
@@ -47,14 +64,38 @@ class Overhead:
     @property
     def beside_gpu(self) -> float:
         """Bytes of main memory for a worker on a GPU."""
-        return self.process_bytes + self.driver_bytes
+        return self.process_bytes + self.driver_bytes + self.reading_bytes + self.loading_bytes
 
 
-def overhead_of(job: Job, model: nn.Module) -> Overhead:
+def is_miniature(model: nn.Module) -> bool:
+    return sum(p.numel() for p in model.parameters()) < MINIATURE
+
+
+def overhead_of(job: Job, cluster: Cluster, model: nn.Module) -> Overhead:
     """The overhead of the workers that train `model`."""
-    if sum(p.numel() for p in model.parameters()) < MINIATURE:
+    if is_miniature(model):
         return Overhead()
-    libraries = TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0
+    item = float(ingredients.DTYPES[job.run.precision].itemsize)
+    traits = [mixing.traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
     return Overhead(
-        process_bytes=TORCH_BYTES + libraries, context_bytes=CONTEXT_BYTES, driver_bytes=DRIVER_BYTES, slack=SLACK
+        process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0),
+        context_bytes=CONTEXT_BYTES,
+        driver_bytes=DRIVER_BYTES,
+        slack=CPU_SLACK if any(device.kind == "cpu" for device in cluster.devices) else GPU_SLACK,
+        reading_bytes=max(p.numel() * p.element_size() for p in model.parameters()),
+        loading_bytes=_loading_bytes(job, model),
+        message_copies=MESSAGE_COPIES,
+        evaluation_bytes=0.0 if all(each.replicas_equal and not each.asynchronous for each in traits) else item,
+        summing_bytes=item if any(each.agrees for each in traits) else 0.0,
     )
+
+
+def _loading_bytes(job: Job, model: nn.Module) -> float:
+    kind = job.model.adapt.frozen
+    if kind in ("published", "float32"):
+        return 0.0
+    saved = getattr(getattr(model, "config", None), "dtype", None)
+    item = saved.itemsize if isinstance(saved, torch.dtype) else 4
+    converted = (p for p in model.parameters() if is_given(p) and p.element_size() < item)
+    packed = 2 if kind == "nf4" else 1  # weights in a byte of codes
+    return max((item * p.numel() * (packed if p.element_size() == 1 else 1) for p in converted), default=0.0)

@@ -72,9 +72,11 @@ class _Step:
         }
 
     def _copies(self, device: str) -> float:
-        """Bytes of other devices' parameters that it holds."""
-        routes = list(zip(self.routes, self.traffic, strict=True))
-        return sum(max(each.copies[at] for route, each in routes if route[at] == device) for at in self.own[device])
+        """Bytes of other devices' parameters that it holds, and of their gradients that wait to be summed."""
+        routes, own = list(zip(self.routes, self.traffic, strict=True)), self.own[device]
+        pooled = [stage for at, stage in own.items() if any(route[at] != device for route in self.routes)]
+        summing = self.problem.overhead.summing_bytes * sum(map(self.parts.elements, pooled))
+        return summing + sum(max(each.copies[at] for route, each in routes if route[at] == device) for at in own)
 
     def _stay(self, device: str, held: Mapping[bool, float]) -> Stay:
         own, order = self.own[device], self.orders[device]

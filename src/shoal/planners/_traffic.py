@@ -36,7 +36,7 @@ class Traffic:
         to come back). On one device both are 0; minus infinity means that nothing comes back.
     inputs: stage → bytes that it is handed with a micro-batch, by its own device or by another.
     borders: stage → bytes that it is handed or hands out with a micro-batch and holds beside what autograd keeps.
-    copies: stage → bytes of other devices' parameters that it holds, with their gradients and what is added to them.
+    copies: stage → bytes of other devices' parameters that it holds, with their gradients and messages.
     local: do parts of the model learn by losses of their own? Then a stage waits for those alone that return something.
     """
 
@@ -124,7 +124,7 @@ class _Sorter:
             source, readers = place[value.maker], value.readers
             targets = {place[reader] for reader in readers} - {source}
             if targets:
-                self._send(value, source, sorted(targets))
+                self._send(value, source, sorted(targets), chain.problem.overhead.message_copies)
         there = self._hops(self.forward)
         back = self._hops(self.backward)
         return Traffic(
@@ -139,7 +139,7 @@ class _Sorter:
             local=bool(chain.graph.ends),
         )
 
-    def _send(self, value: Traveller, source: int, targets: Sequence[int]) -> None:
+    def _send(self, value: Traveller, source: int, targets: Sequence[int], messages: int) -> None:
         here, nbytes = self.stages[source].device, value.nbytes(self.micro)
         sending, returning = (self.once, self.back_once) if value.per_step else (self.forward, self.backward)
         reached = {here}
@@ -159,7 +159,9 @@ class _Sorter:
                 reached.add(there)
                 if value.gradient or not value.per_step:  # of a frozen parameter every reader has its own copy
                     sending[source, target] += self._coded(value, here, there, nbytes, back=False)
-                self.copies[target] += nbytes * (1 + 2 * value.gradient) * value.per_step
+                if value.per_step:
+                    self.copies[target] += nbytes * (1 + (2 + messages) * value.gradient)
+                    self.copies[source] += nbytes * messages * value.gradient
             if value.gradient and there != here:
                 returning[target, source] += self._coded(value, there, here, nbytes, back=True)
 

@@ -29,7 +29,7 @@ from shoal.planners._check import DoesNotFit, check, check_memory
 from shoal.planners._durations import Durations, durations, of_modules, whole
 from shoal.planners._estimate import Estimator
 from shoal.planners._memory import Memory
-from shoal.planners._overhead import overhead_of
+from shoal.planners._overhead import is_miniature, overhead_of
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Draft, Problem, Score, Took
 from shoal.planners._refusal import explained
@@ -100,13 +100,12 @@ class _Attempts:
         pose_it = partial(self._pose, job, cluster)
         seen, problem = ingredients.look(job, pose_it) if loaded is None else pose_it(loaded)
         self.loaded = replace(seen, most_flops=math.inf)
-        self._workers = {"sharded": sharded(job, seen.model), "overhead": overhead_of(job, seen.model)}
-        self._known = {(job.batch.micro, job.plan.recompute): replace(problem, **self._workers)}
+        self._known = {(job.batch.micro, job.plan.recompute): problem}
 
     def posed(self, job: Job) -> Problem:
         key = job.batch.micro, job.plan.recompute
         if key not in self._known:
-            self._known[key] = replace(self._pose(job, self._cluster, self.loaded)[1], **self._workers)
+            self._known[key] = self._pose(job, self._cluster, self.loaded)[1]
         return self._known[key]
 
     def first_to_fit(
@@ -273,15 +272,26 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
     Raises:
         UserError: that cannot be done.
     """
-    loaded, problem = ingredients.look(job, partial(_pose_cut, job, cluster))
-    return replace(problem, overhead=overhead_of(job, loaded.model))
+    return ingredients.look(job, partial(_pose_cut, job, cluster))[1]
 
 
 def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
     captured = ingredients.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
-    problem = pose(job, cluster, captured, loaded)
+    problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded.model)
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
+
+
+def _of_workers(job: Job, problem: Problem, model: nn.Module) -> Problem:
+    """`problem` with what real workers of `model` need in addition, and what they share out."""
+    overhead = overhead_of(job, problem.cluster, model)
+    return replace(
+        problem,
+        overhead=overhead,
+        sharded=sharded(job, model),
+        state_bytes_per_element=problem.state_bytes_per_element + overhead.evaluation_bytes,
+        arriving_bytes_per_element=max(problem.arriving_bytes_per_element, overhead.summing_bytes),
+    )
 
 
 def _largest_id(loaded: Ingredients) -> int:
@@ -302,6 +312,7 @@ def _pose_whole(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingred
     spared = elsewhere(loaded.model, len(cluster.peers)) if _says(job, "spreads") else 0
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
     problem = _problem(job, cluster, graph, servers=servers, durations=took)
+    problem = _of_workers(job, problem, loaded.model)
     if job.plan.recompute:
         problem = replace(problem, forgotten_bytes=_forgotten(job, cluster, loaded, seen.pass_bytes))
     if job.memory.name in (AUTO, "resident"):
@@ -326,6 +337,7 @@ def _profiled(job: Job, cluster: Cluster, loaded: Ingredients, **how: bool) -> c
         precision=torch.autocast("cpu", torch.bfloat16, enabled=job.run.precision == "bfloat16"),
         most_flops=loaded.most_flops,
         largest=_largest_id(loaded),
+        large_apart=not is_miniature(loaded.model),
         shorten=job.model.pretrained is not None,
         **how,
     )
