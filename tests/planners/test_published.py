@@ -126,6 +126,12 @@ def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, m
     assert json.loads((job.base / "profile.json").read_text())["entries"][0]["host"] == host_name()
 
 
+def test_the_last_stage_keeps_no_logits(load: Load) -> None:
+    """Planning and stages watch the head with hooks, which must not turn the chunked loss off."""
+    head = planning.problem_of(load(LORA, "plan.name=even"), pair()).graph.layers[-1]
+    assert head.saved_bytes < SEQUENCE * VOCAB
+
+
 def test_phases_are_named(load: Load) -> None:
     phases = list[str]()
     planning.fit(load(LORA, "plan.name=metainf"), pair(), progress=phases.append)

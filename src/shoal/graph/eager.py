@@ -135,6 +135,7 @@ class Runner:
                 if not depth and path in span.cuts:
                     seed(f"{path} {calls[path]} done")
 
+            leave.shoal_passive = True  # type: ignore[attr-defined]
             return enter, leave
 
         with ExitStack() as stack, ExitStack() as skipping:

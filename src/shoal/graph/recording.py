@@ -169,6 +169,8 @@ class Recording(FlopCount):
         if not self._calls:
             self.visible.update(self.numbers(x for x in tree_leaves(output) if isinstance(x, Tensor)))
 
+    _leave.shoal_passive = True  # type: ignore[attr-defined]
+
     def _save(self, tensor: Tensor) -> Tensor:
         for number in self.numbers([tensor]):
             if number not in self._lasting and not self._backward:

@@ -40,7 +40,7 @@ def install(model: nn.Module) -> None:
 def deferring(model: nn.Module) -> Iterator[None]:
     """Meanwhile the head of `model`, if `install` has taken it, returns `Logits` in place of a tensor."""
     head = None if torch.compiler.is_exporting() else _head_of(model)
-    if not isinstance(head, _Deferring) or head._forward_hooks or model._forward_hooks or head._backward_hooks:
+    if not isinstance(head, _Deferring) or _is_read(head) or model._forward_hooks or head._backward_hooks:
         yield
         return
     before, head.shoal_deferring = head.shoal_deferring, True  # a local loss calls the loss within the loss
@@ -48,6 +48,11 @@ def deferring(model: nn.Module) -> Iterator[None]:
         yield
     finally:
         head.shoal_deferring = before
+
+
+def _is_read(head: nn.Module) -> bool:
+    """By a hook. Those with which stages and the planner follow the calls of layers do not look at the logits."""
+    return any(not getattr(hook, "shoal_passive", False) for hook in head._forward_hooks.values())
 
 
 def _head_of(model: Any) -> Any:
