@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from shoal import job as jobs
+from shoal import schema
 from shoal.job import Job
-from shoal.job.stored import load_stored, resumed
+from shoal.job.stored import KEPT, load_stored, resumed
 
 LORA = 'model.adapt.name="lora"'
 CHOSEN = (LORA, "model.adapt.frozen=nf4", "batch.micro=2", "plan.recompute=true", "run.precision=bfloat16")
@@ -51,3 +52,9 @@ def test_a_codec_is_kept_with_its_options_or_not_at_all(
 
 def test_a_job_without_an_adapter_gets_no_adapter_settings(tmp_path: Path) -> None:
     assert not resume(tmp_path, (), ()).model.adapt.model_fields_set
+
+
+@pytest.mark.parametrize("key", KEPT)
+def test_a_kept_key_exists_and_is_documented(key: str) -> None:
+    assert schema.field_at(Job, tuple(key.split(".")))
+    assert f"`{key}`" in (Path(__file__).parents[2] / "docs/formats.md").read_text()

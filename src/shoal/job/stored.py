@@ -13,7 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from shoal import schema
 from shoal.errors import UserError
 from shoal.files import Source
 from shoal.job.job import Job, from_source
@@ -46,7 +45,7 @@ def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
         implied["data.encoding"] = "bytes"  # versions without data.pack did not decode text
     for key, value in implied.items():
         path = tuple(key.split("."))
-        if schema.field_at(Job, path) and isinstance(source.value(path[:-1]), dict) and source.value(path) is None:
+        if isinstance(source.value(path[:-1]), dict) and source.value(path) is None:
             source = _with(source, {path: value})
     return dict(source.raw)
 
