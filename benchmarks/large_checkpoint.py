@@ -43,6 +43,7 @@ model = {{ pretrained = "llama", adapt = {{ name = "lora", frozen = "nf4" }} }}
 data = {{ source = "files", files = ["text.txt"], sequence = {sequence}, held_out = 0.0 }}
 batch = {{ size = 1, micro = 1 }}
 plan.name = "even"
+compress.name = "none"
 run = {{ steps = 1, log_every = 1, threads = 1, sample = 0 }}
 """
 
