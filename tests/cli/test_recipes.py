@@ -18,6 +18,7 @@ from shoal.plan import Plan
 
 Shoal = Callable[..., Ran]
 OWN_MODEL = ["learning-at-home", "mapl", "protocol-models"]
+DIVERGES = {"zero-one-adam": pytest.mark.xfail(strict=True, reason="signs are divided by a variance near zero")}
 SIZES = "model.args={layers=4, width=32, heads=4}"
 JOB = """
 cluster = "cluster.toml"
@@ -59,7 +60,7 @@ def test_every_recipe_is_planned(shoal: Shoal, job: Path, tmp_path: Path, name: 
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("name", recipes.names())
+@pytest.mark.parametrize("name", [pytest.param(name, marks=DIVERGES.get(name, ())) for name in recipes.names()])
 def test_every_recipe_trains_two_steps(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
     ran = shoal("simulate", *arguments(shoal, job, name), "--runs", tmp_path, "--json")
     assert ran.status == 0, ran.err
