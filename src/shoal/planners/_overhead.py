@@ -27,9 +27,9 @@ CONTEXT_BYTES = 600e6
 """On a GPU: the CUDA context, loaded kernels and the workspaces of cuBLAS."""
 DRIVER_BYTES = 700e6
 """What the GPU's libraries add to a worker's main memory."""
-CPU_SLACK, GPU_SLACK = 0.6, 0.15
+CPU_SLACK, GPU_SLACK = 0.4, 0.15
 """Freed memory that an allocator keeps and cannot reuse, as a fraction of the activations. The C library's heap has a
-hole wherever a temporary lay between two saved tensors."""
+hole wherever a temporary lay between two saved tensors; a worker returns what exceeds this to the system."""
 MESSAGE_COPIES = 2
 """Of a tied weight that travels, at each end: the message that arrives, and the one of the step before."""
 
