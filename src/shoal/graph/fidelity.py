@@ -44,7 +44,7 @@ def deviation(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> Deviat
             if now is not value and (isinstance(value, Tensor) or now != value):
                 return Deviation(f"assigns {name} in its forward pass")
         norms = any(isinstance(module, _NormBase) for module in model.modules())
-        with _Calls() as evaluating, torch.no_grad():
+        with _Calls() as evaluating, torch.enable_grad():  # as before, since fused losses look at that
             total_and_weight(loss, model.eval(), batch, gradient=False)
     differing = (training.calls - evaluating.calls) + (evaluating.calls - training.calls)
     names = sorted(name for name in differing if not (norms and name == "add_"))  # they count their batches
