@@ -71,8 +71,12 @@ format: $(READY) ## let ruff mend what it can
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-bench: $(READY) ## measure; prints ratios of things measured side by side
-	@for script in benchmarks/*.py; do echo "== $$script"; $(BIN)/python $$script || exit 1; done
+ON_RECORDS := $(addprefix benchmarks/,capped_stages.py lean_step.py plan_accuracy.py slow_link_pipeline.py)
+
+bench: $(READY) ## measure; prints ratios of things measured side by side. DATA=records.jsonl adds those of published models
+	@for script in $(filter-out benchmarks/_% $(ON_RECORDS),$(wildcard benchmarks/*.py)); do \
+		echo "== $$script"; $(BIN)/python $$script || exit 1; done
+	@for script in $(if $(DATA),$(ON_RECORDS)); do echo "== $$script"; $(BIN)/python $$script "$(DATA)" || exit 1; done
 
 clean: ## forget the virtual environment and caches
 	rm -rf $(VENV) .pytest_cache .ruff_cache .hypothesis .import_linter_cache

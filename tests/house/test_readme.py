@@ -26,6 +26,8 @@ ELSEWHERE = {
     "pip install FOLDER": "the environment of this very run has it installed",
     "source .venv/bin/activate": "tests start the same program by its module",
     "shoal host my-job/job.toml": "waits for friends; tests/cli/test_joining.py has some",
+    "shoal train": "only the command's name",
+    "shoal host": "only the command's name",
     "shoal doctor": "ends with 1 where something is wrong; tests/cli runs it",
     "torchrun --nnodes 2 … -m shoal train job.toml": "tests/cli runs it with one machine",
 }
