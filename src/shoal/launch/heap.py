@@ -8,6 +8,7 @@ third. Instead, the holes are returned to the system whenever the process nears 
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -19,6 +20,8 @@ MARGIN_BYTES = 40e6
 """Trimming begins this far below the budget."""
 GROWTH_BYTES = 12e6
 """Between two trims, so that a process whose tensors fill the budget does not trim all the time."""
+RESERVED_BYTES = 220e6
+"""Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
 POLL_S = 0.01
 _STATM = Path("/proc/self/statm")
 _MMAP_THRESHOLD, _MAPPED_BYTES = -3, 128 * 1024
@@ -31,7 +34,7 @@ def within(budget_bytes: float) -> Iterator[None]:
     if libc is None or budget_bytes <= private_bytes():
         yield
         return
-    if _address_space_is_limited():  # holes count against such a limit even when they are not resident
+    if usable_bytes() < math.inf:  # holes count against such a limit even when they are not resident
         libc.mallopt(_MMAP_THRESHOLD, _MAPPED_BYTES)
     over = threading.Event()
     watch = (budget_bytes - MARGIN_BYTES, lambda: libc.malloc_trim(0), over)
@@ -65,9 +68,9 @@ def _glibc() -> Any:
     return libc if hasattr(libc, "malloc_trim") else None
 
 
-def _address_space_is_limited() -> bool:
+def usable_bytes() -> float:
+    """The resident memory that a worker with a published model can have under ``ulimit -d``; infinite without a limit."""
     import resource  # not on Windows
 
-    return any(
-        resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)
-    )
+    limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
+    return math.inf if limit == resource.RLIM_INFINITY else max(1.0, limit - RESERVED_BYTES)

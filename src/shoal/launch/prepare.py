@@ -19,12 +19,14 @@ from shoal.errors import Notice, UserError
 from shoal.files import write_whole
 from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
+from shoal.launch import heap
 from shoal.launch.devices import check_devices
 from shoal.launch.precision import with_precision
 from shoal.launch.seats import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.plan import Plan
 from shoal.planners import planning
 from shoal.state.checkpoint import committed
+from shoal.text import size
 from shoal.worker import RunFolder
 from shoal.worker.saving import refuse_to_resume
 
@@ -120,6 +122,7 @@ def prepare(
     job = with_threads(asked, taken)
     if world in ("processes", "lab"):  # the devices of a simulation, and of those who will join, are unknown
         job = with_precision(job, cluster, taken)
+        cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
     job = settle(job, cluster)
     fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
     job, plan = fitted.job, fitted.plan
@@ -251,6 +254,16 @@ def here(names: Sequence[str]) -> Cluster:
     """Workers of this machine, called by these names."""
     found = cluster_for(on_this_machine(len(names)))
     return replace(found, devices=tuple(replace(d, name=name) for d, name in zip(found.devices, names, strict=True)))
+
+
+def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
+    """`cluster`, whose CPU devices have no more memory than a process here may use."""
+    short = [device for device in cluster.devices if device.kind == "cpu" and device.memory_bytes > usable_bytes]
+    if not short:
+        return cluster
+    warnings.warn(f"ulimit -d leaves each worker {size(usable_bytes)}: planning for that", Notice, stacklevel=2)
+    devices = tuple(replace(d, memory_bytes=usable_bytes) if d in short else d for d in cluster.devices)
+    return replace(cluster, devices=devices)
 
 
 def with_threads(job: Job, seats: Sequence[Seat]) -> Job:
