@@ -15,7 +15,10 @@ from shoal import cluster as clusters
 from shoal import costs, ingredients, placeholders
 from shoal import job as jobs
 from shoal.data.tokenizer import save_bytes
-from shoal.graph import weightless
+from shoal.graph import OpGraph, boundaries, weightless
+from shoal.graph.deep import traced_quickly
+from shoal.graph.layers import repeated
+from shoal.graph.modules import module_graph
 from shoal.job import Job
 from shoal.plan import Plan
 from shoal.planners import planning
@@ -93,6 +96,23 @@ def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...]
     short, whole = ingredients.look(load(*settings), both)
     assert short.pass_bytes == pytest.approx(whole.pass_bytes, rel=0.01)
     assert replace(short, pass_bytes=0.0) == replace(whole, pass_bytes=0.0)
+
+
+@pytest.mark.parametrize("settings", [(LORA,), ()])
+def test_three_blocks_tell_the_graph_of_all(load: Load, settings: tuple[str, ...]) -> None:
+    def both(loaded: ingredients.Ingredients) -> list[OpGraph]:
+        lengths = list[int]()
+
+        def trace() -> boundaries.Traced:
+            lengths.append(len(repeated(loaded.model)))
+            return boundaries.trace(loaded.model, loaded.loss, loaded.corpus.train.batch([0, 1]))
+
+        found = [module_graph(traced, loaded.model).graph for traced in (traced_quickly(loaded.model, trace), trace())]
+        assert lengths == [3, LAYERS]
+        return found
+
+    short, whole = ingredients.look(load(*settings), both)
+    assert (short.ops, short.cuts) == (whole.ops, whole.cuts)
 
 
 def test_timing_reads_two_blocks_and_tells_all(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Literal
 
 from torch import Tensor, nn
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from shoal.errors import Notice, UserError
 from shoal.graph import boundaries, weightless
 from shoal.graph.capture import Captured, capture
+from shoal.graph.deep import traced_quickly
 from shoal.graph.fidelity import Deviation, deviation
 from shoal.graph.loss import Loss
 from shoal.graph.modules import ModuleGraph, module_graph
@@ -51,7 +53,8 @@ def graph_of(
         return capture(model, loss, like, autocast=autocast, in_a_row=in_a_row)
     traced = None
     if prefer != "only operators":
-        traced = boundaries.trace(model, loss, batch, autocast=autocast, most_flops=most_flops)
+        trace = partial(boundaries.trace, model, loss, batch, autocast=autocast, most_flops=most_flops)
+        traced = traced_quickly(model, trace)
     modules = None if traced is None else module_graph(traced, model)
     if modules is not None and len(modules.graph.layers) < 2:
         modules = None
