@@ -206,9 +206,9 @@ class Chain:
             makes = (first <= value.maker) & (value.maker < end)
             reads = ~makes & np.any([(first <= reader) & (reader < end) for reader in value.readers], axis=0)
             if value.per_step:
-                messages = self.problem.overhead.message_copies * value.gradient
-                copies += reads * value.fixed * (1 + 2 * value.gradient + messages)
-                copies += (makes & (value.readers[-1] >= end)) * value.fixed * messages
+                overhead = self.problem.overhead
+                copies += reads * value.fixed * (overhead.borrowed_copies if value.gradient else 1)
+                copies += (makes & (value.readers[-1] >= end)) * value.fixed * overhead.message_copies * value.gradient
                 continue
             nbytes = value.nbytes(samples)
             inputs += reads * nbytes

@@ -31,7 +31,8 @@ CPU_SLACK, GPU_SLACK = 0.4, 0.15
 """Freed memory that an allocator keeps and cannot reuse, as a fraction of the activations. The C library's heap has a
 hole wherever a temporary lay between two saved tensors; a worker returns what exceeds this to the system."""
 MESSAGE_COPIES = 2
-"""Of a tied weight that travels, at each end: the message that arrives, and the one of the step before."""
+"""Of a tied weight that travels, at its owner: the gradient that arrives, and that of the step before. A borrower has
+one fewer, since it computes with the message itself."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +43,7 @@ class Overhead:
     slack: allocator fragmentation, as a fraction of the activations.
     reading_bytes: main memory for the largest tensor on its way to a GPU.
     loading_bytes: for the largest tensor that is converted or quantised while it is loaded, as it was read.
-    message_copies: of a trained tied weight, on each device that sends or receives it.
+    message_copies: of a trained tied weight, on the device that owns it.
     evaluation_bytes, summing_bytes: per trainable element: of the mean model where replicas differ, and of the other
         replicas' gradients, which may all arrive before they are added.
     """
@@ -56,6 +57,11 @@ class Overhead:
     message_copies: int = 0
     evaluation_bytes: float = 0.0
     summing_bytes: float = 0.0
+
+    @property
+    def borrowed_copies(self) -> int:
+        """Of a trained tied weight on a device that borrows it: value, gradient, what is added to that, messages."""
+        return 3 + max(0, self.message_copies - 1)
 
     def on_device(self, kind: str) -> float:
         """Bytes of the memory of a device of this kind."""

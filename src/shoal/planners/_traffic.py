@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from shoal.planners._chain import Chain, Traveller
+from shoal.planners._overhead import Overhead
 from shoal.planners._protocol import Coded, Link, Stage
 from shoal.planners._wires import Way, Wires
 from shoal.schedule._stages import After
@@ -124,7 +125,7 @@ class _Sorter:
             source, readers = place[value.maker], value.readers
             targets = {place[reader] for reader in readers} - {source}
             if targets:
-                self._send(value, source, sorted(targets), chain.problem.overhead.message_copies)
+                self._send(value, source, sorted(targets), chain.problem.overhead)
         there = self._hops(self.forward)
         back = self._hops(self.backward)
         return Traffic(
@@ -139,7 +140,7 @@ class _Sorter:
             local=bool(chain.graph.ends),
         )
 
-    def _send(self, value: Traveller, source: int, targets: Sequence[int], messages: int) -> None:
+    def _send(self, value: Traveller, source: int, targets: Sequence[int], overhead: Overhead) -> None:
         here, nbytes = self.stages[source].device, value.nbytes(self.micro)
         sending, returning = (self.once, self.back_once) if value.per_step else (self.forward, self.backward)
         reached = {here}
@@ -160,8 +161,8 @@ class _Sorter:
                 if value.gradient or not value.per_step:  # of a frozen parameter every reader has its own copy
                     sending[source, target] += self._coded(value, here, there, nbytes, back=False)
                 if value.per_step:
-                    self.copies[target] += nbytes * (1 + (2 + messages) * value.gradient)
-                    self.copies[source] += nbytes * messages * value.gradient
+                    self.copies[target] += nbytes * (overhead.borrowed_copies if value.gradient else 1)
+                    self.copies[source] += nbytes * overhead.message_copies * value.gradient
             if value.gradient and there != here:
                 returning[target, source] += self._coded(value, there, here, nbytes, back=True)
 
