@@ -76,7 +76,7 @@ class Work(Passes):
     timed: Passes | None = None
     recomputed: float = 1.0
 
-    def cost(self, kind: str, samples: float, recompute: bool = False) -> tuple[float, float]:
+    def cost(self, kind: str, samples: float, recompute: float = False) -> tuple[float, float]:
         """Where the device does not reach its speed, it takes as long as for more."""
         passes, efficiency = (self, self.efficiency) if self.timed is None else (self.timed, 1.0)
         flops, touched = Passes.cost(passes, kind, samples, recompute * self.recomputed)

@@ -128,7 +128,7 @@ def most(
 
     found = [during + keeping(*pair, left) for pair in stages.computing]
     found += [keeping(*pair, share) for pair in stages.resting]
-    return np.maximum(always + reduce(np.maximum, found), kept.state + kept.loading)
+    return reduce(np.maximum, [always + reduce(np.maximum, found), kept.state + kept.loading])
 
 
 def most_by_order(
