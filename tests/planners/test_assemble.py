@@ -34,6 +34,7 @@ def test_segments_hold_their_operators_and_work() -> None:
         "state_bytes": 144.0,
         "efficiency": 0.5,
         "timed": None,
+        "recomputed": 1.0,
     }
 
 
