@@ -69,7 +69,7 @@ def _glibc() -> Any:
 
 
 def usable_bytes() -> float:
-    """The resident memory that a worker with a published model can have under ``ulimit -d``; infinite without a limit."""
+    """The resident memory that a worker with a published model can have under ``ulimit -d``, if that is set."""
     import resource  # not on Windows
 
     limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
