@@ -218,7 +218,7 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
             del vars(made)["forward"]
         return made
 
-    with _disable_current_modes(), torch.no_grad(), torch._C.DisableTorchFunction():
+    with _disable_current_modes(), torch.no_grad():
         copy = copied()
         with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
             return run()
