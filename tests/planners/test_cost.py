@@ -73,7 +73,7 @@ def picture(work: Work, codec: str = "none", *, recompute: bool = False, **value
         micro=1,
         codecs={} if codec == "none" else {"d00>d01": codec, "d01>d00": codec},
     )
-    return [line for line in plan_lines(plan, machines()) if ">" in line]
+    return [line for line in plan_lines(plan, machines()) if ">" in line and not line.startswith("lossy")]
 
 
 def test_the_picture_is_of_what_the_worker_does() -> None:
