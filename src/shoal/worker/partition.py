@@ -34,6 +34,8 @@ def partition(
     trained = {piece.name for spec in specs for piece in spec.slices}
     spans = [segment.span for segment in mine if segment.span is not None]
     if spans:
+        if loading.model_digest(whole.model) != plan.model_digest:
+            raise UserError("the model is not the one that was planned", mend="make the plan from this model")
         parameters = trained.union(*(span.parameters for span in spans))
         keep_only(whole.model, parameters, {name for span in spans for name in span.buffers}, device)
         return whole, None
