@@ -29,7 +29,8 @@ async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: boo
         own: replicas do not agree, so each route evaluates its own model on all batches.
     """
     results: list[tuple[Number, Number]] = []
-    send, lent = Sending(pipeline.world, None), dict[str, Tensor]()
+    send = Sending(pipeline.world, None)
+    lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
     for k, samples in enumerate(batches(pipeline, own=own)):
         result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
         results += [] if result is None else [result]
