@@ -67,5 +67,7 @@ def test_a_run_whose_mixing_is_open_says_how_far_the_choice_is(
         "1/3 direct-all-reduce",
         "2/3 gossip on ring",
         "planning the run",
+        "planning: measuring the model's layers",
+        "planning micro-batches of 2",
     ]
     assert ["is fastest, " in line for line in told[2:5]] == [False, True, True]
