@@ -324,6 +324,8 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         name, steps, _ = read(message)
         if name not in self._by_name:
             raise BadMessage(message.source, message.tag.step, f"{ROUND}: of {name!r}, which I do not hold")
+        if message.source not in self._by_name[name].owners.peers:  # closed by a former member, among other peers
+            return
         own = self._own[self._by_name[name].key]
         own.rounds[message.tag.step], own.until = message, max(own.until, steps)
         self._front.hear(steps, self.world.now())
