@@ -47,6 +47,8 @@ def test_all_that_shoal_ships_is_known() -> None:
         "attach",
         "detach",
         "orthonormal",
+        "no_weights",
+        "sources_in",
     }
     assert {name for name in found if name.partition(":")[2] not in helpers} == HARMLESS
 
