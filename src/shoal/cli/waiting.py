@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 PATIENCE_S = 2.0
 """What takes less needs no progress."""
 
-QUIET_S = 4.0
+QUIET_S = 3.0
 """The longest that a log hears nothing."""
 
 NOW_OR_NEVER = """\
