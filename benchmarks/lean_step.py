@@ -119,10 +119,10 @@ def with_peft(s: Setting) -> None:
 
 
 def with_trl(s: Setting) -> None:
-    import datasets
+    import datasets  # pyright: ignore[reportMissingImports]
     import peft
     import transformers
-    import trl
+    import trl  # pyright: ignore[reportMissingImports]
 
     class Steps(transformers.TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **named: Any) -> None:
