@@ -37,7 +37,7 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 	echo "make $@ took $$took s; its budget on two cores is $(2) s"; \
 	[ $$took -le $(2) ] || echo "Over budget: ARGS=--durations=20 lists the slowest tests"; exit $$status
 
-test: $(READY) ## lint, types, unit and simulated tests, a few real runs (under five minutes on two cores)
+test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
 
 test-system: $(READY) ## whole runs, real processes and networks, published models; CI runs it after make test
