@@ -1,0 +1,49 @@
+"""How a worker gets the pretrained weights of its stages onto its disk. The launcher supplies the implementation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Protocol
+
+from shoal.errors import ShoalError
+
+
+class WeightsUnavailable(ShoalError):
+    """No connected member has some of the weights, and the Hub does not provide them. A later fetch may succeed."""
+
+
+class Weights(Protocol):
+    """`parameters` are names of parameters of the job's skeleton. Adapters and unknown names cost nothing."""
+
+    def missing_bytes(self, parameters: Collection[str]) -> int:
+        """What `fetch` would still download. Does not use the network."""
+        ...
+
+    async def fetch(self, parameters: Collection[str], progress: Callable[[int, int], None]) -> None:
+        """Download what is missing. It may be cancelled; what has arrived is kept.
+
+        Args:
+            progress: called with the bytes downloaded so far and the total.
+
+        Raises:
+            WeightsUnavailable: no source has some of them; the message names them.
+            UserError: the disk is too small.
+        """
+        ...
+
+    def prefetch(self, parameters: Collection[str]) -> None:
+        """Download these in the background while no `fetch` is running. Replaces the previous request."""
+        ...
+
+
+class LocalWeights:
+    """All weights are already on this machine, or the model has none."""
+
+    def missing_bytes(self, parameters: Collection[str]) -> int:
+        return 0
+
+    async def fetch(self, parameters: Collection[str], progress: Callable[[int, int], None]) -> None:
+        return None
+
+    def prefetch(self, parameters: Collection[str]) -> None:
+        return None
