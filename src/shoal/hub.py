@@ -11,13 +11,15 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from functools import cache, partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from shoal import pieces
 from shoal.errors import Notice, UserError
 
 CONFIG_FILES = ("generation_config.json", "preprocessor_config.json", "config.json")
@@ -53,7 +55,7 @@ def weight_files(folder: Path) -> list[Path]:
         ValueError: the list of shards is malformed.
     """
     for name in WEIGHT_FILES:
-        if (folder / name).is_file():
+        if pieces.exists(folder / name):
             return [folder / name]
         if (listed := folder / f"{name}.index.json").is_file():
             return [folder / shard for shard in _shards(listed)]
@@ -61,7 +63,7 @@ def weight_files(folder: Path) -> list[Path]:
 
 
 def has_weights(folder: Path) -> bool:
-    """Whether all weight files are in `folder`."""
+    """Whether all weight files are in `folder`, and whole."""
     try:
         files = weight_files(folder)
     except ValueError:
@@ -110,6 +112,48 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
 
 
 _resolved: dict[tuple[str, str | None, str], str] = {}
+
+
+class Unavailable(Exception):
+    """The Hub does not provide a file; the message says why."""
+
+
+def cached_file(name: str, commit: str, file: str) -> Path | None:
+    """Where the Hugging Face cache has this file of a repository. Does not use the network."""
+    try:
+        found = _library().try_to_load_from_cache(name, file, revision=commit)
+    except (UserError, ValueError):
+        return None
+    return Path(found) if isinstance(found, str) else None
+
+
+def read_range(name: str, commit: str, file: str, start: int, stop: int, chunk: int) -> Iterator[bytes]:
+    """Bytes `start` to `stop` of a repository's file, `chunk` at a time.
+
+    Raises:
+        Unavailable: the Hub refuses, is silent for `ANSWER_S`, or offline mode is on.
+    """
+    try:
+        hub = _library()
+    except UserError as error:
+        raise Unavailable("huggingface_hub is not installed") from error
+    if hub.constants.HF_HUB_OFFLINE:
+        raise Unavailable("HF_HUB_OFFLINE forbids a download from the Hub")
+    try:
+        headers = {**hub.utils.build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
+        url = hub.hf_hub_url(name, file, revision=commit)
+        with hub.get_session().stream("GET", url, headers=headers, timeout=ANSWER_S) as response:
+            hub.utils.hf_raise_for_status(response)
+            if response.status_code != HTTPStatus.PARTIAL_CONTENT and start:
+                raise ConnectionError("it ignores byte ranges")
+            for content in response.iter_bytes(chunk):
+                yield content
+                if (start := start + len(content)) >= stop:
+                    return
+        raise ConnectionError("its answer ends early")
+    except (OSError, ValueError, hub.errors.HTTPError) as error:
+        said = _Repository(name, commit, "").explain(error)
+        raise Unavailable(f"the Hub does not provide {name}: {said.problem}; {said.mend}") from error
 
 
 @dataclass(frozen=True, slots=True)

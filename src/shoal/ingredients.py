@@ -30,6 +30,7 @@ from shoal.job.model import PRETRAINED
 from shoal.models import hugging_face, lean, local, lora, weight_files
 from shoal.models.compact import compact
 from shoal.models.losses import masked_token
+from shoal.models.partial import if_partial
 from shoal.models.trained import digests
 from shoal.tensors import is_dense, pieces, plain
 
@@ -335,6 +336,8 @@ def checkpoint_digest(job: Job) -> str:
     if not _has_placeholders(job):
         return ""
     folder = published.model_folder(job)
+    if (known := if_partial(folder)) is not None:
+        return known.checkpoint
     if not (sources := hugging_face.sources_in(folder)):
         raise hugging_face.no_weights(folder)
     return weight_files.digest(sources)

@@ -57,12 +57,24 @@ def note_stored(parameter: Tensor, dtype: torch.dtype, read: Read) -> None:
     parameter.shoal_stored = (dtype, read)  # type: ignore[attr-defined]
 
 
+def note_sources(parameter: Tensor, found: Sequence[object]) -> None:
+    """Record which stored tensors a placeholder is computed from."""
+    parameter.shoal_sources = found  # type: ignore[attr-defined]
+
+
+def sources(parameter: Tensor) -> Sequence[object]:
+    return getattr(parameter, "shoal_sources", ())
+
+
 def narrow(model: nn.Module) -> None:
     """Give the frozen placeholders of `model` the dtype of their files; see `note_stored`."""
 
     def narrowed(old: nn.Parameter) -> nn.Parameter:
         stored = getattr(old, "shoal_stored", None)
-        return placeholder(old.shape, *stored) if stored is not None and is_given(old) else old
+        if stored is None or not is_given(old):
+            return old
+        note_sources(new := placeholder(old.shape, *stored), sources(old))
+        return new
 
     replace(model, narrowed)
 

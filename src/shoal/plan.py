@@ -442,6 +442,16 @@ class Plan:
     def peers(self) -> tuple[str, ...]:
         return tuple(sorted(self._route_by_device))
 
+    def with_memory_settings(self, micro: int = 0, like: Segment | None = None) -> Plan:
+        """A plan of whole models with this micro-batch size, and checkpointing and offloading as in `like`; by default
+        without any. Each member of an open run may choose these for itself. Any other plan is returned as it is."""
+        if any(segment.ops for route in self.routes for segment in route.segments):
+            return self
+        like = like or Segment(name="", device="")
+        own = {"recompute": like.recompute, "memory": like.memory, "pages": like.pages}
+        routes = tuple(replace(r, segments=tuple(replace(s, **own) for s in r.segments)) for r in self.routes)
+        return replace(self, routes=routes, micro=micro)
+
     def digest(self) -> str:
         """Peers that were handed different plans must find out before the first exchange. What was measured of memory
         may differ."""

@@ -191,6 +191,7 @@ def join(
             label=label,
             home=Path.cwd(),
             allowed=allow or (),
+            workers=workers,
             progress=lambda done, of, what: tell(0, 0, _coming(done, of, what)),
         )
         brought = replace(brought, came_with=came_with or brought.came_with)

@@ -40,6 +40,12 @@ def tokenizer(job: Job) -> str:
     return str(hub.snapshot(name, model_folder(job).name if own else None, "tokenizer", key="data.tokenizer"))
 
 
+def origin(job: Job) -> tuple[str, str | None] | None:
+    """The name and revision on the Hub of ``model.pretrained``, if the job names it so."""
+    name = job.model.pretrained
+    return (name, job.model.revision) if name is not None and hub.is_name(name, job.base) else None
+
+
 def pinned(job: Job, *, weights: bool) -> Job:
     """`job` with the commit of its model on the Hub, whose files are then in the cache. See `model_folder`."""
     if job.model.pretrained is None or not hub.is_name(job.model.pretrained, job.base):

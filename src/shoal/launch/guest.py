@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from shoal.errors import UserError
 from shoal.launch.luggage import Progress, Taken, take
@@ -75,14 +76,14 @@ class Guest:
         """Whom this guest has heard of."""
         return tuple(Contact(peer=peer, address=address) for peer, address in self._lobby.addresses.items())
 
-    async def take(self, home: Path, allowed: Collection[str], progress: Progress) -> Brought:
+    async def take(self, home: Path, allowed: Collection[str], progress: Progress, **more: Any) -> Brought:
         """Take over what there is from whoever trains. Arguments and errors as of `shoal.launch.luggage.take`."""
         sources = self._lobby.porter.sources
         await self._wait(lambda: self._door.catalogue is not None and bool(sources))
         assert self._door.catalogue is not None
         host = min(sources)
         taken = await take(
-            self._lobby.porter, self._door.catalogue, host, allowed=allowed, home=home, progress=progress
+            self._lobby.porter, self._door.catalogue, host, allowed=allowed, home=home, progress=progress, **more
         )
         came_with = self._invitation.admits.name
         return Brought(charter=self.charter, came_with=came_with, contacts=self.contacts, taken=taken)

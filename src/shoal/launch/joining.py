@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
+from shoal.launch.fitting import fitted
 from shoal.launch.guest import Brought, Guest, relays_of
 from shoal.launch.hosting import names_here
 from shoal.launch.luggage import Progress, keep
@@ -21,12 +23,21 @@ from shoal.peering.invitation import Invitation
 from shoal.worker import RunFolder
 
 
-def bring(invitation: Invitation, *, label: str, home: Path, allowed: Collection[str], progress: Progress) -> Brought:
+def bring(
+    invitation: Invitation,
+    *,
+    label: str,
+    home: Path,
+    allowed: Collection[str],
+    progress: Progress,
+    workers: int | None = None,
+) -> Brought:
     """Be a guest, and take over what there is. Arguments and errors as of `Guest` and its `take`."""
 
     async def go() -> Brought:
         async with Guest(invitation, label) as guest:
-            return await guest.take(home, allowed, progress)
+            fit = partial(fitted, cluster=here(names_here(guest.charter, label, workers)))
+            return await guest.take(home, allowed, progress, fit=fit)
 
     return asyncio.run(go())
 
@@ -45,7 +56,7 @@ def move_in(brought: Brought, *, label: str, workers: int | None, runs: Path, re
     )
     write(prepared.folder, texts(prepared))
     network = Network(prepared.folder.root).make(brought.charter)
-    keep(network.root, taken.luggage, taken.held)
+    keep(network.root, taken.luggage, taken.held, taken.downloaded_bytes)
     network.know(brought.contacts)
     network.note_invitation(brought.came_with)
     replace(reach, relays=relays_of(brought.contacts)).note(network.reach)

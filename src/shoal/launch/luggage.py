@@ -3,7 +3,8 @@ parcels, and the versions that they are for.
 
 The job that travels names no file of the machine that it comes from. Texts travel as tokens, and lie in everybody's
 token cache, where the same texts may have put them before. What has been learnt meanwhile is no parcel: those who
-train hand it over.
+train hand it over. The weights of a pretrained model are listed in its manifest (`shoal.models.partial`): the member of
+a pooled run downloads only those of its stages, when it knows them.
 """
 
 from __future__ import annotations
@@ -11,34 +12,42 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-import shutil
+import math
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 import shoal
-from shoal import ingredients
+from shoal import ingredients, pieces
 from shoal import job as jobs
 from shoal.data import tokens
 from shoal.data.text import TextCorpus
-from shoal.errors import BadMessage, ShoalError, UserError
+from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
 from shoal.files import Source, write_whole
 from shoal.job import Job, published
+from shoal.job.model import PRETRAINED
 from shoal.launch import consent, trained
+from shoal.launch.fetching import Fetcher
+from shoal.launch.fitting import TooSmall, check_extras
 from shoal.launch.prepare import Prepared
+from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in
 from shoal.peering.parcels import Parcel, Porter, Shelf
 from shoal.plan import Plan
 from shoal.worker.handshake import torch_release
+from shoal.worker.pooling import is_pooled
+from shoal.worker.weights import LocalWeights, Weights, WeightsUnavailable
 
-MOST_BYTES = {"luggage": 64e6, "job": 1e6, "plan": 256e6, "tokenizer": 256e6}
-"""What a newcomer takes of each; of tokens as much as there is room for on the disk."""
-SPARE_BYTES = 1e9
-"""Of the disk, which a download leaves free."""
+MOST_BYTES = {"luggage": 64e6, "job": 1e6, "tokens": math.inf, trained.WEIGHTS: math.inf}
+"""The largest that a newcomer accepts of each parcel, if it fits on the disk; of any other, `SETTINGS_BYTES`."""
+SETTINGS_BYTES = 256e6
 T = TypeVar("T")
-_LUGGAGE, _HELD = "luggage.json", "held.json"
+_LUGGAGE, _HELD, _MANIFEST = "luggage.json", "held.json", f"{trained.PRETRAINED}/{MANIFEST}"
+_DOWNLOADED = "downloaded"
 
 Progress = Callable[[int, int, str], None]
 """``progress(bytes that are there, of so many, what)``."""
@@ -59,11 +68,15 @@ class Luggage(Versions):
     Args:
         corpus: the digest of the data.
         rows: the digest of the tokens, and how many of them are trained on; empty where data are no text.
+        skeleton: the parts of the pretrained weights that are read to build the model with placeholders.
+        tensors: those that each parameter reads.
     """
 
     corpus: str
     rows: str = ""
     parcels: dict[str, Parcel]
+    skeleton: list[Extent] = []
+    tensors: dict[str, list[Extent]] = {}
 
 
 def pack(prepared: Prepared, folder: Path) -> None:
@@ -81,6 +94,11 @@ def pack(prepared: Prepared, folder: Path) -> None:
             held |= trained.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
             changes["data"] = changes["data"].model_copy(update={"tokenizer": "tokenizer.json"})
     held |= trained.weights_of(job, folder)
+    skeleton, tensors = list[Extent](), dict[str, list[Extent]]()
+    if job.model.pretrained is not None:
+        files = [held.pop(label) for label in [*held] if label.endswith(".safetensors")]
+        held[_MANIFEST], skeleton, tensors = trained.survey(job, files, folder)
+        held[trained.PRETRAINED] = files[0].parent
     begun = {"pretrained": trained.PRETRAINED, "weights": trained.WEIGHTS}
     named_here = {key: name for key, name in begun.items() if getattr(job.model, key) is not None}
     changes["model"] = job.model.model_copy(update=named_here)
@@ -94,24 +112,52 @@ def pack(prepared: Prepared, folder: Path) -> None:
         torch=torch_release(),
         corpus=corpus.digest(),
         rows=rows,
-        parcels={label: Parcel.of(path) for label, path in held.items()},
+        parcels={label: Parcel.of(path) for label, path in held.items() if label != trained.PRETRAINED},
+        skeleton=skeleton,
+        tensors=tensors,
     )
     keep(folder, found.model_dump_json().encode(), held)
 
 
-def keep(folder: Path, luggage: bytes, held: Mapping[str, Path]) -> None:
-    """Note in `folder` what there is to give, and where it lies."""
-    write_whole(folder / _HELD, json.dumps({label: str(path) for label, path in held.items()}))
+def keep(folder: Path, luggage: bytes, held: Mapping[str, Path], downloaded_bytes: int = 0) -> None:
+    """Note in `folder` what there is to give, and where it lies; under ``pretrained``, the folder of the weights."""
+    write_whole(folder / _HELD, json.dumps({label: str(path.absolute()) for label, path in held.items()}))
     write_whole(folder / _LUGGAGE, luggage)
+    if downloaded_bytes:
+        write_whole(folder / _DOWNLOADED, str(downloaded_bytes))
 
 
 def shelf(folder: Path) -> tuple[Shelf, Parcel]:
     """What `keep` has noted, for newcomers to take; and the parcel that lists all others."""
     found, content = Shelf(), (folder / _LUGGAGE).read_bytes()
     luggage = Luggage.model_validate_json(content)
-    for label, path in json.loads((folder / _HELD).read_bytes()).items():
-        found.put(Path(path), luggage.parcels[label])
+    held = _held(folder)
+    for label in held.keys() & luggage.parcels.keys():
+        found.put(held[label], luggage.parcels[label])
+    if (copy := _copy(held)) is not None:
+        for name, parcel in copy.files.items():
+            found.put(copy.folder / name, parcel)
     return found, found.put(content)
+
+
+def weights(folder: Path, porter: Porter, log: Callable[..., None]) -> Weights:
+    """How a worker of the run whose luggage is in `folder` gets its weights. `log`: as `World.event`."""
+    with suppress(FileNotFoundError):  # one worker logs what the launcher has downloaded
+        nbytes = int((folder / _DOWNLOADED).read_text(encoding="ascii"))
+        (folder / _DOWNLOADED).unlink()
+        log("fetched", bytes=nbytes, background=False)
+    if (copy := _copy(_held(folder))) is None:
+        return LocalWeights()
+    return Fetcher(copy, Luggage.model_validate_json((folder / _LUGGAGE).read_bytes()).tensors, porter, log)
+
+
+def _held(folder: Path) -> dict[str, Path]:
+    return {label: Path(path) for label, path in json.loads((folder / _HELD).read_bytes()).items()}
+
+
+def _copy(held: Mapping[str, Path]) -> Copy | None:
+    manifest = manifest_in(held[_MANIFEST].parent) if _MANIFEST in held else None
+    return manifest and Copy(held[trained.PRETRAINED], manifest)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,6 +168,7 @@ class Taken:
     plan: Plan
     luggage: bytes
     held: Mapping[str, Path]
+    downloaded_bytes: int = 0
 
 
 async def take(
@@ -132,16 +179,18 @@ async def take(
     allowed: Collection[str] = (),
     home: Path,
     progress: Progress = lambda done, of, what: None,
+    fit: Callable[[Job, Plan], Plan] = lambda job, plan: plan,
 ) -> Taken:
-    """Take over all that there is, and check that it can be trained here.
+    """Download what this machine needs to join. What would keep it from training is reported before the weights come.
 
     Args:
         host: who let me in, for errors.
         allowed: what the job may use beside Shoal; see `shoal.launch.consent`.
         home: where the person's own modules are.
+        fit: adapts the plan of a run that is not pooled to this machine; see `shoal.launch.fitting`.
 
     Raises:
-        UserError: another version, something that is not here or not allowed, or no room.
+        UserError: another version, something that is not here or not allowed, or too little disk or memory.
         BadMessage: `host` has given what makes no sense.
         PeerLost: nobody is there any more.
     """
@@ -151,46 +200,101 @@ async def take(
     cache, held = tokens.cache_folder(), dict[str, Path]()
     cache.mkdir(parents=True, exist_ok=True)
 
-    async def get(label: str, folder: Path | None = None) -> Path:
-        parcel = _sense(host, lambda: luggage.parcels[label])
-        _sense(host, lambda: parcel.hashes)
-        known = _known(cache, luggage.rows) if label == "tokens" else None
-        held[label] = known or (folder / trained.name_of(label) if folder else cache / f"{parcel.name}.{label}")
-        if not held[label].exists():
-            most = MOST_BYTES.get(label) or shutil.disk_usage(cache).free - SPARE_BYTES
-            await porter.fetch(parcel, held[label], most=most, progress=lambda done, of: progress(done, of, label))
-        return held[label]
+    def place(label: str) -> Path:
+        """Where a parcel is kept. Those labelled ``FOLDER/NAME`` share a folder that is named by all their contents."""
+        group, _, name = label.partition("/")
+        if not name:
+            return cache / f"{luggage.parcels[label].name}.{label}"
+        labels = sorted(other for other in luggage.parcels if other.startswith(f"{group}/"))
+        named = [(trained.name_of(other), luggage.parcels[other].name) for other in labels]
+        return cache / f"{hashlib.sha256(repr(named).encode()).hexdigest()}.{group}" / trained.name_of(label)
 
-    async def get_folder(place: str) -> Path:
-        parts = {label: parcel for label, parcel in luggage.parcels.items() if label.startswith(f"{place}/")}
-        named = _sense(host, lambda: sorted((trained.name_of(label), parcel.name) for label, parcel in parts.items()))
-        folder = cache / f"{hashlib.sha256(repr(named).encode()).hexdigest()}.{place}"
-        folder.mkdir(exist_ok=True)
-        for label in parts:
-            await get(label, folder)
-        return folder
+    def locate(label: str) -> Path:
+        _sense(host, lambda: luggage.parcels[label].hashes)
+        known = _known(cache, luggage.rows) if label == "tokens" else None
+        return held.setdefault(label, known or _sense(host, lambda: place(label)))
+
+    async def get(label: str) -> Path:
+        if not (path := held.get(label) or locate(label)).exists():
+            parcel, most = luggage.parcels[label], MOST_BYTES.get(label, SETTINGS_BYTES)
+            pieces.check_room(cache, min(parcel.size, most))
+            path.parent.mkdir(exist_ok=True)
+            await porter.fetch(parcel, path, most=most, progress=lambda done, of: progress(done, of, label))
+        return path
+
+    async def get_folder(group: str) -> Path:
+        paths = [await get(label) for label in luggage.parcels if label.startswith(f"{group}/")]
+        return _sense(host, lambda: paths[0].parent)
+
+    async def get_weights(extents: list[Extent]) -> None:
+        try:
+            if fetcher is not None:
+                await fetcher.download(extents, lambda done, of: progress(done, of, "weights"), patient=True)
+        except WeightsUnavailable as error:
+            raise PeerLost("every member", 0, f"{error}; repeat `shoal join` when more members are there") from error
 
     text = (await get("job")).read_text(encoding="utf-8")
     job = _sense(host, lambda: Source.parse(text, file="the run's job").validate(Job))
     job = job.model_copy(update={"folder": str(home)})
     consent.check(job, allowed, home)
+    check_extras(job)
     written = (await get("plan")).read_text(encoding="utf-8")
     plan = _sense(host, lambda: Plan.from_json(written))
     consent.check_plan(plan, allowed, home)
+
+    pooled, fetcher, wanted, coming_bytes = is_pooled(job), None, list[Extent](), 0
+    if job.model.pretrained is not None:
+        held[trained.PRETRAINED] = await get_folder(trained.PRETRAINED)
+        copy = _sense(host, lambda: _checked_copy(held, luggage))
+        await asyncio.to_thread(copy.link_cached)
+        wanted = luggage.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
+        fetcher, coming_bytes = Fetcher(copy, {}, porter), copy.bytes_of(copy.missing(wanted))
+        job = _changed(job, "model", pretrained=str(copy.folder))
+    large = ["tokens"] * (job.data.source == "tokens") + [trained.WEIGHTS] * (job.model.weights is not None)
+    pieces.check_room(
+        cache, coming_bytes + sum(luggage.parcels[label].size for label in large if not locate(label).exists())
+    )
+
     if job.data.source == "tokens":
         tokenizer, whole = job.data.tokenizer, "tokenizer" in luggage.parcels
         if tokenizer != "bytes":
             tokenizer = str(await (get("tokenizer") if whole else get_folder(trained.TOKENIZER)))
-        files = [str(await get("tokens"))]
-        job = job.model_copy(update={"data": job.data.model_copy(update={"files": files, "tokenizer": tokenizer})})
-    if job.model.pretrained is not None:
-        folder = str(await get_folder(trained.PRETRAINED))
-        job = job.model_copy(update={"model": job.model.model_copy(update={"pretrained": folder})})
+        job = _changed(job, "data", files=[str(await get("tokens"))], tokenizer=tokenizer)
+    await get_weights(luggage.skeleton)
+
+    def examine(job: Job) -> Plan:
+        _check(job, plan, luggage)
+        return plan if pooled else fit(job, plan)
+
+    own = None
+    try:
+        own = await asyncio.to_thread(examine, _changed(job, "model", weights=None))
+    except UserError as error:  # a model may need its values to be built or measured
+        if isinstance(error, TooSmall) or not coming_bytes or error.key == "data.source":
+            raise
+    await get_weights(wanted)
     if job.model.weights is not None:
-        weights = str(await get(trained.WEIGHTS))
-        job = job.model_copy(update={"model": job.model.model_copy(update={"weights": weights})})
-    await asyncio.to_thread(_check, job, plan, luggage)
-    return Taken(job=job, plan=plan, luggage=content, held=held)
+        job = _changed(job, "model", weights=str(await get(trained.WEIGHTS)))
+    own = own or await asyncio.to_thread(examine, job)
+    downloaded = porter.received_bytes + (fetcher.hub_bytes if fetcher else 0)
+    return Taken(job=job, plan=own, luggage=content, held=held, downloaded_bytes=downloaded)
+
+
+def _changed(job: Job, table: str, **values: Any) -> Job:
+    return job.model_copy(update={table: getattr(job, table).model_copy(update=values)})
+
+
+def _checked_copy(held: Mapping[str, Path], luggage: Luggage) -> Copy:
+    """Raises:
+    LookupError, ValueError: manifest and luggage do not agree.
+    """
+    if (copy := _copy(held)) is None:
+        raise LookupError(_MANIFEST)
+    sizes = {name: parcel.size for name, parcel in copy.files.items() if parcel.hashes}
+    for name, start, stop in chain(luggage.skeleton, *luggage.tensors.values()):
+        if not 0 <= start <= stop <= sizes[name]:
+            raise ValueError(f"bytes {start} to {stop} of {name}")
+    return copy
 
 
 def _check_versions(there: Versions) -> None:

@@ -7,12 +7,17 @@ have. A file ``PLACE/NAME`` is put into a folder with the others of its place.
 from __future__ import annotations
 
 import re
+import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from shoal import hub
+from shoal import hub, ingredients, pieces
+from shoal.files import write_whole
 from shoal.job import Job, published
+from shoal.job.model import PRETRAINED as FACTORY
 from shoal.models import hugging_face, trained, weight_files
+from shoal.models.partial import MANIFEST, Extent, Manifest, Origin, manifest_in
 
 PRETRAINED, TOKENIZER, WEIGHTS = "pretrained", "tokenizer", "weights.safetensors"
 _NAME = re.compile(r"\w[\w.-]*\.(?:json|safetensors|jinja|txt|model)")
@@ -37,7 +42,36 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
         return settings | _there(PRETRAINED, folder, [*listed, *(file.name for file in files)])
     (aside / PRETRAINED).mkdir(exist_ok=True)
     weight_files.write(aside / PRETRAINED / single, sources, weight_files.read)
-    return settings | _there(PRETRAINED, aside / PRETRAINED, [single])
+    for file in settings.values():
+        shutil.copyfile(file, aside / PRETRAINED / file.name)
+    return _there(PRETRAINED, aside / PRETRAINED, [*hub.CONFIG_FILES, single])
+
+
+def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Extent], dict[str, list[Extent]]]:
+    """What a member needs to work with a part of `files`, the weights of ``model.pretrained``.
+
+    Returns:
+        The file of their manifest, what building the skeleton reads, and what each of its parameters reads.
+    """
+    folder, tensors = files[0].parent, dict[str, list[Extent]]()
+    headers = [(file.name, 0, min((s.offset for s in weight_files.index(file).values()), default=8)) for file in files]
+    with weight_files.recording() as reads:
+        if job.model.factory == FACTORY:
+            data = job.data.model_copy(update={"tokenizer": published.tokenizer(job)})
+            here = job.model.model_copy(update={"pretrained": str(folder.absolute())})
+            model = ingredients.skeleton(job.model_copy(update={"model": here, "data": data})).model
+            tensors = {name: weight_files.extents_of(p) for name, p in model.named_parameters(remove_duplicate=False)}
+    if manifest_in(folder) is None:
+        named, source = published.origin(job), published.model_folder(job)
+        manifest = Manifest(
+            origin=named and Origin(name=named[0], commit=source.name, converted=folder != source),
+            files={file.name: pieces.Parcel.of(file) for file in files},
+            checkpoint=weight_files.digest(hugging_face.sources_in(folder)),
+            digests={name: digest for file in files for name, digest in trained.digests(file).items()},
+            equal=reads.equal,
+        )
+        write_whole((folder := aside) / MANIFEST, manifest.model_dump_json())
+    return folder / MANIFEST, [*headers, *reads.extents], {name: its for name, its in tensors.items() if its}
 
 
 def tokenizer_of(folder: Path) -> dict[str, Path]:
@@ -58,4 +92,4 @@ def name_of(label: str) -> str:
 
 
 def _there(place: str, folder: Path, names: Any) -> dict[str, Path]:
-    return {f"{place}/{name}": folder / name for name in names if (folder / name).is_file()}
+    return {f"{place}/{name}": folder / name for name in names if pieces.exists(folder / name)}

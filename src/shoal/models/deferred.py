@@ -48,6 +48,10 @@ class Node:
         shared = any(node.value is not None for node in self._nodes())
         return result if alone and not shared else result.clone(memory_format=torch.contiguous_format)
 
+    def sources(self) -> list[Source]:
+        """The tensors that it is computed from."""
+        return [node.source for node in self._nodes() if node.source is not None]
+
     def stored_dtype(self) -> torch.dtype:
         """The files' dtype if that is narrower and holds the values exactly; else its own."""
         nodes, own = [*self._nodes()], self.meta.dtype

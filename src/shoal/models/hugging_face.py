@@ -29,6 +29,7 @@ from shoal import hub, placeholders
 from shoal.errors import UserError
 from shoal.models import trained, weight_files
 from shoal.models.deferred import Deferred
+from shoal.models.partial import MANIFEST
 
 MASK_AHEAD = 1
 """Ids that `masked` adds to the vocabulary: the one that stands for a masked token."""
@@ -105,7 +106,8 @@ def pretrained(
         made = _class_of(library, known)
         if isinstance(torch.empty(0), FakeTensor):  # whoever looks at shapes alone
             return made._from_config(known, dtype=torch.float32).requires_grad_()
-        if (hub.has_weights(folder) or not skeleton) and (sources := sources_in(folder)):
+        indexed = hub.has_weights(folder) or (folder / MANIFEST).is_file()
+        if (indexed or not skeleton) and (sources := sources_in(folder)):
             model = _with_placeholders(library, made, known, sources, as_saved=as_saved, fresh=fresh, where=where)
         else:
             model = _from_config_alone(made, known, folder)
@@ -174,6 +176,7 @@ def _with_placeholders(
         if not isinstance(old, Deferred):
             return old
         new = placeholders.placeholder(old.shape, old.dtype, old.node.read, requires_grad=old.requires_grad)
+        placeholders.note_sources(new, old.node.sources())
         if (stored := old.node.stored_dtype()) != old.dtype:
             placeholders.note_stored(new, stored, partial(old.node.read, stored))
         return new

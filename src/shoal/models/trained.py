@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UserError
-from shoal.models import weight_files
+from shoal.models import partial, weight_files
 from shoal.models.weight_files import Source
 from shoal.tensors import fill
 
@@ -82,6 +82,8 @@ def sources(file: Path) -> Mapping[str, Source]:
 def digests(path: Path) -> dict[str, str]:
     """A digest of each file of weights that `path` names, or has in it. Of large ones a few thousandths are read, which
     training would have changed."""
+    if (known := partial.if_partial(path)) is not None:
+        return known.digests
     files = [path] if path.is_file() else [*path.glob("*.safetensors")] or [*path.glob("*.bin")]
     found = dict[str, str]()
     for file in sorted(files):

@@ -1,7 +1,7 @@
 """Locates tensors in checkpoint files, and reads or writes them one at a time.
 
 Files are read into ordinary memory and never mapped: the libraries' private mappings count as a process's own memory,
-and the pages that were touched stay resident.
+and the pages that were touched stay resident. Reading what a partial file (`shoal.pieces`) lacks is an error.
 """
 
 from __future__ import annotations
@@ -9,9 +9,11 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import os
 import zipfile
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from io import BufferedReader
 from pathlib import Path
 from typing import Any
@@ -19,9 +21,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal import placeholders
+from shoal import pieces, placeholders
 from shoal.errors import UserError
 from shoal.files import writing
+from shoal.models import partial
 from shoal.tensors import plain
 
 DTYPES = {
@@ -68,28 +71,43 @@ class Stored:
     dtype: torch.dtype
     stride: tuple[int, ...] | None = None
 
+    @property
+    def extent(self) -> partial.Extent:
+        return self.file.name, self.offset, self.offset + self._span * self.dtype.itemsize
+
+    @property
+    def _span(self) -> int:
+        if self.stride is None:
+            return self.shape.numel()
+        return 1 + sum((size - 1) * step for size, step in zip(self.shape, self.stride, strict=True))
+
     def read(self, dtype: torch.dtype | None = None) -> Tensor:
         """Its values in new, contiguous memory.
 
         Raises:
-            UserError: the file has gone or become shorter.
+            UserError: the file has gone or become shorter, or these values have not been downloaded.
         """
         if self.stride is None:
             return self.elements(0, self.shape.numel(), dtype).view(self.shape)
-        span = 1 + sum((size - 1) * step for size, step in zip(self.shape, self.stride, strict=True))
-        return self.elements(0, span, dtype).as_strided(self.shape, self.stride).contiguous()
+        return self.elements(0, self._span, dtype).as_strided(self.shape, self.stride).contiguous()
 
     def elements(self, start: int, stop: int, dtype: torch.dtype | None = None) -> Tensor:
         """Elements `start` to `stop` in the file's order, as a vector."""
         result = torch.empty(stop - start, dtype=dtype or self.dtype)
+        first, last = (self.offset + at * self.dtype.itemsize for at in (start, stop))
+        for reads in _recording:
+            reads.extents.append((self.file.name, first, last))
         try:
-            with self.file.open("rb") as content:
-                content.seek(self.offset + start * self.dtype.itemsize)
+            with pieces.open_range(self.file, first, last) as content:
                 if result.dtype == self.dtype:
                     return _fill(result, content)
                 buffer = torch.empty(min(SLICE, stop - start), dtype=self.dtype)
                 for part in result.split(SLICE):
                     part.copy_(_fill(buffer[: len(part)], content))
+        except pieces.Absent as error:
+            mend = "copy the original file to this path, or use a member that has the whole model"
+            problem = f"this machine holds only a part of the model: {error}"
+            raise UserError(problem, file=str(self.file), mend=mend) from error
         except (OSError, EOFError) as error:
             mend = "do not move or overwrite it while a run uses it"
             raise UserError(f"the weights can no longer be read: {error}", file=str(self.file), mend=mend) from error
@@ -112,9 +130,43 @@ def equal(a: Source, b: Source) -> bool:
     """Whether they have the same shape and values."""
     if not (isinstance(a, Stored) and isinstance(b, Stored) and a.stride is b.stride is None):
         return torch.equal(read(a), read(b))
-    count = a.shape.numel()
+    key, known = repr(sorted([a.extent, b.extent])), partial.if_partial(a.file.parent)
+    count, before = a.shape.numel(), [len(reads.extents) for reads in _recording]
     ranges = [(start, min(count, start + SLICE)) for start in range(0, count, SLICE)]
-    return a == b or (a.shape == b.shape and all(torch.equal(a.elements(*r), b.elements(*r)) for r in ranges))
+    if known is not None and key in known.equal:
+        same = known.equal[key]
+    else:
+        same = a == b or (a.shape == b.shape and all(torch.equal(a.elements(*r), b.elements(*r)) for r in ranges))
+    for reads, length in zip(_recording, before, strict=True):
+        reads.equal[key] = same
+        del reads.extents[length:]  # who knows the result need not read them
+    return same
+
+
+@dataclass(slots=True)
+class Reads:
+    """What was read from files, and the results of `equal`."""
+
+    extents: list[partial.Extent] = field(default_factory=list)
+    equal: dict[str, bool] = field(default_factory=dict)
+
+
+_recording: list[Reads] = []
+
+
+@contextmanager
+def recording() -> Iterator[Reads]:
+    """Record the reads of all threads."""
+    _recording.append(reads := Reads())
+    try:
+        yield reads
+    finally:
+        _recording.pop()
+
+
+def extents_of(parameter: Tensor) -> list[partial.Extent]:
+    """What a placeholder of a pretrained model reads; nothing for any other tensor."""
+    return [source.extent for source in placeholders.sources(parameter) if isinstance(source, Stored)]
 
 
 def index(file: Path) -> Any:
@@ -144,11 +196,12 @@ def index(file: Path) -> Any:
 
 
 def _safetensors_index(file: Path) -> dict[str, Stored]:
-    size, found = file.stat().st_size, dict[str, Stored]()
-    with file.open("rb") as content:
-        length = int.from_bytes(content.read(8), "little")
-        if length > min(size - 8, _LONGEST_HEADER):
-            raise ValueError(f"{file.name} is not a safetensors file")
+    found = dict[str, Stored]()
+    with pieces.open_range(file, 0, 8) as content:
+        size, length = os.fstat(content.fileno()).st_size, int.from_bytes(content.read(8), "little")
+    if length > min(size - 8, _LONGEST_HEADER):
+        raise ValueError(f"{file.name} is not a safetensors file")
+    with pieces.open_range(file, 8, 8 + length) as content:
         header = content.read(length)
     try:
         for name, entry in json.loads(header).items():

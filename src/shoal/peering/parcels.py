@@ -8,73 +8,41 @@ it, and a download that was broken off goes on with the pieces that are there. M
 from __future__ import annotations
 
 import asyncio
-import base64
 import hashlib
 import os
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import torch
-from pydantic import BaseModel, ConfigDict, Field
 
 from shoal.errors import PeerLost, UserError
+from shoal.pieces import PIECE_BYTES, Parcel, open_range, pieces_of
 from shoal.transport import Frame
 from shoal.transport.frame import flat_bytes, view
 from shoal.world import Payload, Peer, Tag
 
-PIECE_BYTES = 256 * 1024
-"""A piece takes 20 ms at 100 Mbit/s: so long may a message of the training wait for it."""
 WINDOW = 16
 """Pieces that are asked of one member at a time: 4 MiB, as much as is on its way at 1 Gbit/s in 30 ms."""
 PATIENCE_S = 30.0
 """How long a member may take for a piece, and how long nobody may be there."""
+OVERDUE_S = 1.0
+"""After a member has been silent so long, an idle one is asked for its pieces, too."""
 ASK, GIVE = "lobby/ask", "lobby/piece"
 PRIORITY = -1
 """Of all that a lobby sends: what trains goes first."""
-_HASH_BYTES = 32
 
 Give = Callable[[Peer, Frame], Awaitable[None]]
+Put = Callable[[int, memoryview], None]
 Progress = Callable[[int, int], None]
 """``progress(bytes that are there, of so many)``."""
 
 
 def _silent(done: int, of: int) -> None:
     """Nobody looks."""
-
-
-class Parcel(BaseModel):
-    """Args: pieces: their SHA-256s in a row, in base64."""
-
-    model_config = ConfigDict(strict=True, frozen=True)
-    size: Annotated[int, Field(ge=0)]
-    pieces: str
-
-    @classmethod
-    def of(cls, content: bytes | Path) -> Parcel:
-        """The parcel of a file, or of some bytes."""
-        hashes, size = b"", 0
-        for piece in _pieces_of(content):
-            hashes, size = hashes + hashlib.sha256(piece).digest(), size + len(piece)
-        return cls(size=size, pieces=base64.b64encode(hashes).decode())
-
-    @property
-    def hashes(self) -> list[bytes]:
-        """Raises:
-        ValueError: there are not as many as `size` needs.
-        """
-        joined = base64.b64decode(self.pieces, validate=True)
-        hashes = [joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES)]
-        if len(joined) % _HASH_BYTES or len(hashes) != -(-self.size // PIECE_BYTES):
-            raise ValueError(f"{len(joined)} bytes of hashes for a parcel of {self.size}")
-        return hashes
-
-    @property
-    def name(self) -> str:
-        return hashlib.sha256(base64.b64decode(self.pieces)).hexdigest()
 
 
 class Shelf:
@@ -84,7 +52,7 @@ class Shelf:
         self._held: dict[str, bytes | Path] = {}
 
     def put(self, content: bytes | Path, parcel: Parcel | None = None) -> Parcel:
-        """Args: parcel: of `content`, if it is known."""
+        """Args: parcel: of `content`, if it is known. Of a partial file the pieces that it has are handed out."""
         parcel = parcel or Parcel.of(content)
         self._held[parcel.name] = content
         return parcel
@@ -96,8 +64,7 @@ class Shelf:
             return b""
         if isinstance(content, bytes):
             return content[start : start + PIECE_BYTES]
-        with suppress(OSError), content.open("rb") as file:
-            file.seek(start)
+        with suppress(OSError), open_range(content, start, start + PIECE_BYTES) as file:
             return file.read(PIECE_BYTES)
         return b""
 
@@ -108,27 +75,43 @@ class _Download:
 
     name: str
     hashes: Sequence[bytes]
-    put: Callable[[int, memoryview], None]
+    put: Put
     missing: dict[int, None]
-    there: int = 0
+    window: int = WINDOW
     asked: dict[int, dict[Peer, float]] = field(default_factory=lambda: defaultdict(dict))
+    untried: dict[Peer, deque[int]] = field(default_factory=dict)
+    lacks: dict[Peer, set[int]] = field(default_factory=lambda: defaultdict(set))
     useless: dict[Peer, str] = field(default_factory=dict)
+    error: OSError | None = None
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def load(self, peer: Peer) -> int:
         return sum(peer in by for by in self.asked.values())
 
-    def next_for(self, peer: Peer) -> int | None:
+    def next_for(self, peer: Peer, now: float) -> int | None:
         """The next piece to ask `peer` for. When all have been asked for, what others are slow with is asked again."""
-        free = next((number for number in self.missing if number not in self.asked), None)
-        if free is not None or self.load(peer):
-            return free
-        return next((number for number, by in self.asked.items() if peer not in by and len(by) < 2), None)
+        if peer not in self.untried:
+            self.untried[peer] = deque(self.missing)
+        while self.untried[peer]:
+            number = self.untried[peer].popleft()
+            if number in self.missing and number not in self.asked and number not in self.lacks[peer]:
+                return number
+        if self.load(peer):
+            return None
+        late = (number for number, by in self.asked.items() if len(by) < 2 and now - min(by.values()) > OVERDUE_S)
+        return next((number for number in late if number not in self.lacks[peer]), None)
+
+    def release(self, peer: Peer, number: int) -> None:
+        """This piece is no longer expected from `peer`."""
+        if self.asked[number].pop(peer, None) is not None and not self.asked[number]:
+            del self.asked[number]
+            for untried in self.untried.values():
+                untried.appendleft(number)
 
     def drop(self, peer: Peer) -> None:
         """Nothing more is expected from `peer`."""
-        for number in [number for number, by in self.asked.items() if by.pop(peer, None) is not None and not by]:
-            del self.asked[number]
+        for number in [*self.asked]:
+            self.release(peer, number)
 
 
 class Porter:
@@ -141,6 +124,8 @@ class Porter:
         self._give, self._shelf = give, shelf
         self.sources: set[Peer] = set()
         """The members that I am connected to."""
+        self.received_bytes = 0
+        """Of all pieces, including duplicates."""
         self._downloads: dict[str, _Download] = {}
         self._serving: defaultdict[Peer, int] = defaultdict(int)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -168,7 +153,7 @@ class Porter:
                 raise ValueError(f"{frame.tag.kind} of {frame.tag.part!r}")
         if frame.tag.kind == GIVE:
             self._arrived(peer, name, number, frame.body)
-        elif self._serving[peer] < 2 * WINDOW:  # nobody asks for more at a time
+        elif self._serving[peer] < 4 * WINDOW:  # more than anybody asks for, with those of cancelled downloads
             self._serving[peer] += 1
             self._begin(self._serve(peer, name, number))
 
@@ -193,10 +178,12 @@ class Porter:
             def put(number: int, piece: memoryview) -> None:
                 os.pwrite(descriptor, piece, number * PIECE_BYTES)
 
-            def count(pieces: int) -> None:
-                progress(min(pieces * PIECE_BYTES, parcel.size), parcel.size)
+            missing = dict.fromkeys(number for number in range(len(hashes)) if number not in there)
 
-            await self._download(parcel.name, hashes, put, there, count)
+            def count() -> None:
+                progress(min((len(hashes) - len(missing)) * PIECE_BYTES, parcel.size), parcel.size)
+
+            await self._download_all(_Download(parcel.name, hashes, put, missing), count)
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
@@ -210,8 +197,24 @@ class Porter:
         def put(number: int, piece: memoryview) -> None:
             pieces[number] = bytes(piece)
 
-        await self._download(parcel.name, parcel.hashes, put, set(), lambda pieces: None)
+        hashes = parcel.hashes
+        await self._download_all(_Download(parcel.name, hashes, put, dict.fromkeys(range(len(hashes)))), lambda: None)
         return b"".join(pieces[number] for number in sorted(pieces))
+
+    async def fetch_pieces(
+        self, parcel: Parcel, numbers: Iterable[int], put: Put, *, window: int = WINDOW, patient: bool = False
+    ) -> None:
+        """Call `put` with each of these pieces that some member has; the others are left out.
+
+        Args:
+            window: pieces that are asked of one member at a time.
+            patient: when no member is connected, wait `PATIENCE_S` for one.
+
+        Raises:
+            OSError: what `put` raised.
+        """
+        download = _Download(parcel.name, parcel.hashes, put, dict.fromkeys(numbers), window)
+        await self._download(download, lambda: None, PATIENCE_S if patient else 0.0)
 
     async def close(self) -> None:
         """Hand out nothing more."""
@@ -221,41 +224,39 @@ class Porter:
 
     # ------------------------------------------------------------------------------------------------------ asking
 
-    async def _download(
-        self,
-        name: str,
-        hashes: Sequence[bytes],
-        put: Callable[[int, memoryview], None],
-        there: set[int],
-        count: Callable[[int], None],
-    ) -> None:
-        missing = dict.fromkeys(number for number in range(len(hashes)) if number not in there)
-        download = _Download(name, hashes, put, missing, there=len(there))
-        self._downloads[name] = download
+    async def _download_all(self, download: _Download, count: Callable[[], None]) -> None:
+        await self._download(download, count, PATIENCE_S)
+        if download.missing:
+            raise _nobody(download)
+
+    async def _download(self, download: _Download, count: Callable[[], None], patience_s: float) -> None:
+        """Returns when all has come, or no member has the rest, or none was connected for `patience_s`."""
+        self._downloads[download.name] = download
         loop = asyncio.get_running_loop()
         alone_since = loop.time()
         try:
             while download.missing:
-                count(download.there)
+                count()
                 download.changed.clear()
-                useful = sorted(self.sources - download.useless.keys())
-                if useful:
-                    alone_since = loop.time()
-                elif self.sources or loop.time() - alone_since > PATIENCE_S:
-                    raise _nobody(download)
-                for peer in useful:
+                for peer in sorted(self.sources - download.useless.keys()):
                     self._ask(download, peer, loop.time())
+                if download.asked:
+                    alone_since = loop.time()
+                elif self.sources or loop.time() - alone_since >= patience_s:
+                    return
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(min(1.0, PATIENCE_S)):
+                    async with asyncio.timeout(min(OVERDUE_S, PATIENCE_S)):
                         await download.changed.wait()
+                if download.error is not None:
+                    raise download.error
                 self._give_up_on_slow(download, loop.time())
-            count(download.there)
+            count()
         finally:
-            del self._downloads[name]
+            del self._downloads[download.name]
 
     def _ask(self, download: _Download, peer: Peer, now: float) -> None:
         """Have as many pieces on their way from `peer` as it may be asked for."""
-        while download.load(peer) < WINDOW and (number := download.next_for(peer)) is not None:
+        while download.load(peer) < download.window and (number := download.next_for(peer, now)) is not None:
             download.asked[number][peer] = now
             self._begin(self._post(peer, Frame(Tag(ASK, 0, (download.name, number)))))
 
@@ -265,24 +266,25 @@ class Porter:
             download.drop(peer)
 
     def _arrived(self, peer: Peer, name: str, number: int, body: Payload) -> None:
+        self.received_bytes += sum(tensor.nbytes for tensor in body.tensors)
         download = self._downloads.get(name)
         if download is None or peer not in download.asked.get(number, ()):
             return  # from somebody else it came sooner
+        for by in download.asked.values():  # it is alive: only silence counts
+            if peer in by:
+                by[peer] = asyncio.get_running_loop().time()
         if not body.tensors:
-            download.useless[peer] = "does not have it"
-        else:
-            piece = view(flat_bytes(body.tensors[0]))
-            if hashlib.sha256(piece).digest() == download.hashes[number]:
-                download.put(number, piece)
-                download.there += 1
-                del download.missing[number], download.asked[number]
-                for by in download.asked.values():  # it is alive: only silence counts
-                    if peer in by:
-                        by[peer] = asyncio.get_running_loop().time()
-            else:
-                download.useless[peer] = "sent something else"
-        if peer in download.useless:
+            download.lacks[peer].add(number)
+            download.release(peer, number)
+        elif hashlib.sha256(piece := view(flat_bytes(body.tensors[0]))).digest() != download.hashes[number]:
+            download.useless[peer] = "sent something else"
             download.drop(peer)
+        else:
+            try:
+                download.put(number, piece)
+                del download.missing[number], download.asked[number]
+            except OSError as error:
+                download.error = error
         download.changed.set()
 
     def _wake(self) -> None:
@@ -318,20 +320,12 @@ def _check_size(size: int, most: float) -> None:
 
 
 def _nobody(download: _Download) -> PeerLost:
-    peer, why = next(iter(download.useless.items()), ("", ""))
+    refusals = download.useless | {peer: "does not have it" for peer, lacks in download.lacks.items() if lacks}
+    peer, why = next(iter(refusals.items()), ("", ""))
     if not peer:
         return PeerLost("every member", 0, f"is gone since {PATIENCE_S:g} s; is there still somebody in the run?")
-    more = f" (nor did {len(download.useless) - 1} others help)" if len(download.useless) > 1 else ""
+    more = f" (nor did {len(refusals) - 1} others help)" if len(refusals) > 1 else ""
     return PeerLost(peer, 0, f"was asked for a part of the run and {why}{more}")
-
-
-def _pieces_of(content: bytes | Path) -> Iterator[bytes]:
-    if isinstance(content, bytes):
-        yield from (content[at : at + PIECE_BYTES] for at in range(0, len(content), PIECE_BYTES))
-        return
-    with content.open("rb") as file:
-        while piece := file.read(PIECE_BYTES):
-            yield piece
 
 
 def _finish(part: Path, path: Path) -> None:
@@ -347,6 +341,6 @@ def _there(path: Path, hashes: Sequence[bytes]) -> set[int]:
     """The pieces that an earlier download has left in `path`."""
     return {
         number
-        for number, (piece, known) in enumerate(zip(_pieces_of(path), hashes, strict=False))
+        for number, (piece, known) in enumerate(zip(pieces_of(path), hashes, strict=False))
         if hashlib.sha256(piece).digest() == known
     }

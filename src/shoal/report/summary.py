@@ -255,6 +255,8 @@ def _next_open(
     """Args: alone: nobody else is in the run."""
     if status == "done" and world == "joined":
         return (f"shoal export {shlex.quote(str(folder.root))}",) if checkpoint else ()
+    if world == "joined" and not checkpoint:
+        return (f"shoal join {shlex.quote(str(folder.root))}",)
     if world == "joined":
         command = f"shoal host {shlex.quote(str(folder.job))}"
     resume = f"{command} --resume" if checkpoint else command

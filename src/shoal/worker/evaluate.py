@@ -13,7 +13,7 @@ from functools import partial
 from torch import Tensor, nn
 
 from shoal.gpu import Number, total
-from shoal.worker.compute import precision
+from shoal.worker.compute import micro_batches, precision
 from shoal.worker.pipeline import Pipeline, Sending
 from shoal.worker.stage import Stage
 from shoal.world import Tag, Work, dense
@@ -124,4 +124,7 @@ def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
     if pipeline.route not in routes:
         return []
     mine = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
-    return [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
+    found: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
+    if pipeline.route.segments[0].ops:
+        return found
+    return [part for batch in found for part in micro_batches(batch, pipeline.micro)]  # a joiner's may be smaller

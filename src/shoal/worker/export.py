@@ -20,7 +20,7 @@ from shoal.data.tokenizer import save_bytes
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.mixing import traits_of
-from shoal.models import local, saving, weight_files
+from shoal.models import local, partial, saving, weight_files
 from shoal.state import checkpoint, merge, snapshot
 from shoal.state.checkpoint import Found
 from shoal.worker.saving import refuse_other_base
@@ -89,12 +89,15 @@ def export(
     embeddings |= any(name in saving.EMBEDDINGS for name in job.model.adapt.targets or ())
     job = published.pinned(job, weights=embeddings or not adapter_only)
     model = _trained(job, found, peers)
+    base = published.origin(job)
+    if job.model.pretrained is not None and (copy := partial.manifest_in(folder := published.model_folder(job))):
+        base = copy.origin and (copy.origin.name, copy.origin.commit)
+        read = [model] if not adapter_only else _embeddings(model) if embeddings else []
+        partial.complete(folder, [e for p in nn.ModuleList(read).parameters() for e in weight_files.extents_of(p)])
     model = local.detach(saving.merged(model) if merge_adapter else model)
     out.mkdir(parents=True, exist_ok=True)
     about = {"step": str(found.step), "job": job.name, "peers": " ".join(peers)}
     if adapter_only:
-        name = job.model.pretrained
-        base = (name, job.model.revision) if name and hub.is_name(name, job.base) else None
         saving.save_adapter(model, out, embeddings=embeddings, base=base)
     path = out if adapter_only else _LAYOUTS[layout](model, out, about)
     if layout == "huggingface" and job.data.source in published.TEXT_SOURCES:
@@ -117,6 +120,11 @@ def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
     unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
     snapshot.restore(model, (), unused | tensors, {})
     return model
+
+
+def _embeddings(model: Any) -> list[nn.Module]:
+    found = [getattr(model, f"get_{end}_embeddings", lambda: None)() for end in ("input", "output")]
+    return [module for module in found if module is not None]
 
 
 def _buffers(model: nn.Module) -> dict[str, Tensor]:

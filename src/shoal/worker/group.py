@@ -169,7 +169,7 @@ class Group:
         near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
         near |= dict.fromkeys(self._distrusted & near.keys(), FAR)
         if not self._brief and parts.ingredients is not None:
-            self._brief = brief(hello(self._first_plan, parts, []))
+            self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
         drawn = None if self._mine.line == NEW else parts.trainer.drawn
         merged = partial(parts.mixing.merged, done - self._cut_short)
         compared = {name: what for name, what in self._brief.items() if name != "weights" or self._mine.line == NEW}

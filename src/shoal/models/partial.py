@@ -1,0 +1,171 @@
+"""A member's copy of a run's pretrained model, which may hold only some pieces of the weight files (`shoal.pieces`).
+
+The folder has a manifest, made on a machine with all weights. It has the hash of every piece, and whatever else only
+the whole files can tell, so a partial copy builds the same skeleton and reports the same digests as the original.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import groupby
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from shoal import hub, pieces
+from shoal.errors import UserError
+from shoal.pieces import PIECE_BYTES, Parcel
+from shoal.text import size
+
+MANIFEST = "shoal-manifest.json"
+COMMIT_PIECES = 128
+"""A download from the Hub is made durable this often."""
+
+FileName = Annotated[str, Field(pattern=r"^\w[\w.-]*\.safetensors$")]
+Extent = tuple[str, int, int]
+"""A weight file's name, and a range of its bytes."""
+Wanted = dict[str, list[int]]
+"""Piece numbers by file name."""
+
+
+class Origin(BaseModel):
+    """A model on the Hub. `converted`: the files there are not safetensors, so they have other bytes than ours."""
+
+    model_config = ConfigDict(strict=True, frozen=True)
+    name: Annotated[str, Field(pattern=r"^\w[\w.-]*/\w[\w.-]*$")]
+    commit: Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")]
+    converted: bool = False
+
+
+class Manifest(BaseModel):
+    """Args:
+    checkpoint: `shoal.models.weight_files.digest` of all tensors.
+    digests: `shoal.models.trained.digests` of the files.
+    equal: the results of the comparisons with which ``from_pretrained`` decides whether to tie weights.
+    """
+
+    model_config = ConfigDict(strict=True, frozen=True)
+    origin: Origin | None
+    files: dict[FileName, Parcel]
+    checkpoint: str
+    digests: dict[str, str]
+    equal: dict[str, bool]
+
+
+def manifest_in(folder: Path) -> Manifest | None:
+    """None unless `folder` is a member's copy.
+
+    Raises:
+        UserError: the manifest is damaged.
+    """
+    try:
+        return Manifest.model_validate_json((folder / MANIFEST).read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except ValueError as error:
+        raise UserError("damaged", file=str(folder / MANIFEST), mend="delete its folder and join again") from error
+
+
+def if_partial(folder: Path) -> Manifest | None:
+    """The manifest of `folder`, if some of its weights are missing."""
+    found = manifest_in(folder)
+    return found if found is not None and not all((folder / name).is_file() for name in found.files) else None
+
+
+class Copy:
+    """The weight files that `manifest` lists, in `folder`."""
+
+    def __init__(self, folder: Path, manifest: Manifest) -> None:
+        self.folder, self.files = folder, manifest.files
+        self._origin = None if manifest.origin is None or manifest.origin.converted else manifest.origin
+
+    @property
+    def everything(self) -> list[Extent]:
+        return [(name, 0, parcel.size) for name, parcel in self.files.items()]
+
+    def missing(self, extents: Iterable[Extent]) -> Wanted:
+        """The pieces of `extents` that are not here, in their order."""
+        absent = {name: pieces.absent(self.folder / name, parcel.size) for name, parcel in self.files.items()}
+        wanted: dict[str, dict[int, None]] = {}
+        for name, start, stop in extents:
+            if numbers := [number for number in pieces.covering(start, stop) if number in absent[name]]:
+                wanted.setdefault(name, {}).update(dict.fromkeys(numbers))
+        return {name: [*numbers] for name, numbers in wanted.items()}
+
+    def bytes_of(self, wanted: Mapping[str, Sequence[int]]) -> int:
+        return sum(self.files[name].bytes_of(number) for name, numbers in wanted.items() for number in numbers)
+
+    def link_cached(self) -> None:
+        """Use the files in this machine's Hugging Face cache that have the right hashes."""
+        for name, parcel in self.files.items() if self._origin else ():
+            assert self._origin is not None
+            path, cached = self.folder / name, hub.cached_file(self._origin.name, self._origin.commit, name)
+            if cached is not None and not path.is_file() and Parcel.of(cached) == parcel:
+                with suppress(OSError):  # without links it is downloaded
+                    path.unlink(missing_ok=True)  # a link to a file that has been deleted
+                    path.symlink_to(cached)
+
+    def from_hub(
+        self,
+        wanted: Mapping[str, Sequence[int]],
+        arrived: Callable[[int], None] = lambda nbytes: None,
+        stopped: Callable[[], bool] = lambda: False,
+    ) -> str:
+        """Download pieces by byte range; this blocks. Returns why the Hub did not provide them, or "" if it did.
+
+        Raises:
+            OSError: they cannot be stored.
+        """
+        if self._origin is None:
+            return "these files are not on the Hub"
+        for name, numbers in wanted.items():
+            parcel = self.files[name]
+            hashes, writer = parcel.hashes, pieces.Writer(self.folder / name, parcel.size)
+            try:
+                for run in _runs(numbers):
+                    span = run.start * PIECE_BYTES, min(parcel.size, run.stop * PIECE_BYTES)
+                    stream = hub.read_range(self._origin.name, self._origin.commit, name, *span, PIECE_BYTES)
+                    for number, piece in zip(run, stream, strict=False):
+                        if hashlib.sha256(piece).digest() != hashes[number]:
+                            return f"{name} of {self._origin.name} on the Hub differs from the run's"
+                        writer.put(number, piece)
+                        arrived(len(piece))
+                        if stopped():
+                            return "the download was stopped"
+                        if number % COMMIT_PIECES == 0:
+                            writer.commit()
+            except hub.Unavailable as error:
+                return str(error)
+            finally:
+                writer.commit()
+        return ""
+
+
+def complete(folder: Path, extents: Sequence[Extent]) -> None:
+    """If `folder` is a partial copy, get `extents` from the Hugging Face cache or the Hub.
+
+    Raises:
+        UserError: neither has them, or the disk is full.
+    """
+    if (manifest := if_partial(folder)) is None or not (copy := Copy(folder, manifest)).missing(extents):
+        return
+    copy.link_cached()
+    if not (wanted := copy.missing(extents)):
+        return
+    try:
+        why = copy.from_hub(wanted)
+    except OSError as error:
+        why = f"they cannot be stored: {error.strerror}"
+    if wanted := copy.missing(extents):
+        problem = f"this machine lacks {size(copy.bytes_of(wanted))} of the base model's {', '.join(wanted)} ({why})"
+        mend = "copy the original files into this folder, or export on a member that has the whole model"
+        raise UserError(problem, file=str(folder), mend=mend)
+
+
+def _runs(numbers: Iterable[int]) -> list[range]:
+    """`numbers` as consecutive ranges."""
+    groups = ([n for _, n in run] for _, run in groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0]))
+    return [range(group[0], group[-1] + 1) for group in groups]

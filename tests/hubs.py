@@ -1,0 +1,86 @@
+"""A local server that speaks the protocol of the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+FIRST, SECOND = "a" * 40, "b" * 40
+
+
+class Server(ThreadingHTTPServer):
+    """Every repository has the files of `commits`; its name says how the server treats it."""
+
+    def __init__(self, commits: dict[str, Path]) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.commits, self.main = commits, FIRST
+        self.requests, self.downloaded, self.ended = 0, list[str](), threading.Event()
+        self.range_bytes, self.tokens = 0, set[str | None]()
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Any
+
+    def do_GET(self) -> None:
+        self.server.requests += 1
+        about = self.path.startswith("/api/models/")
+        _, name, _, revision, file = (*self.path.removeprefix("/api/models").split("/")[1:], "", "", "")[:5]
+        commit = self.server.main if revision in ("", "main") else revision
+        if name == "silent" or (name == "stalls" and self.command == "GET" and file.endswith(".safetensors")):
+            self.server.ended.wait(30)
+            self.answer(404, b"")
+        elif name == "unknown" or (name == "gated" and not about):
+            self.answer(401, b"", {"X-Error-Code": "RepoNotFound" if about else "GatedRepo"})
+        elif commit not in self.server.commits:
+            self.answer(404, b"", {"X-Error-Code": "RevisionNotFound"})
+        elif about:
+            files = [{"rfilename": path.name} for path in self.server.commits[commit].iterdir()]
+            self.answer(200, json.dumps({"id": name, "sha": commit, "siblings": files}).encode())
+        elif asked := self.headers.get("Range"):
+            first, last = map(int, asked.removeprefix("bytes=").split("-"))
+            self.server.range_bytes += last + 1 - first
+            self.server.tokens.add(self.headers.get("Authorization"))
+            self.answer(206, (self.server.commits[commit] / file).read_bytes()[first : last + 1])
+        else:
+            content = (self.server.commits[commit] / file).read_bytes()
+            self.server.downloaded += [file] * (self.command == "GET")
+            self.answer(200, content, {"X-Repo-Commit": commit, "ETag": hashlib.sha256(content).hexdigest()})
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def answer(self, status: int, content: bytes, headers: dict[str, str] | None = None) -> None:
+        self.send_response(status)
+        for name, value in {"Content-Length": str(len(content)), **(headers or {})}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(content if self.command == "GET" else b"")
+
+    def log_message(self, format: str, *args: Any) -> None:
+        pass
+
+
+@contextmanager
+def serving(commits: dict[str, Path], cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    """`huggingface_hub` of this process uses the server and `cache`."""
+    library = pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
+    made = Server(commits)
+    threading.Thread(target=made.serve_forever, args=(0.01,), daemon=True).start()
+    address = f"http://127.0.0.1:{made.server_port}"
+    settings = {"ENDPOINT": address, "HF_HUB_CACHE": str(cache), "HF_HUB_OFFLINE": False}
+    settings["HUGGINGFACE_CO_URL_TEMPLATE"] = address + "/{repo_id}/resolve/{revision}/{filename}"
+    for name, value in (settings | {"HF_HUB_DISABLE_IMPLICIT_TOKEN": True, "HF_HUB_DISABLE_TELEMETRY": True}).items():
+        monkeypatch.setattr(library.constants, name, value)
+    monkeypatch.setattr(library, "model_info", library.HfApi(address).model_info)
+    yield made
+    made.ended.set()
+    made.shutdown()
+    made.server_close()
