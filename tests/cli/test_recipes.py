@@ -70,6 +70,10 @@ def test_every_recipe_trains_two_steps(shoal: Shoal, job: Path, tmp_path: Path, 
     assert all(abs(loss - math.log(256)) < 1 for loss in [*losses["step"], *losses["eval"]])
 
 
+def test_no_recipe_changes_the_batch_size(job: Path) -> None:
+    assert {load(job, recipes.load(name).overrides).batch.size for name in recipes.names()} == {8}
+
+
 def test_the_recipes_with_their_own_model_are_known() -> None:
     assert [name for name in recipes.names() if "factory" in "".join(recipes.load(name).overrides)] == OWN_MODEL
 
