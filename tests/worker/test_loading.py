@@ -14,6 +14,7 @@ from torch import Tensor
 from shoal import cluster as clusters
 from shoal import ingredients, placeholders
 from shoal.data.tokenizer import save_bytes
+from shoal.errors import Notice
 from shoal.graph import weightless
 from shoal.job import Job
 from shoal.memory import _spill
@@ -120,6 +121,26 @@ def test_an_adapter_is_exported_without_the_base_weights_and_merges_as_in_peft(
     written = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     torch.testing.assert_close(written.state_dict(), expected.state_dict(), rtol=0, atol=0)
     assert written.lm_head.weight is written.model.embed_tokens.weight
+
+
+@pytest.mark.parametrize("targets", [["lm_head"], ["embed_tokens", "q_proj"], ["embed_tokens", "lm_head"]])
+@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+def test_an_adapter_on_a_tied_weight_is_merged_into_that_use_alone(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, targets: list[str]
+) -> None:
+    job = job_of(folder, {"adapt": {**LORA["adapt"], "targets": targets}})
+    trained(job, tmp_path, 1)
+    found = newest(tmp_path / "checkpoints", None)
+    export(job, found, tmp_path / "adapter", layout="huggingface")
+    monkeypatch.setattr(placeholders, "materialize", lambda *args: pytest.fail("the whole model is read"))
+    with pytest.warns(Notice, match="unties"):
+        export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+    base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained", dtype=torch.float32)
+    ids = torch.tensor([[*b"7 fish, "]])
+    before, expected = base(ids).logits, peft.PeftModel.from_pretrained(base, tmp_path / "adapter")(ids).logits
+    written = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
+    torch.testing.assert_close(written(ids).logits, expected, rtol=0, atol=1e-5)
+    assert (expected - before).abs().max() > 1e-3
 
 
 def test_merged_experts_are_written_as_transformers_writes_them(tmp_path: Path) -> None:

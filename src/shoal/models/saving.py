@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import warnings
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,27 +13,48 @@ import torch
 from torch import Tensor, nn
 
 from shoal import hub, placeholders
+from shoal.errors import Notice
 from shoal.models import lora, weight_files
 from shoal.models.deferred import Deferred
 
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""
+_ADDING = ("Linear", "Embedding")
+"""`peft`'s layers that are merged by adding to one weight. Others have rules of their own."""
 
 
 def merged(model: Any) -> nn.Module:
-    """As `shoal.models.lora.merge`. Placeholders take their adapters in when they are read."""
-    from peft.tuners.lora import Linear, LoraLayer
+    """As `shoal.models.lora.merge`. Placeholders take their adapters in when they are read.
+
+    A tied weight with an adapter is untied: `peft` would add the adapter to every use of it.
+    """
+    from peft.tuners.lora import LoraLayer
 
     layers: list[Any] = [module for module in model.modules() if isinstance(module, LoraLayer)]
-    uses = [id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False)]
-    if not all(isinstance(layer, Linear) and uses.count(id(layer.base_layer.weight)) == 1 for layer in layers):
-        placeholders.materialize(model)  # `peft` has its own rules for tied weights and for other kinds of layers
+    uses = Counter[Any](parameter for _, parameter in model.named_parameters(remove_duplicate=False))
+    tied = [layer.base_layer for layer in layers if uses[getattr(layer.base_layer, "weight", None)] > 1]
+    _untie(model, tied)
+    if not all(type(layer).__name__ in _ADDING for layer in layers):
+        placeholders.materialize(model)
         return lora.merge(model)
     for layer in layers:
         weight = layer.base_layer.weight
         read = partial(_with_adapter, weight, layer)
         layer.base_layer.weight = placeholders.placeholder(weight.shape, weight.dtype, read)
     return model.unload()
+
+
+def _untie(model: nn.Module, layers: Sequence[Any]) -> None:
+    """Give `layers` weights of their own, and keep the model's configuration from tying them again."""
+    if not layers:
+        return
+    warnings.warn("an adapter is on a tied weight, which the merged model therefore unties", Notice, stacklevel=2)
+    configs: list[Any] = [getattr(module, "config", None) for module in model.modules()]
+    for config in configs:
+        if getattr(config, "tie_word_embeddings", False):
+            config.tie_word_embeddings = False
+    for layer in layers:
+        layer.weight = placeholders.copy(layer.weight)
 
 
 @torch.no_grad()
