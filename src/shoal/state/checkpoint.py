@@ -264,6 +264,8 @@ def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
         The steps deleted, oldest first.
     """
     steps = _steps(folder)
+    if {*steps} <= {*committed(folder)[-max(keep, 1) :]}:  # nothing could go, so no shard need be hashed
+        return []
     whole = next((step for step in reversed(steps) if _is_whole(folder, step, mine)), None)
     if whole is None:
         return []

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -183,16 +184,17 @@ class Saver:
         return {"problem": f"{self._world.me} cannot write: {error.strerror or error}"}
 
     async def _confirm(self, step: int, mine: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
-        peers = self._peers
+        peers, committed = self._peers, False
         if before is not None:
             await before
 
         def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            nonlocal committed
             if failed := [said for said in told if "problem" in said]:
                 return {**failed[0], "oldest": checkpoint.committed(self._folder)[:-1][:1]}
             infos = [shard for peer, said in zip(peers, told, strict=True) for shard in _shards(said, peer, step)]
             try:
-                self._commit(step, infos)
+                committed = self._commit(step, infos)
             except OSError as error:
                 return self._failed(error)
             return {"shards": [asdict(shard) for shard in infos]}
@@ -206,16 +208,19 @@ class Saver:
             self._on_problem(step, self.problem)
             return
         with suppress(OSError):  # on a disk of my own; the others have it
-            self._commit(step, _shards(told, peers[0], step))
+            if committed or self._commit(step, _shards(told, peers[0], step)):
+                prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
+                await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
         self._on_whole(step, checkpoint.step_folder(self._folder, step))
 
-    def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> None:
-        """Write the manifest, unless that was done already: here, or by the leader in the folder that we share."""
-        if not (checkpoint.step_folder(self._folder, step) / checkpoint.MANIFEST).exists():
-            meta = {"job": self._job.name, "trained_by": trained_by(self._job), "corpus": self._corpus}
-            meta |= {"frozen": self._frozen} if self._frozen else {}
-            checkpoint.commit(self._folder, step, infos, meta)
-            checkpoint.prune(self._folder, self._job.run.keep, mine=self._world.me)
+    def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> bool:
+        """Write the manifest; False if the leader has done so already, in the folder that we share."""
+        if (checkpoint.step_folder(self._folder, step) / checkpoint.MANIFEST).exists():
+            return False
+        meta = {"job": self._job.name, "trained_by": trained_by(self._job), "corpus": self._corpus}
+        meta |= {"frozen": self._frozen} if self._frozen else {}
+        checkpoint.commit(self._folder, step, infos, meta)
+        return True
 
 
 def trained_by(job: Job) -> dict[str, Any]:
