@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 
 from shoal.cli import training
-from shoal.cli.waiting import Heartbeat, Tell, waiting
+from shoal.cli.waiting import Heartbeat, Silence, Tell, waiting
 
 
 def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,6 +38,14 @@ def test_a_log_is_never_left_in_silence(monkeypatch: pytest.MonkeyPatch) -> None
     assert all(re.fullmatch(r"loading \([\d.:]+( s)?\)", line) for line in lines)
 
 
+def test_the_silence_of_an_earlier_phase_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    said: Queue[str] = Queue()
+    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
+    with Heartbeat(lambda: "planning", said.put, Silence(since=time.monotonic() - 3600.0)):
+        assert said.get(timeout=60).startswith("planning")
+    assert said.empty()
+
+
 def test_what_is_quick_or_silent_leaves_no_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -53,7 +62,7 @@ def test_a_run_whose_mixing_is_open_says_how_far_the_choice_is(
     told: list[str] = []
 
     @contextmanager
-    def listening(title: str, *, silent: bool) -> Iterator[Tell]:
+    def listening(title: str, *, silent: bool, silence: Silence) -> Iterator[Tell]:
         told.append(title)
         yield lambda done, total, what: told.append(f"{done}/{total} {what}" if total else what)
 

@@ -13,7 +13,7 @@ import typer
 
 from shoal.cli.completion import complete_recipe
 from shoal.cli.options import ClusterFile, JobFile, Overrides, Workers, all_overrides
-from shoal.cli.waiting import Tell, settled, waiting
+from shoal.cli.waiting import Silence, Tell, settled, starting, waiting
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
@@ -73,13 +73,18 @@ def plan(
 
     Nothing is trained. Times come from the cluster file, and from `shoal plan --measure` where it has measured.
     """
+    from shoal.launch.forkserver import import_libraries, modules_for
+
+    silence = Silence()
+    with starting(silent=as_json, silence=silence):
+        import_libraries(modules_for(job, overrides))
     from shoal.files import write_whole
     from shoal.launch.prepare import load
     from shoal.report.planning import bucket_line, constants, plan_json, plan_lines
     from shoal.report.predicting import remarks
 
     settings = all_overrides(job, overrides, recipe=recipe)
-    with waiting("planning", silent=as_json) as tell:
+    with waiting("planning", silent=as_json, silence=silence) as tell:
         asked = [[*settings, f"plan.name={name}"] for name in planner or ()] or [settings]
         found = [_make(*load(job, each, cluster, workers), rehearse=rehearse, tell=tell) for each in asked]
     for made in found:

@@ -14,7 +14,7 @@ import typer
 
 from shoal.cli.completion import complete_lab, complete_recipe, complete_run, complete_toml
 from shoal.cli.options import ClusterFile, JobFile, Overrides, Workers, all_overrides
-from shoal.cli.waiting import PLANNING, settled, starting, suggest, waiting
+from shoal.cli.waiting import PLANNING, Silence, settled, starting, suggest, waiting
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
@@ -116,13 +116,13 @@ def train(
     from shoal.launch.forkserver import ForkServer, modules_for
     from shoal.launch.place import as_started, place
 
-    here = place() if world is World.processes else None
+    here, silence = place() if world is World.processes else None, Silence()
     forks = here is None and world is not World.virtual
-    server = ForkServer.start(starting(silent=as_json), modules_for(job, overrides)) if forks else None
-    with starting(silent=as_json or here is not None):
+    server = ForkServer.start(starting(silent=as_json, silence=silence), modules_for(job, overrides)) if forks else None
+    with starting(silent=as_json or here is not None, silence=silence):
         from shoal.cli import running
 
-    asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json)
+    asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
     words = ["--world", world.value] * (world is not World.processes)
     words += ["--faults", str(script)] * (script is not None) + ["--lab", str(lab)] * (lab is not None)
     words += ["--no-pace"] * (not pace)
@@ -171,10 +171,11 @@ def simulate(
         raise UserError(
             "nothing to resume: timing mode computes no values", key="--resume", mend="leave out one of the two"
         )
-    with starting(silent=as_json):
+    silence = Silence()
+    with starting(silent=as_json, silence=silence):
         from shoal.cli import running
 
-    asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json)
+    asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
     words = ["--timing"] * timing + ["--faults", str(faults)] * (faults is not None) + ["--open"] * open
     prepared, command = asked.prepare("virtual", weights=not timing), asked.command("simulate", words)
     shown = running.Shown(world="timing" if timing else "virtual", command=command, steps=steps, as_json=as_json)
@@ -205,13 +206,14 @@ class _Asked:
     workers: int | None
     runs: Path
     as_json: bool
+    silence: Silence
 
     def prepare(self, world: Literal["processes", "lab", "virtual"], **found: Any) -> Prepared:
         """Args: found: what `shoal.launch.prepare.prepare` is to know of processes that somebody else has started."""
-        from shoal.launch.prepare import prepare
-        from shoal.rehearse import judge
+        with waiting(PLANNING, silent=self.as_json, silence=self.silence) as tell:
+            from shoal.launch.prepare import prepare
+            from shoal.rehearse import judge
 
-        with waiting(PLANNING, silent=self.as_json) as tell:
             made = prepare(
                 self.job,
                 overrides=all_overrides(self.job, self.overrides, steps=self.steps, recipe=self.recipe),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from threading import Event, Thread
 from typing import TYPE_CHECKING
@@ -34,12 +35,19 @@ Tell = Callable[[int, int, str], None]
 PLANNING = "planning the run"
 
 
+@dataclass(slots=True)
+class Silence:
+    """When a command last printed. Its phases share one, so that their silences do not add up."""
+
+    since: float = field(default_factory=time.monotonic)
+
+
 class Heartbeat:
     """While it is entered, says the `activity` and the time so far whenever `QUIET_S` pass without a `reset`."""
 
-    def __init__(self, activity: Callable[[], str], say: Callable[[str], None]) -> None:
+    def __init__(self, activity: Callable[[], str], say: Callable[[str], None], silence: Silence | None = None) -> None:
         self._activity, self._say, self._over = activity, say, Event()
-        self._began = self._last = time.monotonic()
+        self._began, self._silence = time.monotonic(), silence or Silence()
         self._thread = Thread(target=self._beat, name="heartbeat", daemon=True)
 
     def __enter__(self) -> Heartbeat:
@@ -52,22 +60,22 @@ class Heartbeat:
 
     def reset(self) -> None:
         """Something else was printed."""
-        self._last = time.monotonic()
+        self._silence.since = time.monotonic()
 
     def _beat(self) -> None:
-        while not self._over.wait(self._last + QUIET_S - time.monotonic()):
-            if time.monotonic() >= self._last + QUIET_S:
+        while not self._over.wait(self._silence.since + QUIET_S - time.monotonic()):
+            if time.monotonic() >= self._silence.since + QUIET_S:
                 self._say(f"{self._activity()} ({clock(time.monotonic() - self._began)})")
                 self.reset()
 
 
-def starting(*, silent: bool) -> AbstractContextManager[object]:
+def starting(*, silent: bool, silence: Silence | None = None) -> AbstractContextManager[object]:
     """For the import of PyTorch, which takes seconds."""
-    return nullcontext() if silent else Heartbeat(lambda: "loading PyTorch", partial(typer.echo, err=True))
+    return nullcontext() if silent else Heartbeat(lambda: "loading PyTorch", partial(typer.echo, err=True), silence)
 
 
 @contextmanager
-def waiting(title: str, *, silent: bool) -> Iterator[Tell]:
+def waiting(title: str, *, silent: bool, silence: Silence | None = None) -> Iterator[Tell]:
     """Progress: a status line on a terminal, lines elsewhere once it has taken a while, nothing where `silent`."""
     from rich.console import Console
 
@@ -78,7 +86,7 @@ def waiting(title: str, *, silent: bool) -> Iterator[Tell]:
         with console.status(title) as status:
             yield lambda done, total, what: status.update(_said(done, total, what))
     else:
-        with _lines(title) as tell:
+        with _lines(title, silence) as tell:
             yield tell
 
 
@@ -87,7 +95,7 @@ def _said(done: int, total: int, what: str) -> str:
 
 
 @contextmanager
-def _lines(now: str) -> Iterator[Tell]:
+def _lines(now: str, silence: Silence | None) -> Iterator[Tell]:
     """Says where a command is, whenever that is new and `PATIENCE_S` have passed; also while it tells nothing."""
     over = Event()
 
@@ -103,7 +111,7 @@ def _lines(now: str) -> Iterator[Tell]:
                 heartbeat.reset()
             said = found
 
-    heartbeat = Heartbeat(lambda: now, partial(typer.echo, err=True))
+    heartbeat = Heartbeat(lambda: now, partial(typer.echo, err=True), silence)
     watch = Thread(target=say, name="progress", daemon=True)
     watch.start()
     try:

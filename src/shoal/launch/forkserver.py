@@ -68,16 +68,16 @@ class ForkServer(AbstractContextManager["ForkServer"]):
 
         Args:
             importing: entered for the imports, and left before the fork.
-            preload: more modules that the workers will need; see `modules_for`.
+            preload: more modules that the planner and the workers will need; see `modules_for`.
         """
         if sys.platform != "linux" or "torch" in sys.modules:
             return None
         with importing or nullcontext():
-            _import_for_good(OF_BOTH)
-        return cls.begin(preload)
+            import_libraries(preload)
+        return cls.begin()
 
     @classmethod
-    def begin(cls, preload: Sequence[str] = ()) -> ForkServer:
+    def begin(cls) -> ForkServer:
         """Fork the server from this process, in which torch has not computed."""
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sys.stdout.flush()
@@ -85,7 +85,7 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         launcher = os.getpid()
         if (pid := os.fork()) == 0:
             ours.close()
-            serve(its, launcher, preload)
+            serve(its, launcher)
         its.close()
         kernel.adopt_orphans()
         return cls(pid, ours)
@@ -138,6 +138,16 @@ def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
     return ()
 
 
+def import_libraries(more: Sequence[str] = ()) -> None:
+    """Import what a command plans with, quickly, unless this process has torch already."""
+    if "torch" not in sys.modules:
+        _import_for_good(OF_BOTH)
+        if "transformers" in more:
+            os.environ.setdefault("USE_HUB_KERNELS", "NO")  # it is read on import
+        with suppress(ImportError):  # whoever needs them says what is missing
+            _import_for_good(more)
+
+
 def _import_for_good(names: Sequence[str]) -> None:
     """Without garbage collection, which takes a fifth of an import's time, and would later make every forked process
     copy the memory that they share."""
@@ -150,7 +160,7 @@ def _import_for_good(names: Sequence[str]) -> None:
         gc.enable()
 
 
-def serve(connection: socket.socket, parent: int, preload: Sequence[str] = ()) -> NoReturn:
+def serve(connection: socket.socket, parent: int) -> NoReturn:
     """Be the server until the launcher closes it or `parent`, who started this process, is gone."""
     try:
         os.setsid()  # Ctrl-C is the launcher's
@@ -159,8 +169,6 @@ def serve(connection: socket.socket, parent: int, preload: Sequence[str] = ()) -
         if os.getppid() != parent:
             os._exit(0)
         _import_for_good(OF_WORKERS)
-        with suppress(ImportError):  # whoever needs them says what is missing
-            _import_for_good(preload)
         while True:
             request, descriptors, _, _ = socket.recv_fds(connection, _REQUEST_BYTES, 3)
             if not request:
