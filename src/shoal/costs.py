@@ -10,7 +10,7 @@ import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -40,7 +40,7 @@ class Profile:
 
     Parameters that the probing pass did not use come last, in the model's order. `pass_bytes` is the most that a pass
     over a micro-batch holds beside parameters, gradients and buffers; `large_bytes` the most of what was counted
-    apart from that.
+    apart from that. `mapped_share` of `pass_bytes` is in tensors of at least `MAPPED_BYTES`.
     """
 
     forward_flops: float
@@ -48,6 +48,7 @@ class Profile:
     ready_order: tuple[str, ...]
     pass_bytes: float
     large_bytes: float = 0.0
+    mapped_share: float = 0.0
 
 
 def profile(
@@ -149,6 +150,7 @@ def _pass(
         ready_order=(*order, *(name for name, _ in trainable if name not in seen)),
         pass_bytes=live.most,
         large_bytes=live.most_large,
+        mapped_share=live.most_mapped / (live.most or 1.0),
     )
     return found if stretch is None else stretch.whole(found, samples)
 
@@ -189,7 +191,8 @@ class _Stretch:
         own = [name.removeprefix(last) for name in seen.ready_order if name.startswith(last)]
         at = next((k for k, name in enumerate(seen.ready_order) if name.startswith(last)), 0)
         more = [f"{path}.{name}" for path in reversed(self._run.removed) for name in own]
-        return Profile(
+        return replace(
+            seen,
             forward_flops=seen.forward_flops + count * (later_flops - flops) / samples,
             backward_flops=seen.backward_flops + count * (later_back - back) / samples,
             ready_order=(*seen.ready_order[:at], *more, *seen.ready_order[at:]),
@@ -304,6 +307,8 @@ class LiveBytes(TorchDispatchMode):
         self._factor = aim / samples
         self._large = large
         self.held = self.most = self.held_large = self.most_large = 0.0
+        self._mapped = self.most_mapped = 0.0
+        """Of `most`, the bytes in tensors of at least `MAPPED_BYTES`."""
         self.recent = 0.0
         """As `most`, but the caller may reset it."""
 
@@ -351,9 +356,12 @@ class LiveBytes(TorchDispatchMode):
         self._known.add(key)
         self.held, self.held_large = self.held + nbytes, self.held_large + large
         self.most_large = max(self.most_large, self.held_large)
+        self._mapped += nbytes * (nbytes >= MAPPED_BYTES)
+        self.most_mapped = self._mapped if self.held > self.most else self.most_mapped
         self.most, self.recent = max(self.most, self.held), max(self.recent, self.held)
         weakref.finalize(memory, self._gone, key, nbytes, large)
 
     def _gone(self, key: int, nbytes: float, large: float) -> None:
         self._known.discard(key)
         self.held, self.held_large = self.held - nbytes, self.held_large - large
+        self._mapped -= nbytes * (nbytes >= MAPPED_BYTES)

@@ -29,7 +29,7 @@ from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
 from shoal.models import hugging_face, lean, local, lora, weight_files
 from shoal.models.compact import compact
-from shoal.models.losses import masked_token
+from shoal.models.losses import IGNORE, masked_token
 from shoal.models.partial import if_partial
 from shoal.models.trained import digests
 from shoal.tensors import is_dense, pieces, plain
@@ -175,7 +175,7 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
             base=job.base,
             context={name: value for name, value in context.items() if value is not None},
             within=within,
-            then=partial(_begin, job, corpus),
+            then=partial(_begin, job, corpus, _labelled(corpus)),
         )
     model = weightless.cast(model, torch.float64) if job.run.precision == "float64" else model
     model.train()
@@ -189,7 +189,7 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
     return Ingredients(model=model, loss=loss, corpus=corpus, frozen=frozen)
 
 
-def _begin(job: Job, corpus: data.Corpus, model: nn.Module) -> nn.Module:
+def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> nn.Module:
     """`model` with the weights, the adapters and the heads that the job names."""
     if job.model.weights is not None and not weightless.is_weightless(model):
         models.load_into(model, job.base / job.model.weights, fresh=job.model.fresh or ())
@@ -203,8 +203,17 @@ def _begin(job: Job, corpus: data.Corpus, model: nn.Module) -> nn.Module:
             model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
     if job.model.local.wanted:
         _make_heads(job, corpus, model)
-    lean.apply(model, fused=job.model.pretrained is not None and job.model.kernels == "lean" and not _may_slice(job))
+    fused = job.model.pretrained is not None and job.model.kernels == "lean" and not _may_slice(job)
+    lean.apply(model, fused=fused, labelled=labelled)
     return model
+
+
+def _labelled(corpus: data.Corpus) -> float:
+    """The share of positions that have a target, in some windows from all over the corpus."""
+    if not isinstance(windows := corpus.train, Packed):
+        return 1.0
+    targets = windows.batch(range(0, len(windows), -(-len(windows) // 64)))[1].numpy()
+    return float((targets != IGNORE).mean())
 
 
 def _may_slice(job: Job) -> bool:

@@ -6,7 +6,9 @@ fake tensors on the CPU, so a model with placeholders can be traced and measured
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache, partial
 
 import torch
@@ -17,6 +19,19 @@ from shoal.tensors import give, is_given
 
 Read = Callable[[], Tensor]
 """Returns the values in newly allocated CPU memory."""
+
+multiplicity = ContextVar("multiplicity", default=1.0)
+"""How many times the operators that run now count in a pass without values; see `counted`."""
+
+
+@contextmanager
+def counted(times: float) -> Iterator[None]:
+    """For a loop on placeholders that runs only a few of its equal rounds, each of which stands for several."""
+    token = multiplicity.set(times)
+    try:
+        yield
+    finally:
+        multiplicity.reset(token)
 
 
 @cache

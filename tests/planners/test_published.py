@@ -152,6 +152,34 @@ def test_the_last_stage_keeps_no_logits(load: Load) -> None:
     assert head.saved_bytes < SEQUENCE * VOCAB
 
 
+@pytest.mark.parametrize("settings", [(LORA,), ()])
+def test_the_head_costs_what_its_labelled_positions_do(
+    load: Load, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
+) -> None:
+    """Also where a pass without values runs only two of the vocabulary's slices."""
+    monkeypatch.setattr("shoal.models.stored.CPU_TILE", 320 * WIDTH)
+    records = (json.dumps({"question": f"{n:05}", "answer": "fish"}) for n in range(100))
+    (load().base / "records.jsonl").write_text("\n".join(records))
+    data = 'data={source="records", files=["records.jsonl"], sequence=48, template="plain"}'
+    job = load(data, "plan.name=even", *settings)
+    windows = ingredients.load_corpus(job).train
+    labelled = int((windows.batch([0])[1] >= 0).sum())
+    assert 0 < labelled < 48 / 2
+    head = planning.problem_of(job, pair()).graph.layers[-1]
+    products = 2 if settings else 4  # logits and the input's gradient; of a trained head the logits again, and its own
+    assert head.forward_flops + head.backward_flops == pytest.approx(products * 2 * labelled * WIDTH * VOCAB)
+
+
+def test_only_activations_in_the_heap_leave_holes(monkeypatch: pytest.MonkeyPatch) -> None:
+    def share(mapped_bytes: int) -> float:
+        monkeypatch.setattr(costs, "MAPPED_BYTES", mapped_bytes)
+        return costs.profile(model, lambda model, batch: (model(batch[0]).sum(), 1), (torch.ones(64, 2),)).mapped_share
+
+    model = torch.nn.Sequential(torch.nn.Linear(2, 100), torch.nn.Tanh(), torch.nn.Linear(100, 1))
+    assert share(2**20) == 0.0
+    assert 0.9 < share(64 * 100 * 4) < 1.0
+
+
 def test_phases_are_named(load: Load) -> None:
     phases = list[str]()
     planning.fit(load(LORA, "plan.name=metainf"), pair(), progress=phases.append)

@@ -13,6 +13,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
 from shoal.graph.weightless import TooLarge
+from shoal.placeholders import multiplicity
 
 
 class FlopCount(TorchDispatchMode):
@@ -39,18 +40,18 @@ class FlopCount(TorchDispatchMode):
         out = func(*args, **(kwargs or {}))
         if func.namespace == "prim":  # fake tensors ask for their device all the time
             return out
-        packet = func._overloadpacket
+        packet, times = func._overloadpacket, multiplicity.get()
         formula = _ATTENTION.get(packet)
         if formula is not None:
-            self.flops += formula(*args)
+            self.flops += times * formula(*args)
         elif packet in flop_registry:
-            self.flops += flop_registry[packet](*args, **(kwargs or {}), out_val=out)
+            self.flops += times * flop_registry[packet](*args, **(kwargs or {}), out_val=out)
         if self.flops > self._most:
             raise TooLarge
         if not func.is_view and func is not torch.ops.aten._unsafe_view.default:  # a view, too, whatever it says
             tensors = [t for t in tree_leaves((args, kwargs, out)) if isinstance(t, Tensor)]
             touched = float(sum(t.numel() * t.element_size() for t in tensors))
-            self.touched_bytes += touched
+            self.touched_bytes += times * touched
             self.most_bytes = max(self.most_bytes, touched)
         return out
 

@@ -30,6 +30,9 @@ DRIVER_BYTES = 700e6
 CPU_SLACK, GPU_SLACK = 0.4, 0.15
 """Freed memory that an allocator keeps and cannot reuse, as a fraction of the activations. The C library's heap has a
 hole wherever a temporary lay between two saved tensors; a worker returns what exceeds this to the system."""
+WHOLE_CPU_SLACK = 0.7
+"""The same for a model that is not cut, of the activations that lie in the heap. That is about all the holes: returning
+them costs page faults in every step, which only stages, where memory is short, put up with."""
 MESSAGE_COPIES = 2
 """Of a tied weight that travels, at its owner: the gradient that arrives, and that of the step before. A borrower has
 one fewer, since it computes with the message itself."""
@@ -77,17 +80,22 @@ def is_miniature(model: nn.Module) -> bool:
     return sum(p.numel() for p in model.parameters()) < MINIATURE
 
 
-def overhead_of(job: Job, cluster: Cluster, model: nn.Module) -> Overhead:
-    """The overhead of the workers that train `model`."""
+def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: float | None = None) -> Overhead:
+    """The overhead of the workers that train `model`.
+
+    Args:
+        mapped_share: of the activations of a model that is not cut, see `shoal.costs.Profile`.
+    """
     if is_miniature(model):
         return Overhead()
     item = float(ingredients.DTYPES[job.run.precision].itemsize)
     traits = [mixing.traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
+    cpu_slack = CPU_SLACK if mapped_share is None else max(GPU_SLACK, WHOLE_CPU_SLACK * (1.0 - mapped_share))
     return Overhead(
         process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0),
         context_bytes=CONTEXT_BYTES,
         driver_bytes=DRIVER_BYTES,
-        slack=CPU_SLACK if any(device.kind == "cpu" for device in cluster.devices) else GPU_SLACK,
+        slack=cpu_slack if any(device.kind == "cpu" for device in cluster.devices) else GPU_SLACK,
         reading_bytes=max(p.numel() * p.element_size() for p in model.parameters()),
         loading_bytes=_loading_bytes(job, model),
         message_copies=MESSAGE_COPIES,

@@ -282,9 +282,9 @@ def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredie
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
 
 
-def _of_workers(job: Job, problem: Problem, model: nn.Module) -> Problem:
+def _of_workers(job: Job, problem: Problem, model: nn.Module, mapped_share: float | None = None) -> Problem:
     """`problem` with what real workers of `model` need in addition, and what they share out."""
-    overhead = overhead_of(job, problem.cluster, model)
+    overhead = overhead_of(job, problem.cluster, model, mapped_share)
     return replace(
         problem,
         overhead=overhead,
@@ -312,7 +312,7 @@ def _pose_whole(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingred
     spared = elsewhere(loaded.model, len(cluster.peers)) if _says(job, "spreads") else 0
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
     problem = _problem(job, cluster, graph, servers=servers, durations=took)
-    problem = _of_workers(job, problem, loaded.model)
+    problem = _of_workers(job, problem, loaded.model, seen.mapped_share)
     if job.plan.recompute:
         problem = replace(problem, forgotten_bytes=_forgotten(job, cluster, loaded, seen.pass_bytes))
     if job.memory.name in (AUTO, "resident"):

@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 
 from shoal.errors import UserError
 from shoal.plan import BlockSpec, ParamSlice
-from shoal.tensors import held, is_dense
+from shoal.tensors import held, is_dense, is_shard
 
 ALIGNMENT_BYTES = 64
 FORWARD_SHARE = 1 / 3
@@ -170,7 +170,7 @@ def _dtype_name(name: str, p: nn.Parameter) -> str:
         raise UserError(
             f"parameter {name!r} has no shape yet", key="model.factory", mend="run one forward pass in the factory"
         )
-    if not is_dense(held(p)):
+    if not is_dense(held(p) if is_shard(p) else p):
         raise UserError(
             f"parameter {name!r} is sparse or quantised, which cannot be trained",
             key="model.factory",

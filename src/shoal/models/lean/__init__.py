@@ -11,15 +11,16 @@ from torch import nn
 from shoal.models.lean import adapter, attention, gated, head, norm
 
 
-def apply(model: nn.Module, *, fused: bool = True) -> None:
+def apply(model: nn.Module, *, fused: bool = True, labelled: float = 1.0) -> None:
     """Change `model` in place.
 
     Args:
         fused: False only keeps attention on CUDA from storing its score matrices.
+        labelled: the share of positions that the head is expected to compute, for planners.
     """
     attention.install(model, by_segments=fused)
     if fused:
-        head.install(model)
+        head.install(model, labelled)
         for module in model.modules():
             for kernel in (adapter, gated, norm):
                 kernel.install(module)

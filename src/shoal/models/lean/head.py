@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import is_fake
 
+from shoal import placeholders
 from shoal.models import stored
 from shoal.models.lazy import LazyTensor
 from shoal.models.lean._common import is_plain_linear, weight_of
@@ -30,9 +31,10 @@ _LEAST_EXPONENT = -50.0
 """Smaller probabilities do not count in float32, and subnormal ones make a CPU's products many times slower."""
 
 
-def install(model: nn.Module) -> None:
+def install(model: nn.Module, labelled: float) -> None:
     head = _head_of(model)
     if head is not None and is_plain_linear(head) and not weight_of(head).flipped and weight_of(head).scale is None:
+        head.shoal_labelled = labelled
         swap(head, _Deferring)
 
 
@@ -67,7 +69,7 @@ class _Deferring(nn.Module):
 
     def forward(self: Any, x: Tensor) -> Any:
         compute = partial(super().forward, x)
-        return Logits(x, self.weight, self.bias, compute) if self.shoal_deferring else compute()
+        return Logits(x, self.weight, self.bias, compute, self.shoal_labelled) if self.shoal_deferring else compute()
 
 
 @dataclass(frozen=True, eq=False)
@@ -78,12 +80,14 @@ class Logits(LazyTensor):
 
     Args:
         compute: gives the tensor by the model's own operators.
+        labelled: the share of positions with a label, for a pass without values.
     """
 
     hidden: Tensor
     weight: Tensor
     bias: Tensor | None
     compute: Callable[[], Tensor]
+    labelled: float = 1.0
     before: float = 1.0
     capped: bool = False
     after: float = 1.0
@@ -91,11 +95,11 @@ class Logits(LazyTensor):
     def cross_entropy(self, targets: Tensor, ignore: int) -> Tensor:
         """The sum over all `targets` that are not `ignore`."""
         hidden, targets = self.hidden.flatten(0, -2), targets.flatten()
-        if not is_fake(hidden):  # a planner's pass counts all positions
+        if not is_fake(hidden):  # a planner's pass takes memory for all positions
             rows = (targets != ignore).nonzero()[:, 0]
             hidden, targets = hidden.index_select(0, rows), targets[rows]
         curve = _Curve(self.before, self.capped, self.after)
-        inputs = (hidden, self.weight, self.bias, targets, curve, torch.is_grad_enabled())
+        inputs = (hidden, self.weight, self.bias, targets, curve, torch.is_grad_enabled(), self.labelled)
         return _CrossEntropy.apply(*inputs)  # type: ignore[return-value]
 
     def _then(self, step: Callable[[Tensor], Tensor], **changed: Any) -> Logits | Tensor:
@@ -162,17 +166,21 @@ class _Curve:
         return z.mul_(self.after), slope
 
 
-def _sweep(
-    x: Tensor, weight: Tensor, bias: Tensor | None, curve: _Curve
-) -> Iterator[tuple[slice, Tensor, Tensor, Tensor | None]]:
-    """For each slice of the vocabulary: its weights, its logits in at least float32, and their slopes."""
+def _slices(x: Tensor, words: int, labelled: float) -> Iterator[tuple[slice, float]]:
+    """Slices of the vocabulary, and how many each stands for. Without values two show the memory of all, and the work
+    is that of the `labelled` share of the positions."""
     most = stored.CPU_TILE if x.is_cpu else stored.GPU_TILE
     step = max(_LEAST_WORDS, most // max(x.shape) // 64 * 64)
-    for start in range(0, len(weight), step):
-        words = slice(start, start + step)
-        tile = weight[words].to(x.dtype)
-        z = (x @ tile.T).to(torch.promote_types(x.dtype, torch.float32))
-        yield words, tile, *curve(z if bias is None else z.add_(bias[words]))
+    starts, times = range(0, words, step), 1.0
+    if is_fake(x):
+        starts, times = starts[:2], labelled * max(1.0, words / (2 * step))
+    return ((slice(start, start + step), times) for start in starts)
+
+
+def _logits(x: Tensor, tile: Tensor, bias: Tensor | None, words: slice, curve: _Curve) -> tuple[Tensor, Tensor | None]:
+    """Of a slice of the vocabulary, in at least float32, and their slopes."""
+    z = (x @ tile.T).to(torch.promote_types(x.dtype, torch.float32))
+    return curve(z if bias is None else z.add_(bias[words]))
 
 
 def _exp_(z: Tensor, shift: Tensor) -> Tensor:
@@ -189,24 +197,34 @@ class _CrossEntropy(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, hidden: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor, curve: _Curve, learns: bool
+        ctx: Any,
+        hidden: Tensor,
+        weight: Tensor,
+        bias: Tensor | None,
+        targets: Tensor,
+        curve: _Curve,
+        learns: bool,
+        labelled: float,
     ) -> Tensor:
         x = hidden.to(compute_dtype(hidden))
         wide = torch.promote_types(x.dtype, torch.float32)
-        ctx.curve, ctx.trained = curve, any(ctx.needs_input_grad[1:3])
+        ctx.curve, ctx.labelled, ctx.trained = curve, labelled, any(ctx.needs_input_grad[1:3])
         right = weight.index_select(0, targets).to(x.dtype).to(wide)  # also refuses a target outside the vocabulary
         largest, mass = x.new_full((len(x), 1), -torch.inf, dtype=wide), x.new_zeros((len(x), 1), dtype=wide)
         chosen, chosen_slope = torch.zeros_like(mass), torch.ones_like(mass)
         dx = torch.zeros_like(right) if learns and ctx.needs_input_grad[0] and not ctx.trained else None
-        for words, tile, z, slope in _sweep(x, weight, bias, curve):
-            at, here = _places(targets, words.start, len(tile))
-            chosen = torch.where(here, z.gather(1, at), chosen)
-            chosen_slope = chosen_slope if slope is None else torch.where(here, slope.gather(1, at), chosen_slope)
-            earlier, largest = largest, torch.maximum(largest, z.amax(1, keepdim=True))
-            fading = _exp_(earlier, largest)
-            mass.mul_(fading).add_(_exp_(z, largest).sum(1, keepdim=True))
-            if dx is not None:
-                _add_product(dx.mul_(fading), z if slope is None else z.mul_(slope), tile)
+        for words, times in _slices(x, len(weight), labelled):
+            with placeholders.counted(times):
+                tile = weight[words].to(x.dtype)
+                z, slope = _logits(x, tile, bias, words, curve)
+                at, here = _places(targets, words.start, len(tile))
+                chosen = torch.where(here, z.gather(1, at), chosen)
+                chosen_slope = chosen_slope if slope is None else torch.where(here, slope.gather(1, at), chosen_slope)
+                earlier, largest = largest, torch.maximum(largest, z.amax(1, keepdim=True))
+                fading = _exp_(earlier, largest)
+                mass.mul_(fading).add_(_exp_(z, largest).sum(1, keepdim=True))
+                if dx is not None:
+                    _add_product(dx.mul_(fading), z if slope is None else z.mul_(slope), tile)
         normalizer = largest + mass.log()
         if dx is not None:
             ctx.save_for_backward(dx.div_(mass).sub_(right.mul_(chosen_slope)))
@@ -219,21 +237,24 @@ class _CrossEntropy(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
         factor = gradients[0] * (ctx.curve.before * ctx.curve.after)
         if not ctx.trained:
-            return ctx.saved_tensors[0] * factor, None, None, None, None, None
+            return ctx.saved_tensors[0] * factor, None, None, None, None, None, None
         x, weight, bias, targets, normalizer = ctx.saved_tensors
         dx = torch.zeros_like(x, dtype=normalizer.dtype)
         dweight = x.new_zeros(weight.shape, dtype=dx.dtype) if ctx.needs_input_grad[1] else None
         dbias = x.new_zeros(len(weight), dtype=dx.dtype) if ctx.needs_input_grad[2] else None
-        for words, tile, z, slope in _sweep(x, weight, bias, ctx.curve):
-            at, here = _places(targets, words.start, len(tile))
-            dz = _exp_(z, normalizer).scatter_add_(1, at, -here.to(z.dtype))
-            dz.mul_(factor if slope is None else slope.mul_(factor))
-            _add_product(dx, dz, tile)
-            if dweight is not None:
-                _add_product(dweight[words], dz.T, x)
-            if dbias is not None:
-                dbias[words] = dz.sum(0)
-        return dx, dweight, dbias, None, None, None
+        for words, times in _slices(x, len(weight), ctx.labelled):
+            with placeholders.counted(times):
+                tile = weight[words].to(x.dtype)
+                z, slope = _logits(x, tile, bias, words, ctx.curve)
+                at, here = _places(targets, words.start, len(tile))
+                dz = _exp_(z, normalizer).scatter_add_(1, at, -here.to(z.dtype))
+                dz.mul_(factor if slope is None else slope.mul_(factor))
+                _add_product(dx, dz, tile)
+                if dweight is not None:
+                    _add_product(dweight[words], dz.T, x)
+                if dbias is not None:
+                    dbias[words] = dz.sum(0)
+        return dx, dweight, dbias, None, None, None, None
 
 
 def _places(targets: Tensor, start: int, count: int) -> tuple[Tensor, Tensor]:
