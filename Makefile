@@ -64,8 +64,9 @@ style: $(READY)
 	@$(BIN)/ruff format --check .
 	@$(BIN)/lint-imports
 
+# With a larger young generation, Node spends less of the check on collecting garbage.
 types: $(READY)
-	@$(BIN)/pyright
+	@NODE_OPTIONS=--max-semi-space-size=128 $(BIN)/pyright
 
 format: $(READY) ## let ruff mend what it can
 	@$(BIN)/ruff check --fix .

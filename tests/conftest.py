@@ -26,6 +26,7 @@ from shoal import ingredients
 from shoal.worlds.process_addresses import ask_again_soon
 
 ask_again_soon()
+gc.set_threshold(50_000)
 os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # pretrained models get the same default precision on every CPU
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
@@ -45,6 +46,11 @@ def pytest_configure(config: pytest.Config) -> None:
     # A busy machine is not a failure, and the same examples every time leave nothing to chance.
     settings.register_profile("shoal", deadline=None, derandomize=True, database=None, max_examples=examples)
     settings.load_profile("shoal")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    quick = config.option.markexpr.startswith("not system and") and collection_path.match("test_*.py")
+    return (quick and tiers.has_no_quick_test(collection_path)) or None
 
 
 @pytest.hookimpl(tryfirst=True)

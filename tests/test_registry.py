@@ -80,6 +80,7 @@ def test_every_seam_is_a_room_and_every_strategy_has_a_summary(name: str) -> Non
     assert all(entry.summary for entry in registry.entries(name))
 
 
+@pytest.mark.system
 def test_listing_everything_imports_neither_torch_nor_numpy() -> None:
     code = (
         "import sys; from shoal import registry; [registry.entries(seam) for seam in registry.SEAMS];"

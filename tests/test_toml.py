@@ -108,12 +108,14 @@ values = st.recursive(
 tables = st.dictionaries(text, values, max_size=5)
 
 
+@pytest.mark.system
 @settings(deadline=None)
 @given(tables)
 def test_what_is_written_reads_back_equal(table: dict[str, Any]) -> None:
     assert tomllib.loads(dumps(table)) == table
 
 
+@pytest.mark.system
 @settings(deadline=None)
 @given(tables)
 def test_every_path_of_a_file_has_a_line(table: dict[str, Any]) -> None:

@@ -125,6 +125,7 @@ def _long(*, spans_a_step: int, steps: int, first: int = 0) -> dict[int, int]:
     return dict(Counter(int(span.name) for span in trace.spans))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("first", [0, 1000, 12_345])
 def test_of_a_long_run_whole_steps_from_all_of_its_time_are_kept(first: int) -> None:
     few, many = (_long(spans_a_step=n, steps=20_000, first=first) for n in (1, 3))

@@ -200,6 +200,7 @@ def test_models_write_text_for_files_and_numbers_for_code() -> None:
     assert settings.model_dump(context=FILE) == {"rate": "8 Mbps", "wait": None, "size": "1 kB"}
 
 
+@pytest.mark.system
 def test_reading_files_needs_neither_torch_nor_numpy() -> None:
     """Help and completion must be instant."""
     code = "import sys, shoal.job, shoal.cluster, shoal.registry; print({'torch', 'numpy'} & set(sys.modules))"

@@ -17,12 +17,19 @@ from pathlib import Path
 
 import pytest
 
-FOLDERS = {"dropin", "integrations", "worker"}
-"""Their tests are whole training runs of several workers."""
+FOLDERS = {"dropin", "integrations", "predict", "rehearse", "worker"}
+"""Their tests are whole training runs of several workers, real or simulated."""
 FIXTURES = {"crowd", "loops", "machines", "own_labs", "steady", "tiny_job"}
 """They provide real processes or network namespaces, or a job for whole commands."""
-SAMPLED = {"graph", "mixing", "planners", "predict", "rehearse"}
+SAMPLED = {"graph", "mixing", "planners"}
 """Their tests capture models, search for plans or simulate many runs. A file begins with its main contract."""
+
+
+def has_no_quick_test(file: Path) -> bool:
+    """Whether its text shows that, so that `make test` need not import it."""
+    text = file.read_text(encoding="utf-8")
+    marked = "\npytestmark = pytest.mark.system\n" in text
+    return marked or (file.parent.name in FOLDERS and "mark.quick" not in text)
 
 
 def mark_system_tests(items: Iterable[pytest.Item]) -> None:

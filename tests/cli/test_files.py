@@ -84,6 +84,7 @@ def test_the_example_of_other_machines_can_be_uncommented(shoal: Shoal, tmp_path
     assert there.link(here.peers[0], "worker-bern-0").latency_s == 0.02
 
 
+@pytest.mark.system
 def test_init_does_not_overwrite_unless_forced(shoal: Shoal, tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text("mine")
     ran = shoal("init", tmp_path)

@@ -4,11 +4,14 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from shoal.registry import SEAMS, names
 
 Shoal = Callable[..., Any]
 
 
+@pytest.mark.system
 def test_list_has_every_strategy_of_every_seam_with_a_line(shoal: Shoal) -> None:
     out = shoal("list").out
     for seam, question in SEAMS.items():
@@ -17,17 +20,20 @@ def test_list_has_every_strategy_of_every_seam_with_a_line(shoal: Shoal) -> None
             assert any(line.split(maxsplit=1)[0] == name and len(line.split()) > 1 for line in out.splitlines())
 
 
+@pytest.mark.system
 def test_list_of_one_seam(shoal: Shoal) -> None:
     lines = shoal("list", "topology").out.splitlines()
     assert lines[0].startswith("topology: ") and [line.split()[0] for line in lines[1:]] == names("topology")
 
 
+@pytest.mark.system
 def test_list_as_json(shoal: Shoal) -> None:
     rows = [json.loads(line) for line in shoal("list", "--json").out.splitlines()]
     assert {(row["seam"], row["name"]) for row in rows} == {(seam, name) for seam in SEAMS for name in names(seam)}
     assert all(row["summary"] for row in rows)
 
 
+@pytest.mark.system
 def test_unknown_seam_is_refused_with_those_there_are(shoal: Shoal) -> None:
     ran = shoal("list", "mixin")
     assert ran.status == 2 and "mixing" in ran.err

@@ -99,6 +99,7 @@ def test_the_commands_are_a_decision() -> None:
     ]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
 def test_help_of_every_command_has_an_example_of_it(shoal: Shoal, words: list[str]) -> None:
     ran = shoal(*words, "--help")
@@ -108,6 +109,7 @@ def test_help_of_every_command_has_an_example_of_it(shoal: Shoal, words: list[st
     assert any(all(f"--{each}" in line for each in flag) for line in examples)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
 def test_page_has_every_command_and_every_flag(shoal: Shoal, words: list[str]) -> None:
     page = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
@@ -123,6 +125,7 @@ def test_page_has_every_command_and_every_flag(shoal: Shoal, words: list[str]) -
     assert [flag for flag in flags if flag != "--help" and f"`{flag}" not in section] == []
 
 
+@pytest.mark.system
 def test_no_command_shows_where_to_start(shoal: Shoal) -> None:
     """One sentence, three commands, and each command once with all that is said of it; no old name."""
     ran = shoal()
@@ -151,6 +154,7 @@ def test_who_names_no_job_is_told_how_to_get_one(shoal: Shoal, word: str) -> Non
     assert f"`shoal init my-job` writes one; then: shoal {word} my-job/job.toml" in ran.err
 
 
+@pytest.mark.system
 def test_flags_that_stand_for_a_command_have_its_help(shoal: Shoal) -> None:
     for command, flags in FLAGS.items():
         for flag, old in flags.items():
@@ -159,6 +163,7 @@ def test_flags_that_stand_for_a_command_have_its_help(shoal: Shoal) -> None:
             assert new.replace(f"shoal {command} {flag} [", f"shoal {old} [") == known
 
 
+@pytest.mark.system
 def test_a_name_or_a_file_is_shown(shoal: Shoal, tmp_path: Path) -> None:
     shoal("init", tmp_path)
     file = tmp_path / "cluster.toml"
@@ -203,6 +208,7 @@ def test_debug_shows_the_traceback(shoal: Shoal, monkeypatch: pytest.MonkeyPatch
     assert ran.status == 2 and "Traceback" in ran.err
 
 
+@pytest.mark.system
 def test_anything_else_is_a_defect_with_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     from shoal.cli.main import main
 
@@ -266,6 +272,7 @@ def test_windows_is_told_to_use_wsl_before_anything_is_missing() -> None:
         assert status == 1 or len(ran.stderr.splitlines()) == 1
 
 
+@pytest.mark.system
 def test_module_runs_like_the_command() -> None:
     ran = subprocess.run(
         [sys.executable, "-m", "shoal", "version"], capture_output=True, text=True, timeout=60, check=True
@@ -280,6 +287,7 @@ def _make_listing_raise(monkeypatch: pytest.MonkeyPatch, error: BaseException) -
     monkeypatch.setattr("shoal.registry.entries", fail)
 
 
+@pytest.mark.system
 def test_a_transport_that_is_gone_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text('run = { transport = "in-process", steps = 0 }')
     words = [sys.executable, "-m", "shoal", "plan", str(tmp_path / "job.toml")]
@@ -289,6 +297,7 @@ def test_a_transport_that_is_gone_is_one_line(tmp_path: Path) -> None:
     assert "run.steps" in refused
 
 
+@pytest.mark.system
 def test_a_terminal_without_a_character_goes_without_it() -> None:
     program = """
 import shoal.registry

@@ -78,6 +78,7 @@ def test_the_recipes_with_their_own_model_are_known() -> None:
     assert [name for name in recipes.names() if "factory" in "".join(recipes.load(name).overrides)] == OWN_MODEL
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", OWN_MODEL)
 @pytest.mark.parametrize("key", ['pretrained = "model"', 'factory = "mine:Net"'])
 @pytest.mark.parametrize("command", ["plan", "simulate"])
@@ -95,6 +96,7 @@ def test_a_recipe_does_not_drop_what_the_job_says_of_its_model(shoal: Shoal, tmp
     assert ran.status == 2 and f"model.{key.split()[0].removesuffix('.name')}: --recipe" in ran.err
 
 
+@pytest.mark.system
 def test_ignored_sizes_are_reported(shoal: Shoal, job: Path) -> None:
     sized = job.with_name("sized.toml")
     sized.write_text(f"{JOB}\n{SIZES}\n")
@@ -102,6 +104,7 @@ def test_ignored_sizes_are_reported(shoal: Shoal, job: Path) -> None:
         assert shoal("plan", sized, "--recipe", "learning-at-home", "--estimate").status == 0
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "settings",
     [

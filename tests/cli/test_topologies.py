@@ -33,6 +33,7 @@ def test_a_ring_is_shown_with_its_figures_and_drawn(shoal: Shoal) -> None:
     assert shown(shoal, "ring", "--workers", "16")["contraction"] == pytest.approx(math.cos(math.pi / 8), abs=1e-12)
 
 
+@pytest.mark.system
 def test_options_islands_and_directions(shoal: Shoal) -> None:
     found = shown(shoal, "base-k-plus-1", "--workers", "7", "--set", "k=2")
     assert found["exact"] and found["period"] == 4 and not found["directed"]
@@ -48,6 +49,7 @@ def test_bytes_of_groups_are_those_of_a_ring_all_reduce(shoal: Shoal) -> None:
     assert step["sent_bytes"] == [150e6] * 4 and step["groups"] == [[0, 1, 2, 3]]
 
 
+@pytest.mark.system
 def test_a_cluster_gives_the_time_of_a_round(shoal: Shoal, tmp_path: Path) -> None:
     cluster = Path(__file__).parents[2] / "benchmarks" / "claims" / "three-regions.toml"
     found = shown(shoal, "complete", "--cluster", str(cluster), "--bytes", "10 MB")
@@ -71,6 +73,7 @@ def test_matrices_from_a_file(shoal: Shoal, tmp_path: Path) -> None:
     assert found["period"] == 2 and found["exact"]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

@@ -124,7 +124,6 @@ def test_who_goes_from_all_reduce_to_gossip_is_told_what_else_to_try(shoal: Shoa
     assert "resume with --set" not in told.err and shoal(*far, "--json").err == ""
 
 
-@pytest.mark.quick
 def test_rehearsal_resumes_and_replays(shoal: Shoal, tiny_job: Path) -> None:
     assert shoal("train", tiny_job, "--world", "virtual").status == 0
     ran = shoal("train", tiny_job, "--world", "virtual", "--resume", "--steps", 9)

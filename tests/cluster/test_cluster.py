@@ -81,6 +81,7 @@ def clusters(draw: st.DrawFn) -> Cluster:
     )
 
 
+@pytest.mark.system
 @settings(deadline=None)
 @given(clusters())
 def test_a_written_cluster_loads_back_equal(made: Cluster) -> None:
@@ -89,6 +90,7 @@ def test_a_written_cluster_loads_back_equal(made: Cluster) -> None:
     assert all(loaded.link(a, b) == made.link(a, b) for a in made.peers for b in made.peers if a != b)
 
 
+@pytest.mark.system
 @settings(deadline=None)
 @given(clusters())
 def test_the_matrix_shows_the_link_of_every_pair_of_hosts(made: Cluster) -> None:
@@ -128,6 +130,7 @@ def test_unequal_hosts_of_an_island_have_rows_of_their_own() -> None:
     assert [row.split("  ")[0] for row in rows[1:]] == ["i00-0 … i00-2", "i00-1"]
 
 
+@pytest.mark.system
 def test_a_thousand_devices_are_looked_up_without_a_table_of_pairs() -> None:
     found = cluster.parse(big(32, 32))
     assert len(found.peers) == 1024 and isinstance(found.links, Links)

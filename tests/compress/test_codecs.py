@@ -110,6 +110,7 @@ def test_the_registry_lists_the_codecs_each_with_a_line() -> None:
     assert all(summary.endswith(".") and len(summary) < 120 for summary in entries.values())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", NAMES)
 @given(x=tensors())
 @settings(max_examples=30)
@@ -136,6 +137,7 @@ def test_what_arrives(name: str, x: Tensor) -> None:
         assert same(y.contiguous(), x.contiguous())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @given(
@@ -208,6 +210,7 @@ def test_tiny_tensors_go_uncompressed_unless_that_saves_bytes(
         assert len(packet.parts) == 1 and same(through(name, x), x)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", NAMES)
 @given(data=st.data())
 @settings(max_examples=12)

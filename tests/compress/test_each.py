@@ -152,6 +152,7 @@ def test_the_contraction_of_blocks_cannot_be_improved(name: str, levels: int) ->
     assert float(((y - x) ** 2).sum() / (x**2).sum()) == pytest.approx(1 - codec.contraction(256), rel=1e-6)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("name", "levels"), [("int8", 127), ("int4", 7)])
 def test_random_rounding_is_unbiased_and_has_the_variance_that_it_says(name: str, levels: int) -> None:
     """Over 2000 packets: every element's mean within 5 standard errors, and variances of f (1 - f) a²/levels²."""
@@ -260,6 +261,7 @@ def test_an_index_is_as_wide_as_the_tensor_is_long(numel: int, dtype: torch.dtyp
     assert float(y[-1]) == 99 and float(y[3]) == 98 and int((y != 0).sum()) == 2
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("values", ["same", "fp16", "int8"])
 @pytest.mark.parametrize("numel", [9, 64, 1000, 70_001])
 @pytest.mark.parametrize("ratio", [0.01, 0.3, 0.77, 1.0])
@@ -359,6 +361,7 @@ def test_without_a_generator_nothing_is_drawn() -> None:
         parse("random-k/0.1").encode(vector(1000))
 
 
+@pytest.mark.system
 def test_random_k_is_unbiased_and_has_the_variance_that_it_says() -> None:
     """Over 800 packets: the mean of every element within 5 standard errors; ‖x − C(x)‖² = (n/k − 1) ‖x‖² when
     scaled, (1 − k/n) ‖x‖² when plain."""

@@ -99,6 +99,7 @@ def test_a_block_may_be_larger_than_any_tensor() -> None:
     assert torch.allclose(codec.decode(codec.encode(x), x), x, atol=1 / 254)
 
 
+@pytest.mark.system
 @given(
     st.text(alphabet="topk-int8/0.19efns:% é", max_size=14)
     | st.sampled_from(registry.names("compress")).flatmap(

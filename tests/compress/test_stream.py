@@ -64,6 +64,7 @@ def test_the_errors_telescope(name: str, seed: int, steps: int, dtype: torch.dty
         assert not bool(residual.any())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", ["top-k/0.1", "random-k/0.1/plain", "sign", "int4/16"])
 def test_the_residual_stays_bounded(name: str) -> None:
     """‖e‖ ≤ 2/δ · max‖x‖ in the mean; without contraction it would grow for ever."""

@@ -44,6 +44,7 @@ def load(folder: Path, file: str, source: str = "files", **given: object) -> Tex
     return found
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("ending", KINDS)
 def test_texts_and_records(tmp_path: Path, ending: str) -> None:
     for name, source, content in (

@@ -83,6 +83,7 @@ def test_every_form_says_the_same(tmp_path: Path, name: str, monkeypatch: pytest
     assert said(load(tmp_path, name)) == [text + "\0" for text in TEXTS]
 
 
+@pytest.mark.system
 def test_parquet_and_what_datasets_has_saved(tmp_path: Path) -> None:
     pyarrow = pytest.importorskip("pyarrow")
     from pyarrow import parquet

@@ -39,6 +39,7 @@ def test_a_python_without_sources_is_explained(tmp_path: Path) -> None:
         stdlib.sources(tmp_path)
 
 
+@pytest.mark.system
 def test_the_corpus_of_this_python() -> None:
     """About ten megabytes, on which a model that looks at one byte reaches about 2.4 nats."""
     corpus = data.load(

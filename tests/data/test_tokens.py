@@ -53,6 +53,7 @@ def test_no_documents_make_an_empty_file(tmp_path: Path) -> None:
     assert len(found.train) == len(found.held_out) == 0
 
 
+@pytest.mark.system
 def test_a_file_cut_short_anywhere_counts_as_absent(tmp_path: Path) -> None:
     path = tmp_path / "x.tokens"
     tokens.write(path, [[b"one"], [b"two"]], [[b"three"]], Bytes())
@@ -84,6 +85,7 @@ def test_a_rebuild_replaces_the_file_and_leaves_readers_the_old_one(tmp_path: Pa
     assert old.digest != new.digest
 
 
+@pytest.mark.system
 def test_two_processes_building_at_once_both_end_with_a_whole_file(tmp_path: Path, cache: Path) -> None:
     for n in range(50):
         (tmp_path / f"{n}.txt").write_text(f"document {n}\n" * (100 + n))

@@ -37,6 +37,7 @@ async def tell_and_test(words: bytes, events: list[str]) -> bool:
         return all(finding.state == "ok" for finding in (await findings(to)).values())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("words", "event"),
     [
@@ -94,6 +95,7 @@ def test_one_tester_at_a_time_and_the_next_is_told() -> None:
     assert "must come again" in events
 
 
+@pytest.mark.system
 def test_it_ends_by_itself_even_with_a_tester_at_work() -> None:
     async def main() -> None:
         ready: asyncio.Future[Endpoint] = asyncio.get_running_loop().create_future()

@@ -45,6 +45,7 @@ async def against(answer: Answer, limits: Limits = QUICK) -> dict[str, Finding]:
         return await findings(to, limits)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("answer", "text"),
     [
@@ -84,6 +85,7 @@ def test_nobody_there() -> None:
     assert "has no address" in asyncio.run(findings(Endpoint("no-such-host.invalid", 1)))["path"].text
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("told", ["did not answer within 3 s", "refused the connection", "ok"])
 def test_a_machine_that_cannot_be_called_back(told: str) -> None:
     """Case A4: it can dial out, and nobody can dial in; or another machine has its private address."""
@@ -101,6 +103,7 @@ def test_a_machine_that_cannot_be_called_back(told: str) -> None:
     assert found["bandwidth"].state == "ok"
 
 
+@pytest.mark.system
 def test_the_way_back_leads_to_the_address_and_ports_that_workers_would_use() -> None:
     """Case A3: what is tested is what a firewall has been told to let in."""
     asked: list[tuple[str, float]] = []
@@ -123,6 +126,7 @@ def test_the_way_back_leads_to_the_address_and_ports_that_workers_would_use() ->
     assert found["way back"].state == "fail" and found["bandwidth"].state == "ok"
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("there", "back", "way"), [(2 * SMALL, None, "there"), (None, 2 * SMALL, "back")])
 def test_a_path_that_swallows_large_packets(there: int | None, back: int | None, way: str) -> None:
     """Small messages pass, large ones hang: in the words that lead to the MTU, and with the direction."""

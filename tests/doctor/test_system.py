@@ -56,11 +56,13 @@ def test_whatever_becomes_of_the_trial_of_a_lab_is_said(program: str, lab: Lab) 
     assert try_lab((sys.executable, "-c", program)) == lab
 
 
+@pytest.mark.system
 def test_this_system_can_be_looked_at(tmp_path: Path) -> None:
     found = by_check(check_system(System.here(tmp_path / "no" / "such" / "folder" / "yet"), tmp_path))
     assert {"disk", "open files", "lab"} <= set(found)
 
 
+@pytest.mark.system
 def test_a_file_where_the_folder_should_be(tmp_path: Path) -> None:
     (tmp_path / "runs").write_text("")
     assert not System.here(tmp_path / "runs").writable

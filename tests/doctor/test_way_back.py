@@ -51,6 +51,7 @@ def test_what_is_never_dialled(host: str, port: float, said: str) -> None:
     assert said in asyncio.run(call_back(host, port, "nonce", 1.0))
 
 
+@pytest.mark.system
 def test_what_hinders_it_is_said() -> None:
     async def main() -> tuple[str, str, str]:
         async with answering(silence) as closed:

@@ -37,6 +37,7 @@ def learned(operator: str = "linear", count: int = 50, **other: float) -> Curve:
     return found
 
 
+@pytest.mark.system
 def test_a_known_law_is_found_again_at_sizes_that_were_not_measured() -> None:
     curve, off = learned(), []
     for at in islice(spread(Sizes(20.0, 24.0, 24.0), Sizes(3000.0, 900.0, 900.0)), 50, 250):
@@ -114,6 +115,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.system
 def test_a_layer_takes_what_its_operators_take(folder: Path) -> None:
     job = jobs.load(folder / "job.toml", [])
     captured = ingredients.capture(job, ingredients.load(job))

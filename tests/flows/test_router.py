@@ -30,6 +30,7 @@ def test_as_many_flows_as_there_can_be_whoever_dies_or_comes(first: int) -> None
         check(storm, storm.run())
 
 
+@pytest.mark.system
 def test_the_largest_cost_is_near_that_of_the_central_optimum() -> None:
     """With one data node, so that the oracle may not end flows at another one. Measured over 60 networks: 1.4 % more
     for the dearest flow and 2.3 % in all."""

@@ -39,6 +39,7 @@ class NoCopies(TorchDispatchMode):
         return made
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", EVERY)
 def test_no_value_is_looked_at(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """A tensor that has only a shape cannot be looked at, nor brought together with one of the host."""
@@ -75,6 +76,7 @@ def values(kind: str, numel: int, dtype: torch.dtype) -> Tensor:
     return x
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("kind", ["normal", "equals", "zeros", "nan", "inf"])
 @pytest.mark.parametrize("name", [name for name in EVERY if not name.endswith("random")])
 def test_the_way_of_a_gpu_gives_the_same_packets(monkeypatch: pytest.MonkeyPatch, name: str, kind: str) -> None:

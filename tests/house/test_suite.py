@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
+import tiers
 from offline import unavailable
 
 
@@ -40,3 +43,18 @@ def test_the_tiers_follow_folders_fixtures_and_markers(pytester: pytest.Pytester
     assert len(items) == 10
     quick = [item.name for item in items if not item.get_closest_marker("system")]
     assert quick == ["test_contract", "test_plain", "test_smoke", "test_cases[1]"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "skipped"),
+    [
+        ("unit/test_a.py", "import pytest\npytestmark = pytest.mark.system\n", True),
+        ("unit/test_a.py", "@pytest.mark.system\ndef test_a(): ...\ndef test_b(): ...", False),
+        ("worker/test_a.py", "def test_a(): ...", True),
+        ("worker/test_a.py", "@pytest.mark.quick\ndef test_a(): ...", False),
+    ],
+)
+def test_only_files_without_quick_tests_are_not_imported(tmp_path: Path, name: str, text: str, skipped: bool) -> None:
+    (tmp_path / name).parent.mkdir()
+    (tmp_path / name).write_text(text)
+    assert tiers.has_no_quick_test(tmp_path / name) == skipped

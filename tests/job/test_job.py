@@ -186,6 +186,7 @@ def jobs(draw: st.DrawFn) -> Job:
     )
 
 
+@pytest.mark.system
 @settings(deadline=None)
 @given(jobs())
 def test_a_written_job_loads_back_equal(tmp_path_factory: pytest.TempPathFactory, made: Job) -> None:
@@ -206,6 +207,7 @@ def test_the_template_loads_and_says_the_defaults(tmp_path: Path) -> None:
     assert job.load(write(tmp_path, job.template())) == Job(folder=str(tmp_path))
 
 
+@pytest.mark.system
 def test_every_line_of_the_template_is_a_key_that_can_be_used(tmp_path: Path) -> None:
     """Uncommenting an example must give a job, too."""
     lines = job.template().splitlines()

@@ -107,6 +107,7 @@ def test_a_late_caller_loses_no_rate() -> None:
     assert bench.arrived[-1][0] <= 1.0 + 0.0101
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("sizes", [(1500, 1500), (9000, 300), (60_000, 1500)])
 def test_two_flows_on_one_uplink_share_it_fairly(sizes: tuple[int, int]) -> None:
     """Both always have something to send, one in large and one in small packets, to different hosts."""
@@ -173,6 +174,7 @@ def test_delays_have_the_mean_and_the_deviation_they_are_told(latency: float, ji
     assert min(delays) > 0
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", [0, 1])
 def test_the_order_of_packets_does_not_bend_the_delays(seed: int) -> None:
     """Packets follow one another much faster than the delay's deviation: still nobody waits for the one before."""
@@ -197,6 +199,7 @@ def test_jitter_never_lets_a_packet_overtake(gaps: list[float], seed: int) -> No
     assert [packet for _, _, packet in bench.run()] == list(range(len(gaps)))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("loss", [0.001, 0.05, 0.5])
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_losses_lie_in_their_binomial_interval(loss: float, seed: int) -> None:

@@ -11,6 +11,7 @@ from shoal.launch.place import Place
 from shoal.worlds.rendezvous import keep_store
 
 
+@pytest.mark.system
 def test_the_first_process_says_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
     """torchrun ends all at the first failure, and the summary is the first process's."""
     ended, order = threading.Barrier(3), list[int]()

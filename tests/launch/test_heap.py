@@ -26,6 +26,7 @@ with heap.within(base + float(sys.argv[1])):
 """
 
 
+@pytest.mark.system
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc's heap")
 @pytest.mark.parametrize(("budget", "seconds", "trimmed"), [(60e6, 60, True), (1e9, 0.1, False), (-1e6, 0.1, False)])
 def test_holes_are_returned_only_near_a_budget(budget: float, seconds: float, trimmed: bool) -> None:

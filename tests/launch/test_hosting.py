@@ -40,6 +40,7 @@ def test_a_job_that_names_no_mixing_gets_one_for_far_machines(job: Path) -> None
     assert len(named.workers) == 1
 
 
+@pytest.mark.system
 def test_a_run_that_goes_on_keeps_its_charter_and_its_names(job: Path) -> None:
     first = begin(job, label="anna", runs=job.parent / "runs")
     again = begin(job, label="anna", runs=job.parent / "runs", resume=True)

@@ -107,6 +107,7 @@ def test_resume_takes_the_newest_run_of_that_name(job: Path, tmp_path: Path) -> 
     assert again.folder.root.name == "2" and again.resume and read(again.folder).job.run.steps == 200
 
 
+@pytest.mark.system
 def test_a_run_that_has_saved_is_resumed_before_a_newer_one_that_has_not(job: Path, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     first, _ = prepare(job, runs=runs), prepare(job, runs=runs)
@@ -115,6 +116,7 @@ def test_a_run_that_has_saved_is_resumed_before_a_newer_one_that_has_not(job: Pa
     assert prepare(job, runs=runs, resume=True).folder == first.folder
 
 
+@pytest.mark.system
 def test_a_resumed_run_keeps_the_defaults_it_saved_with(job: Path, tmp_path: Path) -> None:
     runs, chosen = tmp_path / "runs", ["batch.micro=2", "run.precision=bfloat16"]
     prepare(job, runs=runs, overrides=chosen)
@@ -148,6 +150,7 @@ def test_a_run_that_was_cut_off_is_known(job: Path, tmp_path: Path) -> None:
         assert cut_off(run) == found
 
 
+@pytest.mark.system
 def test_with_nothing_to_resume_a_run_begins(job: Path, tmp_path: Path) -> None:
     """torchrun starts the same command at first and after a loss."""
     first = prepare(job, runs=tmp_path / "runs", resume=True)

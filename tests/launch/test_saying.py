@@ -12,6 +12,7 @@ Failed = tuple[str, str, bool]
 """Terminal, text, and whether it is a consequence."""
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("failures", "heard"),
     [

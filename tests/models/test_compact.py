@@ -122,6 +122,7 @@ def test_placeholders_are_read_once_and_only_when_materialised(kind: Kind) -> No
     torch.testing.assert_close(lazy.state_dict(), real.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("family", ["llama", "gpt2", "gemma2", "falcon", "mixtral", "gpt_oss", "mamba"])
 def test_published_weights_compute_what_float32_does(
@@ -134,6 +135,7 @@ def test_published_weights_compute_what_float32_does(
     assert sum(p.dtype == dtype for p in model.parameters()) >= 2
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("family", ["mixtral", "qwen3_moe", "olmoe", "gpt_oss", "falcon"])
 def test_experts_and_subclasses_of_linear_stay_quantised(family: str) -> None:
     model, wanted = compact(adapted(family), "nf4"), adapted(family)
@@ -155,6 +157,7 @@ def test_experts_and_subclasses_of_linear_stay_quantised(family: str) -> None:
     assert max(t.numel() for t in saved_by(model, lambda: next_token(model, few))) < 32 * 64
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("family", ["llama", "mixtral"])
 def test_an_exported_graph_saves_no_widened_matrix(family: str) -> None:
     graph = capture(compact(adapted(family), "nf4"), next_token, BATCH).graph

@@ -61,6 +61,7 @@ def test_top_k_leaves_only_the_k_likeliest() -> None:
     assert len(sample(model, [0], tokens=5, context=1, top_k=99)) == 6
 
 
+@pytest.mark.system
 def test_frequencies_are_those_of_the_softmax() -> None:
     model = Successor(vocab=3, margin=0.7)
     ids = sample(model, [0], tokens=4000, context=1, temperature=0.5)

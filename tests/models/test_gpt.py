@@ -208,6 +208,7 @@ def test_it_can_be_built_on_the_meta_device_and_filled_later() -> None:
     assert torch.equal(empty(ids), model(ids))
 
 
+@pytest.mark.system
 def test_it_learns() -> None:
     """A repeated phrase is known by heart after 60 steps."""
     model = make(vocab=20, sequence=24, layers=2, width=32, heads=4)

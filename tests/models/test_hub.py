@@ -54,6 +54,7 @@ def job_file(folder: Path, name: str = "owner/model") -> Path:
     return folder / "job.toml"
 
 
+@pytest.mark.system
 def test_planning_downloads_no_weights_and_loading_only_one_set(server: Server, tmp_path: Path) -> None:
     job = load(job_file(tmp_path))
     planned = ingredients.look(job, lambda seen: ingredients.model_digest(seen.model))
@@ -66,6 +67,7 @@ def test_planning_downloads_no_weights_and_loading_only_one_set(server: Server, 
     assert torch.equal(model.get_input_embeddings().weight, expected.get_input_embeddings().weight)
 
 
+@pytest.mark.system
 def test_a_run_keeps_its_commit_when_the_branch_moves(server: Server, tmp_path: Path) -> None:
     file, runs = job_file(tmp_path), tmp_path / "runs"
     run = read(prepare(file, workers=1, runs=runs).folder)
@@ -97,6 +99,7 @@ def test_a_tokenizer_by_name(server: Server, tmp_path: Path) -> None:
     assert sorted(server.downloaded) == ["tokenizer.json", "tokenizer_config.json"]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("name", "revision", "said"),
     [
@@ -132,6 +135,7 @@ def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.Mo
         hub.snapshot("owner/other", None, "config", key="key")
 
 
+@pytest.mark.system
 def test_progress_reaches_a_pipe(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(hub, "REPORT_S", 0.02)
     monkeypatch.setattr(library.utils, "are_progress_bars_disabled", lambda: False)

@@ -65,6 +65,7 @@ def test_losses_and_gradients_are_the_models_own(family: str, make: Callable[[st
         torch.testing.assert_close(model(BATCH[0]).logits, plain(BATCH[0]).logits)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("kind", ["published", "nf4"])
 @pytest.mark.parametrize("dropout", [0.0, 0.3])
 def test_with_compact_weights_dropout_and_recomputation(kind: Any, dropout: float) -> None:
@@ -76,6 +77,7 @@ def test_with_compact_weights_dropout_and_recomputation(kind: Any, dropout: floa
         assert_equal_training(model, plain)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("make", [adapted, miniature])
 def test_in_bfloat16_the_error_is_no_larger(make: Callable[[str], nn.Module]) -> None:
     plain = make("llama")
@@ -135,6 +137,7 @@ def test_whatever_the_model_does_to_its_logits_is_done(change: Callable[[Any], A
     assert_equal_training(leaner(plain), plain, BATCH)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("path", ["q_proj.lora_A.default", "up_proj.base_layer", "act_fn", "down_proj", "lm_head"])
 def test_hooks_still_see_and_change_values(path: str) -> None:
     plain = adapted("llama")
@@ -162,6 +165,7 @@ def test_modules_that_only_look_alike_are_left_alone() -> None:
     assert fused(leaner(layer)) == {"post_attention_layernorm"}
 
 
+@pytest.mark.system
 def test_packed_samples_are_attended_apart_unless_a_window_slides(monkeypatch: pytest.MonkeyPatch) -> None:
     seen, usual = [], F.scaled_dot_product_attention
     monkeypatch.setattr(
@@ -186,6 +190,7 @@ def test_keys_are_repeated_where_no_fused_kernel_shares_them(monkeypatch: pytest
     assert len(seen) == 2 and not any(k.get("enable_gqa") for k in seen)
 
 
+@pytest.mark.system
 def test_the_exported_graph_is_the_plain_one() -> None:
     plain = adapted("llama")
     assert (
@@ -193,6 +198,7 @@ def test_the_exported_graph_is_the_plain_one() -> None:
     )
 
 
+@pytest.mark.system
 def test_a_pass_without_values_costs_what_a_real_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(causal, "_QUERIES", 12)  # torch's formula counts masked scores too
     model, batch = leaner(compact(adapted("llama", torch.bfloat16), "published")), (BATCH[0], BATCH[0])

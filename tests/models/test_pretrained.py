@@ -126,6 +126,7 @@ def test_a_folder_of_hugging_face(tmp_path: Path, kind: str, shard: str) -> None
     assert ingredients.look(job, lambda found: ingredients.model_digest(found.model)) == ingredients.model_digest(model)
 
 
+@pytest.mark.system
 def test_a_folder_that_does_not_fit(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
     config = transformers.AutoConfig.for_model("gpt2", vocab_size=256, **TINY["gpt2"])

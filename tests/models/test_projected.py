@@ -11,6 +11,7 @@ from shoal.models.projected import Narrow, ProjectedGPT, orthonormal
 SIZES = {"vocab": 13, "sequence": 7, "layers": 4, "width": 16, "heads": 2, "rank": 4, "table": 3}
 
 
+@pytest.mark.system
 def test_its_bases_turn_and_stay_orthonormal() -> None:
     torch.manual_seed(2)
     model = ProjectedGPT(**SIZES)  # type: ignore[arg-type]

@@ -84,6 +84,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[weight_files.Stored]:
     return seen
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("name", "form"),
     [*((name, "safetensors") for name in MODELS), ("merged experts", "shards"), ("tied", "bin"), ("tied", "old bin")],
@@ -128,6 +129,7 @@ def test_a_deferred_tensor_can_be_written_through_a_view() -> None:
     assert deferred.node.read().tolist() == [[0, 1, 2], [0, 0, 0]] and source[1, 2] == 5
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("frozen", ["float32", "bfloat16"])
 def test_adapters_and_fresh_parameters_are_drawn_as_with_peft(tmp_path: Path, frozen: str) -> None:
     peft, folder = pytest.importorskip("peft"), saved(tmp_path)
@@ -152,6 +154,7 @@ def test_only_what_is_still_registered_is_read(tmp_path: Path, reads: list[Any])
     assert torch.equal(found, safetensors.torch.load_file(folder / "model.safetensors")[name][12:].float())
 
 
+@pytest.mark.system
 def test_planning_reads_no_weights_even_when_it_fails(
     tmp_path: Path, reads: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,6 +167,7 @@ def test_planning_reads_no_weights_even_when_it_fails(
     assert not reads
 
 
+@pytest.mark.system
 def test_building_a_model_to_plan_it_is_announced_or_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     saved(tmp_path)
     monkeypatch.setattr(weightless, "LARGE_BYTES", 0)

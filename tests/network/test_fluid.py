@@ -187,6 +187,7 @@ def random_cluster(draw: random.Random) -> Cluster:
     return shared_pipe(cluster, draw.choice(sizes), draw.sample(pairs, len(pairs) // 3)) if pairs else cluster
 
 
+@pytest.mark.system
 @given(st.integers(0, 10**6))
 def test_what_is_recomputed_is_what_everything_anew_would_be(seed: int) -> None:
     """Random starts, cancellations and ends; after each, rates equal the reference and every byte is accounted for."""

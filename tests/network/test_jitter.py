@@ -59,6 +59,7 @@ def latencies(jitter: str, network_seed: int) -> list[float]:
     return Simulation(cluster, numeric=False, network_seed=network_seed).run(messages)["d-1"]
 
 
+@pytest.mark.system
 def test_messages_in_virtual_time_vary_by_the_links_jitter_and_the_seed() -> None:
     seen = latencies("4 ms", 0)
     assert seen == latencies("4 ms", 0) != latencies("4 ms", 1)

@@ -61,6 +61,7 @@ def far(workers: int, latency: float = 0.002, up: float = RATE) -> Cluster:
     return flat(workers, latency=latency, bandwidth=RATE, up=up)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("packets", "latency"), [(5, 0.02), (100, 0.02), (600, 0.02), (20_000, 0.02), (20_000, 0.002)])
 def test_one_flow_takes_its_slow_start_and_then_what_the_link_takes(packets: int, latency: float) -> None:
     # Each round sends twice as many as the one before, and begins when the first answer of that one is there; as soon
@@ -87,6 +88,7 @@ def test_equal_flows_to_different_hosts_fill_the_uplink_that_they_share() -> Non
     assert min(ended.values()) > 0.8 * 12_000 * ONE
 
 
+@pytest.mark.system
 @KINDS
 def test_no_link_carries_more_than_it_can(make: Callable[[Cluster], Network]) -> None:
     starts = traffic(3)
@@ -117,6 +119,7 @@ def test_what_finds_no_room_is_sent_again_and_holds_up_what_follows() -> None:
     assert max(ended.values()) > 11 * 44 * 0.4 / 64  # as long as the downlink takes for all of it
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("up", [math.inf, RATE], ids=["ways apart", "uplinks shared"])
 @pytest.mark.parametrize("latency", [0.0002, 0.002, 0.03])
 @pytest.mark.parametrize("seed", some(range(8), 2))
@@ -130,6 +133,7 @@ def test_adaptive_ends_when_packets_do(seed: int, latency: float, up: float) -> 
     assert adaptive == play(AdaptiveNetwork(cluster), starts)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("packets", [5, 100, 600, 50_000])
 def test_adaptive_sends_one_message_as_packets_do_in_a_few_streams(packets: int) -> None:
     start, cluster = [(0.0, "p0000", "p0001", float(packets * PACKET))], far(2, latency=0.02)

@@ -45,6 +45,7 @@ TOPOLOGIES: dict[str, Any] = {
 }
 
 
+@pytest.mark.system
 @settings(max_examples=150, deadline=None)
 @given(st.sampled_from(sorted(CLUSTERS)), st.sets(st.tuples(st.integers(0, 7), st.integers(0, 7)), min_size=1))
 def test_equal_flows_take_exactly_as_long_as_max_min_fair_sharing(name: str, pairs: set[tuple[int, int]]) -> None:
@@ -90,6 +91,7 @@ def measured(cluster: Cluster, topology: Topology, t: int) -> tuple[float, float
     return simulation.now, sizes[0]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", sorted(TOPOLOGIES))
 @pytest.mark.parametrize("on", sorted(CLUSTERS))
 def test_rounds_take_as_long_as_the_virtual_world_measures(on: str, name: str) -> None:

@@ -60,6 +60,7 @@ def test_all_members_hear_what_is_revoked_those_who_come_later_too() -> None:
     asyncio.run(test())
 
 
+@pytest.mark.system
 def test_who_is_expelled_is_told_and_shown_out_by_all() -> None:
     async def test() -> None:
         run, lost = Run(), list[Any]()

@@ -44,6 +44,7 @@ def test_a_shelf_has_nothing_else(tmp_path: Path) -> None:
     assert shelf.piece(name, 0) == b""
 
 
+@pytest.mark.system
 def test_it_comes_from_all_who_have_it(tmp_path: Path) -> None:
     async def test() -> None:
         run = Run()
@@ -65,6 +66,7 @@ def test_it_comes_from_all_who_have_it(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
+@pytest.mark.system
 def test_a_dead_member_is_replaced_and_what_came_stays(tmp_path: Path) -> None:
     async def test() -> None:
         run = Run()
@@ -89,6 +91,7 @@ def test_a_dead_member_is_replaced_and_what_came_stays(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
+@pytest.mark.system
 def test_two_workers_of_one_machine_may_fetch_the_same(tmp_path: Path) -> None:
     async def test() -> None:
         run = Run()
@@ -118,6 +121,7 @@ def test_a_download_goes_on_where_it_was_broken_off(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
+@pytest.mark.system
 def test_who_sends_something_else_is_asked_no_more(tmp_path: Path) -> None:
     async def test() -> None:
         run = Run()

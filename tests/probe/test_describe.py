@@ -69,6 +69,7 @@ def test_the_speed_is_that_of_the_precision_that_was_asked_for() -> None:
     assert to_cluster(survey(), precision="bfloat16").device("a0-0").flops == 2e11
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(3))
 def test_from_a_cluster_through_a_survey_back_to_it(seed: int) -> None:
     """Every link and device of the written file is within the 10 % that separate rules, and rounding, allow."""

@@ -31,6 +31,7 @@ def random_cluster(seed: int, n: int) -> Cluster:
     return flat(n, link=lambda a, b: links[a, b], speed=speed, memory_bandwidth=random.uniform(1e9, 1e12))
 
 
+@pytest.mark.system
 @settings(max_examples=15)
 @given(seed=st.integers(0, 10**6), n=st.integers(1, 5))
 def test_a_survey_finds_what_the_cluster_says(seed: int, n: int) -> None:
@@ -74,6 +75,7 @@ def test_clocks_are_compared_and_the_error_covers_asymmetric_ways() -> None:
     assert found.hosts["h0002"].clock_offset_s == pytest.approx(-105.0, abs=1e-6)  # this way is symmetric
 
 
+@pytest.mark.system
 def test_devices_of_one_host_share_its_links_and_what_is_between_them_is_measured() -> None:
     cluster = flat(5, hosts=[0, 0, 0, 1, 1], link=lambda a, b: (1e-5, 1e9) if a == b else (1e-3, 1e7))
     told: list[Progress] = []
@@ -137,6 +139,7 @@ shared = true
 """
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("one_machine", [False, True])
 def test_three_islands_with_shared_pipes_are_measured_apart_and_soon(one_machine: bool) -> None:
     """Two pairs that leave one island share its pipe: measured at once, each would be seen at half its rate."""
@@ -149,6 +152,7 @@ def test_three_islands_with_shared_pipes_are_measured_apart_and_soon(one_machine
         assert way.bandwidth.value == pytest.approx(cluster.links[a, b].bandwidth_bytes_per_s, rel=0.02), (a, b)
 
 
+@pytest.mark.system
 def test_pairs_that_share_nothing_are_measured_at_once() -> None:
     """15 rounds of 8 pairs take about 15 times as long as one pair, not 120 times."""
     _, pair = survey_in_virtual_time(flat(2, latency=1e-4, bandwidth=1e8))
@@ -164,11 +168,13 @@ def test_bounds_on_bytes_and_time_are_kept_and_said() -> None:
     assert way.bandwidth.value == pytest.approx(1e8, rel=0.05)
 
 
+@pytest.mark.system
 def test_a_survey_works_with_real_tensors_too() -> None:
     found, _ = survey_in_virtual_time(flat(2, latency=0.001, bandwidth=1e6, flops=1e8), numeric=True)
     assert found.ways["h0000", "h0001"].bandwidth.value == pytest.approx(1e6, rel=0.01)
 
 
+@pytest.mark.system
 def test_a_survey_survives_json() -> None:
     found, _ = survey_in_virtual_time(flat(3, hosts=[0, 0, 1]), clock_ahead={"h0001": 1.0})
     assert Survey.from_json(found.to_json()) == found

@@ -114,6 +114,7 @@ def test_what_is_no_trace(tmp_path: Path) -> None:
         learn([written(tmp_path / "few.json", GPU)], dtype="float32")
 
 
+@pytest.mark.system
 def test_a_real_trace_is_explained_and_learned_from(tmp_path: Path, shoal: Callable[..., Ran]) -> None:
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], record_shapes=True) as profiler:
         for n in range(10):

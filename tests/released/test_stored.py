@@ -48,6 +48,7 @@ def test_a_run_is_replayed_and_goes_on(name: str, tmp_path: Path, steady: Execut
             assert row == [kind, step, pytest.approx(loss, rel=1e-4)]
 
 
+@pytest.mark.system
 def test_a_loop_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
     for file in stored.STORED.glob("*.pt"):
         shutil.copy(file, tmp_path)

@@ -74,6 +74,7 @@ def going(folder: RunFolder) -> Iterator[RunFolder]:
         yield folder
 
 
+@pytest.mark.system
 def test_a_run_is_followed_and_told_in_the_end_as_a_report_tells_it(folder: RunFolder) -> None:
     with folder.claimed():
         follower = Follower(folder)
@@ -96,6 +97,7 @@ def test_a_run_is_followed_and_told_in_the_end_as_a_report_tells_it(folder: RunF
     assert charts(told) == charts(report) and parts(told) == parts(report)
 
 
+@pytest.mark.system
 def test_of_a_long_run_the_newest_spans_are_read_until_it_ends(
     going: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,6 +57,7 @@ def test_fresh_run_starts_an_empty_file(tmp_path: Path) -> None:
     assert _steps(folder) == [1]
 
 
+@pytest.mark.system
 def test_tensorboard_gets_the_same_figures(tmp_path: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     folder = RunFolder(tmp_path).make()

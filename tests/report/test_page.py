@@ -231,6 +231,7 @@ def test_who_came_left_and_was_lost_is_told(folder: RunFolder) -> None:
     assert "elsewhere" in page.text and "5 kB" in page.text
 
 
+@pytest.mark.system
 def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """At who began it, and at who joined: there the plan has the others' names, and the logs are ours."""
     for name in ("CONFIG", "CACHE", "STATE"):
@@ -274,6 +275,7 @@ def test_thinning_keeps_both_ends_and_every_peak() -> None:
     assert kept({"a": [1.0, 2.0]}) == [0, 1] and kept({}) == []
 
 
+@pytest.mark.system
 def test_a_long_run_has_a_page_of_bounded_size(folder: RunFolder) -> None:
     logged(folder, 30)
     short = len(document(gather(folder)))
@@ -281,6 +283,7 @@ def test_a_long_run_has_a_page_of_bounded_size(folder: RunFolder) -> None:
     assert write_page(folder).stat().st_size < short + 250_000
 
 
+@pytest.mark.system
 def test_the_command_writes_it_or_says_in_a_line_why_not(
     folder: RunFolder, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -37,6 +37,7 @@ def told(found: Forecasts, folder: Path, objective: str = "time") -> list[str]:
     return lines[start : start + 3]
 
 
+@pytest.mark.system
 def test_one_machine_that_beats_two_is_named_with_what_would_help(tmp_path: Path) -> None:
     """Case D16. 100 M parameters are 400 MB: 3.2 s one way, against a second for the whole batch on one machine."""
     found = predicted(tmp_path, parameters=100_000_000, mixings=("all-reduce", "gossip", "diloco"))
@@ -54,6 +55,7 @@ def test_one_machine_that_beats_two_is_named_with_what_would_help(tmp_path: Path
     )
 
 
+@pytest.mark.system
 def test_what_learns_nearly_as_much_is_named_where_it_is_faster(tmp_path: Path) -> None:
     both = "all-reduce", "far-all-reduce"
     lines = forecast_lines(
@@ -64,11 +66,13 @@ def test_what_learns_nearly_as_much_is_named_where_it_is_faster(tmp_path: Path) 
     assert not any("nearly the same" in line for line in alone)
 
 
+@pytest.mark.system
 def test_one_machine_that_nothing_beats(tmp_path: Path) -> None:
     found = predicted(tmp_path, parameters=100_000_000, mixings=("all-reduce",))
     assert told(found, tmp_path)[1].startswith("  nothing that was looked at beats it; a larger batch.size")
 
 
+@pytest.mark.system
 def test_nothing_is_said_where_two_machines_are_faster(tmp_path: Path) -> None:
     """A tenth of the parameters travels in a third of a second, behind the computing."""
     assert not told(predicted(tmp_path, parameters=10_000_000, mixings=("all-reduce", "gossip")), tmp_path)

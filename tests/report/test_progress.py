@@ -8,6 +8,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
 from shoal.report import JsonLines, Live, Plain, Progress, display
@@ -91,6 +92,7 @@ def test_json_lines_are_valid_even_where_the_loss_is_not() -> None:
     assert lines[1]["sent_bytes"] == 1_234_567 and lines[-1]["loss"] is None
 
 
+@pytest.mark.system
 def test_lines_of_several_threads_stay_whole(tmp_path: Path) -> None:
     """`shoal host --json` tells of its invitation while the run goes on."""
     before = sys.getswitchinterval()

@@ -97,6 +97,7 @@ def test_the_bubble_of_equal_stages_is_exact(name: str, k: int, m: int) -> None:
         assert result.bubble(device) == pytest.approx((k - 1) / (m + k - 1), abs=1e-12)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("k", range(2, 6))
 @pytest.mark.parametrize("v", [2, 3, 4])
 def test_interleaving_divides_the_bubble_whatever_the_number_of_microbatches(k: int, v: int) -> None:
@@ -151,6 +152,7 @@ def test_neighbouring_stages_of_a_device_are_as_one(name: str) -> None:
         assert written(run(name, list("aabbbc"), 8))[device] == expected
 
 
+@pytest.mark.system
 @settings(max_examples=150, deadline=None)
 @given(
     name=st.sampled_from(NAMES),
@@ -180,6 +182,7 @@ def test_any_route_is_complete_and_ends_at_any_speed(
         assert most <= min(bound, m)
 
 
+@pytest.mark.system
 @settings(max_examples=60, deadline=None)
 @given(devices=st.lists(st.sampled_from("abc"), min_size=1, max_size=7), m=st.integers(1, 9))
 def test_zero_bubble_keeps_1f1bs_bound_between_f_and_i(devices: list[str], m: int) -> None:

@@ -118,6 +118,7 @@ def longest_path(
     return max(start[action] + seconds(action) for action in start), start
 
 
+@pytest.mark.system
 @settings(max_examples=60, deadline=None)
 @given(
     name=st.sampled_from(registry.names("schedule")),
@@ -135,6 +136,7 @@ def test_the_makespan_is_the_longest_path(name: str, devices: list[str], m: int,
     assert {timed.action: timed.start for timed in result.order} == pytest.approx(start)
 
 
+@pytest.mark.system
 @settings(max_examples=40, deadline=None)
 @given(
     name=st.sampled_from(registry.names("schedule")),

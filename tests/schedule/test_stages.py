@@ -50,6 +50,7 @@ def test_a_schedule_that_looks_at_devices_alone_is_right_and_holds_more() -> Non
     assert timed("1f1b", towers, 6, given=list(towers)).in_flight == (4, 3, 2, 1)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", NAMES)
 def test_every_graph_ends(name: str) -> None:
     """Random graphs on random devices; where each stage has its own, 1F1B holds one more than are behind."""

@@ -61,6 +61,7 @@ def ranks_of(k: int) -> list[str]:
     return [f"d{rank}" for rank in range(k)]
 
 
+@pytest.mark.system
 @settings(max_examples=60, deadline=None)
 @given(
     name=st.sampled_from(registry.names("schedule")),

@@ -55,6 +55,7 @@ def pair_of(model: Model, factory: Factory, bucket_bytes: int) -> tuple[Model, l
     return plain, blocks, Watch(blocks), alone(plain, factory)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("factory", [sgd, adam, adamw])
 @pytest.mark.parametrize("bucket_bytes", BUCKETS)

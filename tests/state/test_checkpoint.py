@@ -99,6 +99,7 @@ class PowerCut(Exception):
     pass
 
 
+@pytest.mark.system
 def test_power_may_fail_at_any_system_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Cut before the n-th flush or rename: the older checkpoint is found until the new manifest has its name."""
     save(tmp_path, 5)
@@ -146,6 +147,7 @@ def test_a_file_cut_short_anywhere_is_noticed(tmp_path: Path, file: str) -> None
     assert_whole(tmp_path, 6)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("file", [MANIFEST, "c.safetensors"])
 def test_a_flipped_bit_is_noticed(tmp_path: Path, file: str) -> None:
     save(tmp_path, 5)

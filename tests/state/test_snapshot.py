@@ -68,6 +68,7 @@ def rmsprop(params: Any, decay: bool) -> torch.optim.Optimizer:
     return torch.optim.RMSprop(params, lr=0.01, momentum=0.5, centered=True)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("factory", [sgd, adamw, rmsprop])
 @pytest.mark.parametrize("steps", [0, 1, 2, 5])
 @pytest.mark.parametrize("bucket_bytes", [1, 200, 1 << 20])

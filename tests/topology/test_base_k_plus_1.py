@@ -19,6 +19,7 @@ def make(k: int) -> BaseKPlus1:
     return BaseKPlus1(Options(k=k))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("k", KS)
 def test_a_period_is_the_exact_mean_for_every_number_of_workers(k: int) -> None:
     for n in range(2, 41):
@@ -38,6 +39,7 @@ def test_no_step_is_for_nothing(k: int) -> None:
         assert np.abs(product([np.eye(n), *period[:-1]]) - 1 / n).max() > 1e-3
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("k", [*KS, 7])
 def test_periods_are_as_published(k: int) -> None:
     """Theorem 1 of the paper: at most 2 log_{k+1}(n) + 2; powers of k + 1 take log_{k+1}(n), as a hypercube does."""

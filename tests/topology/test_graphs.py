@@ -23,6 +23,7 @@ def settled(chosen: dict[str, object], base: Path, n: int) -> object:
     return settle(chosen, base=base, peers=peers_of(n), underlay=lambda: separate(peers_of(n)))
 
 
+@pytest.mark.system
 @settings(max_examples=60, deadline=None)
 @given(st.integers(2, 24), st.floats(0.05, 0.9), st.integers(0, 2**20))
 def test_metropolis_weights_on_any_graph(n: int, p: float, seed: int) -> None:
@@ -140,6 +141,7 @@ def test_random_matchings_are_sound_and_come_from_the_seed(n: int, degree: int) 
     assert n <= 2 or any((a != b).any() for a, b in zip(period, other, strict=True))
 
 
+@pytest.mark.system
 def test_random_matchings_shrink_the_squared_distance_as_they_should_on_average() -> None:
     """By (n - 2) / (2 (n - 1)): the mean of W'W over many draws is that times I on what sums to zero."""
     n = 8

@@ -64,6 +64,7 @@ def straight(wanted: Wanted) -> dict[str, Tree]:
     return {source: dict.fromkeys(takers, source) for source, takers in wanted.items()}
 
 
+@pytest.mark.system
 @settings(max_examples=60, deadline=None)
 @given(st.integers(2, 8), st.integers(0, 2**20))
 def test_relaying_reaches_everybody_and_never_takes_longer(n: int, seed: int) -> None:
@@ -95,6 +96,7 @@ def every_tree(peers: Sequence[str], source: str, takers: list[str]) -> list[Tre
     return found
 
 
+@pytest.mark.system
 def test_brute_force_on_four_workers_bounds_the_search() -> None:
     """At least nine of ten within a tenth of the best of all trees; none above one and a half of it."""
     over = []
@@ -111,6 +113,7 @@ def test_brute_force_on_four_workers_bounds_the_search() -> None:
     assert sum(ratio <= 1.1 for ratio in over) >= 0.9 * len(over), over
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("count", "each"), [(2, 3), (3, 3), (4, 4)])
 def test_one_copy_leaves_a_site_for_each_of_the_others(count: int, each: int) -> None:
     """All to all, behind slow ways out: straight it is a copy for each worker beyond, at best one for each site, or one
@@ -135,6 +138,7 @@ def test_a_graph_with_relays_says_how_everything_travels() -> None:
         tree(Graph(GraphOptions(edges=((0, 1),), relays=((0, 2, 3),))), peers, {}, 0, a)
 
 
+@pytest.mark.system
 def test_a_design_with_relays_is_no_slower_and_is_kept_as_a_graph() -> None:
     peers, underlay = peers_of(8), sites(2, 4, 0.05)
 

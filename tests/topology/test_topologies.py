@@ -70,6 +70,7 @@ def test_the_registry_lists_the_topologies_each_with_a_line() -> None:
     assert all(summary.endswith(".") and len(summary) < 120 for summary in entries.values())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("n", range(1, 34))
 def test_every_step_of_two_periods_is_doubly_stochastic_and_everybody_agrees_in_the_limit(name: str, n: int) -> None:
@@ -92,6 +93,7 @@ def test_every_step_of_two_periods_is_doubly_stochastic_and_everybody_agrees_in_
             break  # the others do not look at islands
 
 
+@pytest.mark.system
 @settings(max_examples=80, deadline=None)
 @given(n=st.integers(1, 33), islands=st.integers(1, 12), seed=st.integers(0, 10**6))
 def test_any_partition_into_islands_gives_a_sound_alternating_exponential_ring(n: int, islands: int, seed: int) -> None:

@@ -37,6 +37,7 @@ def arrive(frame: Frame) -> Frame:
     return copy
 
 
+@pytest.mark.system
 @given(
     tag=st.builds(Tag, st.text(max_size=20), st.integers(-(2**62), 2**62), st.lists(keys, max_size=3).map(tuple)),
     kinds=st.lists(st.tuples(dtypes, shapes), max_size=4),

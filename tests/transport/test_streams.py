@@ -126,6 +126,7 @@ def test_strangers_are_hung_up_on(text: bytes) -> None:
     run(test())
 
 
+@pytest.mark.system
 def test_scanners_that_say_nothing_keep_no_peer_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """However many they are: they hold their places for so long only."""
     monkeypatch.setattr(streams, "PENDING_CALLERS", 2)

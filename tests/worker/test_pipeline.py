@@ -53,7 +53,6 @@ DROPOUT = "model.args={layers=2, width=16, heads=2, dropout=0.2}"
 
 
 @pytest.mark.parametrize("plan", [PLANS[0], PLANS[1], PLANS[3], ABA], ids=["1f1b", "gpipe", "zero-bubble", "aba"])
-@pytest.mark.quick(cases=1)
 def test_equal_to_the_bit_in_both_worlds(job_file: Path, crowd: Crowd, plan: str) -> None:
     steps = Steps(job_file, (*BASE, plan, DROPOUT, 'run.precision="float32"', "run.seed=1234"), 3)
     endings = crowd.run(steps, list(steps.plan().peers))

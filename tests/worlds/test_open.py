@@ -151,6 +151,7 @@ HARD = 1553, 1915, 2271, 4260, 5359, 5374, 6088, 6419
 """Storms in which somebody once waited in vain."""
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", sorted({*some(range(10_000), 30), *HARD}))
 def test_storms(seed: int) -> None:
     """All who do a step as the same members agree on its sum. In the end all who are there are the members."""

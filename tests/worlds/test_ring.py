@@ -105,6 +105,7 @@ def test_in_one_go_takes_what_the_messages_take_on_equal_links(n: int, latency: 
         assert_same(*both(flat(n, latency=latency), tensors), tensors)
 
 
+@pytest.mark.system
 @settings(max_examples=40)
 @given(st.integers(2, 7), st.integers(1, 60), st.integers(0, 10**6))
 def test_in_one_go_takes_what_the_messages_take_on_unequal_links_and_joins(n: int, numel: int, seed: int) -> None:
@@ -262,6 +263,7 @@ def test_thousands_of_hostile_schedules_leave_the_bits_alone() -> None:
         assert all(torch.equal(x, expected) for x, *_ in got.values())
 
 
+@pytest.mark.system
 def test_hundreds_of_hostile_schedules_leave_the_bits_alone() -> None:
     tensors = parts(3, 7)
     expected = ring_sum(tensors)

@@ -30,6 +30,7 @@ def test_every_start_has_a_token_and_a_corner_of_its_own() -> None:
     assert len(tokens) == 4
 
 
+@pytest.mark.system
 def test_who_does_not_come_is_named() -> None:
     store = HashStore()
     with ThreadPoolExecutor(2) as pool:

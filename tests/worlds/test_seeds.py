@@ -20,6 +20,7 @@ KEYS = st.lists(
 CPU = torch.device("cpu")
 
 
+@pytest.mark.system
 @given(KEYS, KEYS)
 def test_different_keys_give_different_seeds(a: tuple[object, ...], b: tuple[object, ...]) -> None:
     assert (derive(7, *a) == derive(7, *b)) == (a == b)
@@ -31,6 +32,7 @@ def test_a_seed_fits_every_generator(seed: int, key: tuple[object, ...]) -> None
     generator(seed, *key)
 
 
+@pytest.mark.system
 def test_another_process_derives_the_same_seed() -> None:
     """Python's own hash of a string differs from process to process."""
     code = "from shoal.worlds.seeds import derive; print(derive(3, 'forward', 5, ('block', 1)))"

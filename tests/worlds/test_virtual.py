@@ -182,6 +182,7 @@ def durations(jitter: Jitter, count: int = 4000) -> dict[str, np.ndarray]:
     return {peer: np.array([s.stop - s.start for s in trace.spans]) for peer, trace in simulation.traces.items()}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("kind", ["normal", "log-normal", "exponential"])
 def test_jitter_has_mean_one_and_the_spread_asked_for(kind: Any) -> None:
     for seconds in durations(Jitter(kind=kind, spread=0.3, seed=3)).values():
@@ -240,6 +241,7 @@ def test_the_same_seeds_give_the_same_run_to_the_last_span() -> None:
     assert first[1:] == again[1:]
 
 
+@pytest.mark.system
 def test_neither_network_nor_jitter_nor_points_of_execution_change_the_bits() -> None:
     plain = Simulation(flat(5, latency=1e-3)).run(mixing)
     for seed in range(8):
@@ -467,6 +469,7 @@ def test_traces_are_bounded() -> None:
     assert simulation.traces["p0000"].dropped == 30
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("expand", [False, True])
 def test_nothing_of_a_finished_step_stays_in_memory(expand: bool) -> None:
     """Case C16: after hundreds of exchanges, some of them given up, only the last ones' tensors are alive."""
