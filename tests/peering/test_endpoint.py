@@ -22,7 +22,7 @@ pytestmark = pytest.mark.system
 
 
 class TestEndpoint(TransportSuite):
-    name = "peering.as_transport:Endpoints"
+    name = "iroh"
 
 
 async def settled(end: End) -> None:

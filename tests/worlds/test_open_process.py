@@ -13,7 +13,7 @@ from shoal.errors import PeerLost
 from shoal.peering.memory import Cables, MemoryLinks
 from shoal.transport import Frame
 from shoal.world import Peer, Tag, World
-from shoal.worlds.open import take_part
+from shoal.worlds.process import take_part
 from worlds.test_open import counting
 
 pytestmark = pytest.mark.system

@@ -16,7 +16,7 @@ from rich.console import Console
 from shoal import lab as labs
 from shoal import registry
 from shoal.cli.waiting import Heartbeat
-from shoal.errors import ShoalError, UserError
+from shoal.errors import PeerLost, ShoalError, UserError
 from shoal.lab import Change
 from shoal.launch.forkserver import ForkServer
 from shoal.launch.logs import EventLog, last_session, read_events, write_spans
@@ -97,6 +97,11 @@ class Watching:
         if not outcomes:  # the leader's last report may be some steps old
             steps = (e.fields["step"] + 1 for events in logs.values() for e in events if e.kind == "step")
             self._progress.step = max([self._progress.step, *steps])
+        if self._prepared.job.run.on_failure == "continue":  # of workers on other machines only the logs tell
+            known = {*outcomes, *(each.peer for each in failures)}
+            lost = {e.fields["peer"]: e.fields for log in logs.values() for e in log if e.kind == "peer-lost"}
+            unknown = sorted(lost.keys() & {*peers} - known) if outcomes else ()
+            failures = [*failures, *(failure(p, PeerLost(p, lost[p]["step"], lost[p]["why"])) for p in unknown)]
         summary = summarize(
             self._progress,
             name=self._prepared.job.name,
@@ -178,6 +183,7 @@ def launch_workers(
         resume=prepared.resume,
         tell=tell,
         server=server,
+        tolerant=run.on_failure == "continue" and not where.get("open_run"),
         **where,
     )
 
@@ -200,7 +206,7 @@ def in_virtual_time(prepared: Prepared, shown: Shown, *, script: Sequence[Change
             prepared.plan,
             timing=timing,
             faults=planned(script, prepared.cluster),
-            open=open,
+            open=open or prepared.job.run.on_failure == "continue",
             folder=None if timing else prepared.folder,
             resume=prepared.resume,
             tell=watching.tell,
@@ -219,16 +225,22 @@ def in_virtual_time(prepared: Prepared, shown: Shown, *, script: Sequence[Change
 
 
 def as_rank(here: Place, make: Make, home: Path, shown: Shown) -> int:
-    """Be one of the processes that torchrun, srun or the like has started. The first one prepares and reports.
+    """Be one of the processes that torchrun, srun or the like has started. The first one prepares and reports; if
+    the others finish without it, the first of them shows the run afterwards.
 
     Args:
         home: the folder of the job file.
     """
     with assemble(here, make, home) as team:
-        if not here.leads:
-            return team.work().exit_status
+        reports = list[Report]()  # only the leader makes any, unless the run tolerates failures
+        ending = None if here.leads else team.work(reports.append)
+        members = [report.fields["peers"] for report in reports if report.kind == "members"]
+        if ending is not None and not (ending.outcomes and members and members[-1][0] == team.peer):
+            return ending.exit_status
         with Watching(team.prepared, shown) as watching:
-            ending = team.work(watching.tell)
+            for report in reports:
+                watching.tell(report)
+            ending = ending or team.work(watching.tell)
         return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
 
 

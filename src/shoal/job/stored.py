@@ -27,6 +27,7 @@ KEPT: Mapping[str, Any] = {
     "plan.execution": "graph",
     "compress.name": None,
     "run.precision": None,
+    "run.on_failure": None,
 }
 """Key → the value implied by a stored job from before the key existed; None if there is no such value."""
 

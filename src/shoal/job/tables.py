@@ -346,6 +346,10 @@ class Run(Table):
     transport: str = Field(
         default="streams", min_length=1, description="How bytes travel: one of `shoal list transport`."
     )
+    on_failure: Literal["stop", "continue"] = Field(
+        default="stop",
+        description='What `shoal train` does when a worker fails. "continue": the others share its samples and finish.',
+    )
     log_every: int = Field(default=10, ge=1, description="Steps between two lines of progress.")
     eval_every: int = Field(
         default=0, ge=0, description="Steps between two evaluations on held-out data; 0: only at the end."

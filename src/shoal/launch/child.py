@@ -49,14 +49,15 @@ def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
     kernel.call_process(peer)
     prepared = replace(read(RunFolder(Path(root))), resume="--resume" in options)
     device = torch_device(prepared.cluster, peer, played="--played" in options)
+    member = None
     if "--open" in options:
-        from shoal.launch.member import run_member
+        from shoal.launch.member import Member
 
-        return run_member(prepared, peer, device=device, tell=say, should_stop=lambda: bool(_asked))
+        member = Member(prepared, peer)
     return run_session(
         prepared,
         peer,
-        coordinator=from_environment(),
+        through=member or from_environment(),
         device=device,
         paced="--paced" in options,
         tell=say,

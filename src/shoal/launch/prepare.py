@@ -28,6 +28,7 @@ from shoal.planners import planning
 from shoal.state.checkpoint import committed
 from shoal.text import size
 from shoal.worker import RunFolder
+from shoal.worker.pooling import is_pooled
 from shoal.worker.saving import refuse_to_resume
 
 T = TypeVar("T")
@@ -124,6 +125,8 @@ def prepare(
         job = with_precision(job, cluster, taken)
         cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
     job = settle(job, cluster)
+    if job.run.on_failure == "continue" and world != "open":
+        _check_survivable(job)
     fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
     job, plan = fitted.job, fitted.plan
     for note in fitted.notes:
@@ -156,6 +159,22 @@ def prepare(
     except OSError as error:
         raise _cannot_write(error, folder.root) from error
     return prepared
+
+
+def _check_survivable(job: Job) -> None:
+    """Raises:
+    UserError: the workers of `job` could not go on without one of them.
+    """
+    if job.run.collective != "ring":
+        raise job.error("run.collective", "it cannot continue without a failed worker", mend='write "ring"')
+    for part in job.by_mixing:
+        topology, options = registry.split(part.mixing.topology or "")
+        if topology in ("graph", "fmmd") or "links" in options:
+            mend = 'write one that fits any number, such as "one-peer-exponential"'
+            raise part.error("mixing.topology", "it is made for a fixed number of workers", mend=mend)
+    if is_pooled(job):
+        mend = 'write "stop", or plan.name = "data-parallel" and a mixing such as "all-reduce"'
+        raise job.error("run.on_failure", "this planner or mixing needs all its workers", mend=mend)
 
 
 def load(

@@ -40,17 +40,21 @@ LOG_TAIL_BYTES = 2000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ending:
-    """How a run ended. `signal` is the one that the launcher was sent, if any; `failures` has causes first."""
+    """How a run ended. `signal` is the one that the launcher was sent, if any; `failures` has causes first.
+    `survived`: failures were tolerated, and the other workers have done all steps."""
 
     outcomes: Mapping[str, Outcome]
     failures: tuple[Failure, ...] = ()
     signal: int | None = None
+    survived: bool = False
 
     @property
     def exit_status(self) -> int:
         """0 done; 128 + signal after a signal (143 if a worker was the one that got it); else the first cause's."""
         if self.signal is not None:
             return 128 + self.signal
+        if self.survived:
+            return 0
         if self.failures:
             return self.failures[0].exit_status
         return STOPPED if any(o.stopped for o in self.outcomes.values()) else 0
@@ -69,6 +73,7 @@ class _Child:
     failure: Failure | None = None
     killed: bool = False
     ended: bool = False
+    kill_at: float = math.inf  # finite once the others go on without it
 
     def end(self, *, now: bool = False) -> bool:
         """Reap the process if it has ended, and whatever it started with it (it leads a process group of its own); true
@@ -95,6 +100,7 @@ def launch(
     coordinator: Coordinator | None = None,
     server: ForkServer | None = None,
     open_run: bool = False,
+    tolerant: bool = False,
 ) -> Ending:
     """Run one worker process for each of `peers` and return when none is left.
 
@@ -108,13 +114,14 @@ def launch(
         coordinator: where the workers meet, if they cannot at a store of this process.
         server: forks the processes, and is closed then; without it each starts Python and imports torch by itself.
         open_run: the workers find each other by themselves, and when one fails the others go on.
+        tolerant: the workers meet at a store, but go on without one that fails; it is killed if it does not exit.
     """
     with ExitStack() as stack:
         signals = stack.enter_context(StopSignals())
         ours = {"OMP_NUM_THREADS": str(threads)}
         if not open_run:
             ours |= (coordinator or stack.enter_context(keep_store())).environment()
-        watch = _Watch(signals, stop_grace, tell, one_fate=not open_run)
+        watch = _Watch(signals, stop_grace, tell, one_fate=not (open_run or tolerant), tolerant=tolerant)
         try:
             with server or nullcontext():
                 for peer in peers:
@@ -180,12 +187,19 @@ class _Watch:
 
     Args:
         one_fate: when one of them fails, the others soon end.
+        tolerant: as for `launch`.
     """
 
     def __init__(
-        self, signals: StopSignals, stop_grace: float, tell: Callable[[Report], None], *, one_fate: bool = True
+        self,
+        signals: StopSignals,
+        stop_grace: float,
+        tell: Callable[[Report], None],
+        *,
+        one_fate: bool = True,
+        tolerant: bool = False,
     ) -> None:
-        self._one_fate = one_fate
+        self._one_fate, self._tolerant = one_fate, tolerant
         self._signals, self._grace, self._tell = signals, stop_grace, tell
         self._children: list[_Child] = []
         self._selector = selectors.DefaultSelector()
@@ -222,6 +236,7 @@ class _Watch:
             outcomes={c.peer: c.outcome for c in self._children if c.outcome is not None},
             failures=tuple(sorted(failures, key=lambda f: (not f.cause, f.code == "died", f.peer))),
             signal=self._signals.first,
+            survived=self._tolerant and any(c.outcome and not c.outcome.stopped for c in self._children),
         )
 
     def _pass_on_signals(self) -> None:
@@ -251,12 +266,18 @@ class _Watch:
 
     def _hear(self, child: _Child, message: Message | None) -> None:
         if isinstance(message, Report):
-            if self._one_fate or child is next((c for c in self._children if not c.ended), child):
+            if self._tolerant and message.kind == "members" and child.kill_at == math.inf:
+                for other in (c for c in self._children if c.peer not in message.fields["peers"]):
+                    other.kill_at = min(other.kill_at, time.monotonic() + self._grace)
+            speaker = next((c for c in self._children if not c.ended and c.kill_at == math.inf), child)
+            if self._one_fate or child is speaker:
                 self._tell(message)  # in an open run each of them reports
         elif isinstance(message, Outcome):
             child.outcome = message
-            if all(other.outcome is not None for other in self._children):
+            if all(other.outcome is not None or other.kill_at < math.inf for other in self._children):
                 self._end_within(EXIT_GRACE)
+            elif self._tolerant and not message.stopped:  # one that hangs after the last step
+                self._end_within(max(EXIT_GRACE, self._grace))
         elif isinstance(message, Failure):
             child.failure = message
             self._failed()
@@ -264,7 +285,7 @@ class _Watch:
     def _reap(self, *, now: bool = False) -> None:
         """Note who has ended, and what they said at last; with `now` all do."""
         for child in self._children:
-            if child.end(now=now):
+            if child.end(now=now or time.monotonic() >= child.kill_at):
                 self._read(child)
                 if child.outcome is None and child.failure is None:
                     child.failure = _death(child)

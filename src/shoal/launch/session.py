@@ -6,15 +6,16 @@ start (`shoal.launch.torchrun`).
 
 from __future__ import annotations
 
+import secrets
 import warnings
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
 from shoal.cluster import Cluster
-from shoal.errors import Notice
+from shoal.errors import Notice, UserError
 from shoal.launch import heap
 from shoal.launch.held import Held
 from shoal.launch.logs import EventLog, span_file
@@ -23,9 +24,12 @@ from shoal.plan import Plan
 from shoal.trace import Event, Trace
 from shoal.worker import Outcome, Report, work
 from shoal.world import Link, World
-from shoal.worlds.process import run_process
+from shoal.worlds.process import run_open, run_process
 from shoal.worlds.rendezvous import Coordinator
 from shoal.worlds.settings import WorldSettings
+
+if TYPE_CHECKING:
+    from shoal.launch.member import Member
 
 START_SECONDS, SECONDS_PER_WORKER = 60.0, 10.0
 """How long the workers wait for one another at the start. Many of them on few cores take long to import torch; where
@@ -36,36 +40,63 @@ def run_session(
     prepared: Prepared,
     peer: str,
     *,
-    coordinator: Coordinator,
+    through: Coordinator | Member,
     device: torch.device,
     tell: Callable[[Report], None],
     should_stop: Callable[[], bool],
     paced: bool = False,
 ) -> Outcome:
-    """Be `peer` until the run ends, and leave its events and spans in the run's folder.
+    """Be `peer` until the run ends or it is asked to stop, and leave its events and spans in the run's folder.
 
     Args:
-        coordinator: its attempt is the same for all peers, and for no other session of the folder.
+        through: how it finds the others. A coordinator's attempt is the same for all peers, and for no other session of
+            the folder.
         paced: computations take the time of the peer's device in the cluster file.
 
     Raises:
         ShoalError: what the worker or its world raised.
+        UserError: the members of an open run want no more of this machine.
     """
-    mine = prepared.cluster.device(peer)
-    with logged(prepared, peer, coordinator.attempt, device) as trace, within_plan(prepared.plan, peer, device):
-        return run_process(
-            program(prepared, tell=tell, should_stop=should_stop),
-            WorldSettings.of(prepared.job),
-            me=peer,
-            peers=prepared.plan.peers,
-            coordinator=coordinator,
-            device=device,
-            digest=prepared.plan.digest(),
-            trace=trace,
-            start_deadline=max(START_SECONDS, SECONDS_PER_WORKER * len(prepared.plan.peers)),
-            links=_predicted(prepared.cluster, peer),
-            seconds=(lambda work: mine.seconds(work.flops, work.touched_bytes)) if paced else None,
+    job, plan, mine = prepared.job, prepared.plan, prepared.cluster.device(peer)
+    member = None if isinstance(through, Coordinator) else through
+    session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
+
+    async def program(world: World) -> Outcome:
+        return await work(
+            world,
+            job,
+            plan,
+            folder=prepared.folder,
+            resume=prepared.resume,
+            tell=tell,
+            should_stop=lambda: should_stop() or bool(member and member.turned_away),
         )
+
+    with logged(prepared, peer, session, device, member and member.doing) as trace, within_plan(plan, peer, device):
+        if isinstance(through, Coordinator):
+            return run_process(
+                program,
+                WorldSettings.of(job),
+                me=peer,
+                peers=plan.peers,
+                coordinator=through,
+                device=device,
+                digest=plan.digest(),
+                elastic=job.run.on_failure == "continue",
+                trace=trace,
+                start_deadline=max(START_SECONDS, SECONDS_PER_WORKER * len(plan.peers)),
+                links=_predicted(prepared.cluster, peer),
+                seconds=(lambda work: mine.seconds(work.flops, work.touched_bytes)) if paced else None,
+            )
+        through.doing.trace = trace
+        outcome = run_open(
+            program, WorldSettings.of(job), links=through.links, known=through.known, device=device, trace=trace
+        )
+    if through.turned_away:
+        raise UserError(
+            through.turned_away, mend="ask a member; what this machine has trained is in its last checkpoint"
+        )
+    return outcome
 
 
 def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextManager[object]:
@@ -75,33 +106,9 @@ def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextM
     return heap.within(budget) if device.type == "cpu" else nullcontext()
 
 
-def program(
-    prepared: Prepared, *, tell: Callable[[Report], None], should_stop: Callable[[], bool]
-) -> Callable[[World], Coroutine[Any, Any, Outcome]]:
-    """What a worker does in its world."""
-
-    async def live(world: World) -> Outcome:
-        return await work(
-            world,
-            prepared.job,
-            prepared.plan,
-            folder=prepared.folder,
-            resume=prepared.resume,
-            tell=tell,
-            should_stop=should_stop,
-        )
-
-    return live
-
-
 @contextmanager
 def logged(
-    prepared: Prepared,
-    peer: str,
-    session: str,
-    device: torch.device,
-    *,
-    also: Callable[[Event], None] = lambda event: None,
+    prepared: Prepared, peer: str, session: str, device: torch.device, also: Callable[[Event], None] | None = None
 ) -> Iterator[Trace]:
     """What is traced while this is entered is left in the run's folder.
 
@@ -116,7 +123,8 @@ def logged(
 
     def note(event: Event) -> None:
         log(event)
-        also(event)
+        if also is not None:
+            also(event)
         if news := held(event):
             log(news)
 

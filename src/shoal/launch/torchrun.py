@@ -70,7 +70,7 @@ class Team:
                 outcome = run_session(
                     self.prepared,
                     self.peer,
-                    coordinator=self.coordinator,
+                    through=self.coordinator,
                     device=torch_device(
                         self.prepared.cluster, self.peer, number=self.prepared.numbers[self.place.rank]
                     ),

@@ -129,6 +129,9 @@ def replay(
     if recording.job.compress.every:
         mend = "train with compress.every = 0 to keep to the plan's codecs"
         raise UserError("its codecs followed measured times", key="compress.every", mend=mend)
+    if recording.job.run.on_failure == "continue":
+        mend = 'train with run.on_failure = "stop"'
+        raise UserError("its workers' shares followed measured speeds", key="run.on_failure", mend=mend)
     with tempfile.TemporaryDirectory(prefix="shoal-replay-") as scratch:
         folder = _with_start(recording, RunFolder(Path(scratch)).make())
         traces, error, ended_early = _run(recording, folder, tell, should_stop)

@@ -91,7 +91,9 @@ class Summary:
     def _ending(self) -> list[tuple[str, str]]:
         virtual = " of virtual time" if self.world in ("virtual", "timing") else ""
         spent = f"{self.step:,} of {self.steps:,} steps in {clock(self.seconds)}{virtual}"
-        return [(self.status, f"{spent if self.steps else 'before the first step'}, {self.workers} workers")]
+        rows = [(self.status, f"{spent if self.steps else 'before the first step'}, {self.workers} workers")]
+        lost = ", ".join(sorted({failure.peer for failure in self.failures}))
+        return rows + [("lost", f"{lost}; the others continued")] * (self.status == "done" and bool(lost))
 
     def _learned(self) -> list[tuple[str, str]]:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]

@@ -1,28 +1,25 @@
-"""A world on a real machine: a real clock, sockets, and computations on the real device.
+"""The clock, computations and device copies of a world on a real machine; `shoal.worlds.process` adds the other peers.
 
-What a closed run (`shoal.worlds.process`) and an open one (`shoal.worlds.open`) have in common. All protocol code runs
-on one event loop; computations run in threads, one per lane.
+All protocol code runs on one event loop; computations run in threads, one per lane.
 """
 
 from __future__ import annotations
 
 import asyncio
-from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from dataclasses import replace
 from time import monotonic
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 
-from shoal.errors import PeerLost
 from shoal.gpu import Gpu
+from shoal.peering import Links
 from shoal.trace import Event, Span, Trace
 from shoal.transport import Frame
 from shoal.transport.staging import Staging
-from shoal.world import Link, Members, Message, Payload, Peer, Tag, Work
+from shoal.world import Link, Members, Message, Peer, Work
 from shoal.worlds.crew import Crew
 from shoal.worlds.inbox import Inbox
 from shoal.worlds.pacing import Pace
@@ -31,20 +28,6 @@ from shoal.worlds.process_lanes import Lanes
 from shoal.worlds.settings import WorldSettings
 
 T = TypeVar("T")
-
-COMPUTE_GRACE = 1.0
-"""Seconds that a computation has to end (at its next mark) when the world has failed."""
-
-FAILURE_GRACE = 1.0
-"""Seconds in which the others may take the news of this peer's failure."""
-
-
-class Sender(Protocol):
-    """What moves frames: `shoal.transport.Transport` or `shoal.peering.Links`."""
-
-    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None: ...
-    def heard(self, peer: Peer) -> int: ...
-    async def close(self, grace: float) -> None: ...
 
 
 class MachineWorld(PeerWorld):
@@ -64,7 +47,7 @@ class MachineWorld(PeerWorld):
         self,
         me: Peer,
         members: Members,
-        sender: Sender,
+        links: Links,
         settings: WorldSettings,
         *,
         device: torch.device,
@@ -80,14 +63,12 @@ class MachineWorld(PeerWorld):
         self._all = self._crew
         self.device, self.gpu = device, gpu
         self.sent_bytes = self.received_bytes = 0
-        self._sender, self._predicted, self._settings = sender, predicted, settings
+        self._links, self._predicted, self._settings = links, predicted, settings
         self._zero, self._step, self._steps_are_told = monotonic(), 0, False
         self._pace = Pace(seconds) if seconds is not None else None
         self._lanes = Lanes(
             device, gpu, seed=settings.seed, threads=settings.threads, on_span=self._computed, pace=self._pace
         )
-        self._closed = False
-        self._watch: asyncio.Task[None] | None = None
         self._staging = None if gpu is None else Staging(gpu)
 
     # -------------------------------------------------------------------------------------------------- time
@@ -100,34 +81,13 @@ class MachineWorld(PeerWorld):
 
     # ---------------------------------------------------------------------------------------------- messages
 
-    async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
-        """As `World.send`. A higher `priority` overtakes messages to the same peer that still wait for their turn.
-
-        Bounded by the peer's deadline: a peer that lives takes what is sent to it, one that is silent is given up.
-        """
-        if to == self.me or to not in self.present:
-            self._refuse(to, tag.step)
-        why = self._inbox.lost(to)
-        if why is not None:
-            raise PeerLost(to, tag.step, why)
-        self._notice(tag.step)
-        start = self.now()
-        self.sent_bytes += body.nbytes
-        try:
-            await self._hand_over(to, Frame(tag, body, mark=self._mark(to)), priority)
-        except PeerLost:
-            await self._was_lost(to)
-            raise
-        args = {"to": to, "bytes": body.nbytes, **tag.told}
-        self._trace.span(Span(self.me, "send", tag.kind, start, self.now(), args))
-
     async def _hand_over(self, to: Peer, frame: Frame, priority: int) -> None:
         """Returns when the frame's tensors may be written again."""
         if self._staging is None:
-            await self._sender.send(to, frame, priority=priority)
+            await self._links.send(to, frame, priority=priority)
             return
         async with self._staging.in_host(to, frame.body.tensors, priority) as tensors:
-            await self._sender.send(to, replace(frame, body=replace(frame.body, tensors=tensors)), priority=priority)
+            await self._links.send(to, replace(frame, body=replace(frame.body, tensors=tensors)), priority=priority)
 
     # ------------------------------------------------------------------------------------------ computations
 
@@ -153,8 +113,10 @@ class MachineWorld(PeerWorld):
     # ------------------------------------------------------------------------------------------------- other
 
     def link(self, to: Peer) -> Link:
-        """What was predicted; without a prediction, a link that costs nothing."""
-        return self._predicted.get(to, Link(0.0, float("inf")))
+        """What was predicted, or else a link that costs nothing; with the measured latency, where there is one."""
+        known = self._predicted.get(to, Link(0.0, float("inf")))
+        round_trip = self._links.way(to).round_trip_s if to != self.me and to in self.present else None
+        return known if round_trip is None else replace(known, latency_s=round_trip / 2)
 
     def event(self, kind: str, **fields: Any) -> None:
         self._trace.event(Event(self.me, kind, self.now(), fields))
@@ -168,64 +130,7 @@ class MachineWorld(PeerWorld):
         if step is not None and not self._steps_are_told:
             self._step = step
 
-    # ----------------------------------------------------------------------------------------- life and death
-
-    @abstractmethod
-    async def _part(self) -> None:
-        """Say goodbye."""
-
-    @abstractmethod
-    async def _fail(self, error: BaseException) -> None:
-        """Say what went wrong."""
-
-    @abstractmethod
-    def _refuse(self, to: Peer, step: int) -> None:
-        """Nothing can be sent to `to`: say why."""
-
-    async def _was_lost(self, peer: Peer) -> None:
-        """Something that was sent to `peer` did not leave."""
-
-    def _let_go(self) -> None:
-        """Of what a kind of world has of its own; the transport has ended."""
-
-    async def play(self, program: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
-        """Run the program and all that it spawns; then say goodbye, or what went wrong."""
-        main = self._all.spawn(program(self), "main")
-        try:
-            await self._all.over
-            result = main.result()
-        except BaseException as error:
-            winding_up = self._loop.create_task(self._all.wind_up(), name="wind up")
-            await self._say(self._fail(error), FAILURE_GRACE)
-            await self.close(FAILURE_GRACE)
-            await winding_up
-            raise
-        await self._say(self._part(), self._settings.peer_deadline)
-        await self.close(self._settings.peer_deadline)
-        return result
-
-    async def close(self, grace: float) -> None:
-        """End everything that this world has started. What has been said is given `grace` seconds to arrive."""
-        if self._closed:
-            return
-        self._closed = True
-        if self._pace is not None:
-            self.event("pace", asked_s=self._pace.of_steps.asked_s, debt_s=self._pace.of_steps.debt_s)
-        if self._all.over.done():
-            self._all.over.exception()  # has been seen
-        if self._watch is not None:
-            self._watch.cancel()
-            await asyncio.wait([self._watch])
-        await self._sender.close(grace)
-        self._let_go()
-        if self._staging is not None:
-            self._staging.close(COMPUTE_GRACE)
-        self._lanes.close(COMPUTE_GRACE)
-
-    async def _say(self, saying: Coroutine[Any, Any, None], seconds: float) -> None:
-        with suppress(TimeoutError):  # somebody does not take it; the connection's end will tell
-            async with asyncio.timeout(seconds):
-                await saying
+    # ------------------------------------------------------------------------------------------------ arrivals
 
     def _deliver(self, message: Message) -> None:
         if self._staging is None:

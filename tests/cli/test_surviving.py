@@ -1,0 +1,115 @@
+"""`shoal train` without a failed worker, and over encrypted links: real processes in a network with only loopback."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cli.test_joining import INSIDE, Machine, anna, machines, started, until  # noqa: F401 - fixtures
+from forks import Program
+from offline import CLONE_NEWNET
+from shoal.report.summary import Summary
+from shoal.worker import RunFolder
+
+pytestmark = pytest.mark.system
+# ruff: noqa: F811 - fixtures
+
+STEPS = 200
+TRAIN = ("train", "job.toml", "--steps", STEPS, "--set", "run.precision=float64", "--json")
+CONTINUE = ("--set", "run.on_failure=continue")
+IROH = ("--set", "run.transport=iroh")
+
+
+def summary_of(program: Program) -> dict[str, Any]:
+    summary = until(program, "summary")
+    program.communicate()
+    assert program.returncode == summary["exit_status"]
+    return summary
+
+
+def alone(machine: Machine) -> Any:
+    """The held-out loss of one undisturbed process."""
+    summary = summary_of(machine.start(*TRAIN, "--workers", 1, "--runs", "alone"))
+    return pytest.approx(summary["held_out_loss"], rel=1e-6)
+
+
+def worker(launcher: Program, peer: str) -> int:
+    children = (
+        pid for task in Path(f"/proc/{launcher.pid}/task").iterdir() for pid in (task / "children").read_text().split()
+    )
+    return next(int(pid) for pid in children if peer in Path(f"/proc/{pid}/comm").read_text())
+
+
+def rank(machine: Machine, number: int, size: int, *words: object) -> Program:
+    """As torchrun starts it on a machine of its own."""
+    where = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(20000 + os.getpid() % 10000), "LOCAL_RANK": "0"}
+    environment = machine.environment | where | {"RANK": str(number), "WORLD_SIZE": str(size)}
+    argv = [sys.executable, "-c", INSIDE.format(flag=CLONE_NEWNET), machine._network, *map(str, words)]
+    return Program(argv, cwd=machine.home, environment=environment)
+
+
+def test_the_others_finish_without_a_killed_and_a_suspended_worker(anna: Machine, started: list[Program]) -> None:
+    started.append(run := anna.start(*TRAIN, *CONTINUE, "--set", "run.peer_deadline=4 s", "--workers", 3))
+    until(run, "step")
+    os.kill(worker(run, "worker-2"), signal.SIGKILL)
+    assert until(run, "members")["peers"] == ["worker-0", "worker-1"]
+    os.kill(sleeper := worker(run, "worker-0"), signal.SIGSTOP)
+    assert until(run, "members")["peers"] == ["worker-1"]
+    os.kill(sleeper, signal.SIGCONT)
+    summary = summary_of(run)
+    assert (summary["status"], summary["exit_status"], summary["step"]) == ("done", 0, STEPS)
+    said = {failure["peer"]: failure["text"] for failure in summary["failures"]}
+    assert "SIGKILL" in said.pop("worker-2") and "was given up" in said.pop("worker-0") and not said
+    assert summary["held_out_loss"] == alone(anna)
+    assert (
+        "lost        worker-0, worker-2; the others continued"
+        in Summary.read(RunFolder(anna.home / "runs/tiny/1")).lines()
+    )
+    assert json.loads(anna.run("export", "runs/tiny/1", "--json"))["step"] == STEPS
+
+
+def test_a_tolerant_run_stops_and_resumes(anna: Machine, started: list[Program]) -> None:
+    started.append(run := anna.start(*TRAIN, *CONTINUE, "--workers", 2))
+    until(run, "step")
+    run.send_signal(signal.SIGINT)
+    stopped = summary_of(run)
+    assert (stopped["status"], stopped["failures"]) == ("stopped", [])
+    started.append(run := anna.start(*TRAIN, *CONTINUE, "--workers", 2, "--resume"))
+    assert until(run, "start")["first_step"] == stopped["step"] > 0
+    assert summary_of(run)["held_out_loss"] == alone(anna)
+
+
+def test_ranks_on_encrypted_links_finish_without_the_first(anna: Machine, started: list[Program]) -> None:
+    started += (
+        ranks := [
+            rank(anna, number, 2, *TRAIN, *CONTINUE, *IROH, "--set", "run.peer_deadline=4 s") for number in range(2)
+        ]
+    )
+    until(ranks[0], "step")
+    ranks[0].kill()
+    summary = summary_of(ranks[1])
+    assert (summary["status"], summary["exit_status"], summary["step"]) == ("done", 0, STEPS)
+    assert [failure["peer"] for failure in summary["failures"]] == ["worker-0"]
+    assert summary["held_out_loss"] == alone(anna)
+
+
+def test_a_pipeline_on_encrypted_links_has_the_bits_of_one_on_tcp(anna: Machine) -> None:
+    pipeline = ("--workers", 2, "--steps", 5, "--set", "model.args.layers=2", "--set", "plan.name=even")
+    tcp, quic = (summary_of(anna.start("train", "job.toml", *pipeline, "--json", *how)) for how in ((), IROH))
+    assert tcp["status"] == quic["status"] == "done" and tcp["digests"] == quic["digests"]
+    assert len({*tcp["digests"].values()}) == 2
+
+
+@pytest.mark.parametrize(
+    ("override", "said"), [("run.collective=engine", "run.collective"), ("mixing.name=zero", "needs all its workers")]
+)
+def test_what_cannot_continue_is_refused(anna: Machine, shoal: Callable[..., Any], override: str, said: str) -> None:
+    ran = shoal("train", anna.home / "job.toml", *CONTINUE, "--set", override, "--runs", anna.home / "runs")
+    assert ran.status == 2 and said in ran.err
