@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import signal
 import sys
+import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,6 +18,9 @@ import pytest
 
 from forks import Program
 from offline import CLONE_NEWNET, offline, unavailable
+from shoal.cli.joining import _pasted
+from shoal.cli.who import invitation_text
+from shoal.peering.invitation import Charter
 
 Shoal = Callable[..., Any]
 INSIDE = """
@@ -205,7 +210,69 @@ def test_no_machine_is_special(anna: Machine, machines: Callable[[str], Machine]
     joining.send_signal(signal.SIGINT)
     ended = until(joining, "summary")
     assert ended["status"] == "stopped" and ended["checkpoint"]
-    assert ended["next"] == ["shoal host runs/tiny-open/2/job.toml --resume"]
+    assert ended["next"] == ["shoal host runs/tiny-open/1/job.toml --resume"]
+
+
+def members(program: Program, count: int) -> dict[str, Any]:
+    """The next report of a run with so many members."""
+    for line in program.stdout:
+        said = json.loads(line)
+        if said["kind"] in ("start", "members") and len(said["peers"]) == count:
+            return said
+    pytest.fail(f"it never had {count} members: {program.communicate()[1]}")
+
+
+def test_the_first_host_returns_like_any_member(
+    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    bob = machines("bob")
+    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--json"))
+    started.append(joining := bob.start("join", until(hosting, "invitation")["invitation"], "--name", "bob", "--json"))
+    peers = until(joining, "start")["peers"]
+    until(joining, "step")
+    anna.run("leave")
+    assert until(hosting, "summary")["next"][0] == "shoal join runs/tiny-open/1"
+    left_at = members(joining, 1)["step"]
+
+    started.append(back := anna.start("join", "runs/tiny-open/1", "--json"))
+    start = until(back, "start")
+    assert start["peers"] == members(joining, 2)["peers"] == peers and start["first_step"] > left_at
+    until(back, "step")
+    until(joining, "step")
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+def test_after_all_have_crashed_they_return_in_any_order(
+    anna: Machine, machines: Callable[[str], Machine], started: list[Program], at_once: bool
+) -> None:
+    """The friend first, which then goes on alone; or both at once, so that each begins alone and they merge."""
+    bob, often = machines("bob"), ("--set", "run.checkpoint_every=100")
+    started.append(hosting := anna.start("host", "job.toml", *often, "--name", "anna", "--json"))
+    started.append(joining := bob.start("join", until(hosting, "invitation")["invitation"], "--name", "bob", "--json"))
+    peers = until(joining, "start")["peers"]
+    saved = until(joining, "checkpoint")["step"]
+    for program in (hosting, joining):
+        program.kill()
+
+    started.append(friend := bob.start("join", "runs/tiny-open/1", "--json"))
+    if not at_once:
+        start = until(friend, "start")
+        assert start["peers"] == peers[1:] and start["first_step"] >= saved
+    started.append(host := anna.start("host", "job.toml", *often, "--resume", "--json"))
+    for program in (host, friend):
+        assert members(program, 2)["peers"] == peers
+        assert until(program, "step")["step"] > saved
+    for machine in (anna, bob):
+        assert [path.name for path in (machine.home / "runs" / "tiny-open").iterdir()] == ["1"]
+        assert len(json.loads(machine.run("peers", "--json"))["workers"]) == 1
+
+
+def test_a_pasted_message_is_read_past_its_empty_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    made = Charter.new().invite(expires=0, contacts=[])
+    wrapped = "\n\n".join(textwrap.wrap(str(made), 30))
+    for message in (invitation_text(made, 3600), f"hello,\n\n\n\n{wrapped}\n\nsee you"):
+        monkeypatch.setattr(sys, "stdin", io.StringIO(message))
+        assert _pasted() == made
 
 
 def test_an_invitation_may_be_longer_than_a_name_of_a_file(shoal: Callable[..., Any]) -> None:
@@ -225,9 +292,10 @@ def test_a_relay_introduces_who_comes(
     started.append(joining := bob.start("join", invitation, "--name", "bob", "--json"))
     assert len(until(joining, "start")["peers"]) == 2  # a relay does not train
     until(joining, "step")
-    (view,) = json.loads(hub.run("peers", "--json"))["workers"]
-    seen = {other["peer"].partition("-")[0]: other["part"] for other in view["others"]}
-    assert seen == {"anna": "member", "bob": "member"}
+    seen = {}
+    while seen != {"anna": "member", "bob": "member"}:  # it writes down now and then whom it sees
+        (view,) = json.loads(hub.run("peers", "--json"))["workers"]
+        seen = {other["peer"].partition("-")[0]: other["part"] for other in view["others"]}
     assert view["doing"] == {"doing": "forwarding"}
     hub.run("leave")
     until(joining, "step")

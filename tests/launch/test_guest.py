@@ -12,14 +12,15 @@ from pathlib import Path
 import pytest
 
 from offline import offline
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.launch.guest import Guest
 from shoal.launch.hosting import begin
-from shoal.launch.joining import bring, move_in
+from shoal.launch.joining import bring, come_back, go_on_alone, move_in
 from shoal.launch.luggage import shelf
-from shoal.launch.network import Network
+from shoal.launch.network import Network, View, noted
 from shoal.launch.prepare import Prepared, read
 from shoal.launch.reach import Reach
+from shoal.launch.relaying import serve
 from shoal.peering.door import Doorkeeper
 from shoal.peering.endpoint import Endpoint
 from shoal.peering.invitation import Charter, Contact, Invitation
@@ -152,12 +153,89 @@ async def _visit(to: Invitation) -> None:
         pytest.fail("it was let in")
 
 
-def test_nobody_is_there(hosted: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_member_is_named_with_its_port_and_the_remedies(
+    hosted: Prepared, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("shoal.launch.guest.MEET_S", 0.2)
     with member(hosted, []) as (door, address):
         to = invitation(door, address)
-    with pytest.raises(UserError, match=r"member could be reached within 0.2 s \(host-\w{8}: .*\); are they still"):
+    with pytest.raises(UserError, match=r"no member could be reached within 0.2 s") as raised:
         asyncio.run(_visit(to))
+    assert f"{door.me} at UDP {address.partition('@')[2]}: no answer" in str(raised.value)
+    assert all(word in str(raised.value) for word in ("firewall", "--port", "--relay"))
+
+
+def joined(door: Doorkeeper, address: str, home: Path) -> Prepared:
+    brought = bring(invitation(door, address), label="guest", home=home, allowed=(), progress=unheard)
+    return move_in(brought, label="guest", workers=2, runs=home / "runs", reach=Reach())
+
+
+def test_a_machine_with_a_wrong_clock_returns_and_invites(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with member(hosted, []) as (door, address):
+        _live(tmp_path / "guest", monkeypatch)
+        first = joined(door, address, tmp_path / "guest")
+        door._now = lambda: time.time() + 2 * 86_400
+        back = come_back(first.folder, home=tmp_path / "guest")
+    assert back is not None and back.joined and back.resume and read(back.folder).joined
+    assert (back.folder, back.workers) == (first.folder, first.workers)
+    network = Network(back.folder.root)
+    network.show(View(me=back.workers[0], address=address, at=time.time(), doing={}))
+    assert network.invite(time.time() + 3600).admits.expires == pytest.approx(door._now() + 3600, abs=30)
+
+
+def test_a_machine_that_finds_nobody_goes_on_from_its_folder(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With either command it keeps its names, the run's plan and its contacts, so that it can merge later."""
+    monkeypatch.setattr("shoal.launch.joining.RETURN_S", 0.2)
+    home = tmp_path / "guest"
+    with member(hosted, []) as (door, address):
+        _live(home, monkeypatch)
+        first = joined(door, address, home)
+    assert come_back(first.folder, home=home) is None
+    for alone in (
+        go_on_alone(first.folder, label=None, workers=None, reach=Reach()),
+        begin(first.folder.job, label=None, runs=home / "runs", resume=True, overrides=["run.steps=77"]),
+    ):
+        assert alone.resume and not read(alone.folder).joined
+        assert (alone.folder, alone.workers, alone.plan) == (first.folder, first.workers, hosted.plan)
+        assert Network(alone.folder.root).contacts() == [Contact(peer=door.me, address=address)]
+
+
+def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here it is the first host, and it types `shoal host --resume`."""
+    home, host = tmp_path / "guest", tmp_path / "host"
+    with member(hosted, []) as (door, address):
+        _live(home, monkeypatch)
+        first = joined(door, address, home)
+    monkeypatch.setattr("shoal.launch.joining.RETURN_S", 0.2)
+    longer = begin(first.folder.job, label=None, runs=home / "runs", resume=True, overrides=["run.steps=77777"])
+    monkeypatch.setattr("shoal.launch.joining.RETURN_S", 30.0)
+    with member(longer, []) as (door, address):
+        _live(host, monkeypatch)
+        Network(hosted.folder.root).know([Contact(peer=door.me, address=address)])
+        with pytest.warns(Notice, match=r"joining it, with its settings \(77,777 steps\)"):
+            back = begin(host / "job.toml", label=None, runs=host / "runs", resume=True)
+    assert back.joined and back.resume and (back.folder, back.workers) == (hosted.folder, hosted.workers)
+    stored = read(back.folder)
+    assert (stored.job.run.steps, stored.job.data, stored.plan) == (77777, hosted.job.data, hosted.plan)
+
+
+def test_a_machine_is_in_a_run_only_once(hosted: Prepared, tmp_path: Path) -> None:
+    line = Network(hosted.folder.root).charter.invite(expires=time.time() + 60, contacts=[])
+    with hosted.folder.claimed(), noted(hosted.folder.root):
+        for again in (
+            lambda: bring(line, label="other", home=tmp_path, allowed=(), progress=unheard),
+            lambda: come_back(hosted.folder, home=tmp_path),
+            lambda: begin(hosted.folder.job, label=None, runs=tmp_path / "host" / "runs", resume=True),
+            lambda: serve(line, label="hub", reach=Reach(), ready=unheard, say=unheard),
+        ):
+            with pytest.raises(UserError, match="tiny-open/1: this machine is in that run already"):
+                again()
 
 
 def test_where_a_router_forwards_from_is_told_first() -> None:

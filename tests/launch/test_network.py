@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-import subprocess
+import os
 import time
 from pathlib import Path
 
@@ -8,7 +8,7 @@ import pytest
 
 from shoal.errors import UserError
 from shoal.launch.network import Network, Seen, View, find, going, noted
-from shoal.peering.invitation import Charter
+from shoal.peering.invitation import Charter, Contact
 from shoal.worker import RunFolder
 
 CHARTER = Charter(bytes(range(32)))
@@ -75,6 +75,24 @@ def test_an_invitation_leads_to_those_who_have_come_since(folder: RunFolder) -> 
     assert ([contact.peer for contact in again.contacts], again.admits) == (["me-aaaaaaaa", "near"], made.admits)
 
 
+def test_members_that_have_left_are_remembered_unless_expelled(folder: RunFolder) -> None:
+    network = Network(folder.root).make(CHARTER)
+    network.know(Contact(peer=f"{name}-{name * 8}", address="old") for name in "abc")
+    network.know([Contact(peer="renamed-cccccccc", address="new")])
+    network.expel({"bbbbbbbb": ""})
+    assert [(each.peer, each.address) for each in network.contacts()] == [
+        ("renamed-cccccccc", "new"),
+        ("a-aaaaaaaa", "old"),
+    ]
+
+
+def test_the_view_of_a_killed_worker_is_gone_when_the_next_one_starts(folder: RunFolder) -> None:
+    network = Network(folder.root).make(CHARTER)
+    network.show(view())
+    network.start(joined=False)
+    assert network.views() == []
+
+
 def test_what_is_revoked_is_noted_once(folder: RunFolder) -> None:
     network = Network(folder.root).make(CHARTER)
     assert network.revoked() == []
@@ -89,11 +107,10 @@ def test_runs_that_go_on_are_found_from_anywhere(folder: RunFolder, tmp_path: Pa
         find(None)
     with noted(folder.root):
         assert going() == []  # nobody has claimed it: it was killed
-    gone = subprocess.Popen(["true"])
-    gone.wait()
     with folder.claimed(), noted(folder.root):
         (note,) = (tmp_path / "state" / "shoal" / "open").iterdir()
-        note.with_name(f"{gone.pid}.json").write_text(note.read_text())  # it was killed, and another has its folder
+        # A killed launcher of the same folder, whose process number still exists: a zombie, or another process.
+        note.with_name(f"{os.getppid()}.json").write_text(note.read_text())
         assert find(None).folder == find(folder.root).folder == find(folder.root.parent).folder == folder.root
         with pytest.raises(UserError, match=r"no such open run goes on here, got '.*2'"):
             find(other.root)

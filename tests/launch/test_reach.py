@@ -29,6 +29,10 @@ def test_each_worker_has_a_port_and_a_place_outside(tmp_path: Path) -> None:
     assert [links(path, n)["outside"] for n in (0, 1)] == [("192.0.2.7:4433",), ("192.0.2.7:4434",)]
     Reach(port=4433, address="2001:db8::1").note(path)
     assert links(path, 0)["outside"] == ("[2001:db8::1]:4433",)
+    Reach().note(path)  # a machine that returns keeps what it had chosen
+    assert (links(path, 0)["listen"], links(path, 0)["outside"]) == ("0.0.0.0:4433", ("[2001:db8::1]:4433",))
+    Reach(port=5000).note(path)
+    assert (links(path, 0)["listen"], links(path, 0)["outside"]) == ("0.0.0.0:5000", ())
 
 
 def test_an_address_needs_a_port_and_has_to_be_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

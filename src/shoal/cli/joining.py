@@ -9,7 +9,7 @@ import re
 import shlex
 import sys
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -135,7 +135,7 @@ def host(
             tell(0, 0, "asking the relay")
         prepared = begin(
             job,
-            label=name or _this_machine(),
+            label=name,
             overrides=all_overrides(job, overrides, steps=steps, recipe=recipe),
             workers=workers,
             runs=runs,
@@ -167,35 +167,39 @@ def join(
 ) -> None:
     """Join a run with the line that somebody has sent you. Whatever is needed comes from its members.
 
-    Ctrl-C leaves, as does closing the lid: the others go on. To come back, name the run's folder.
+    Ctrl-C leaves, as does closing the lid: the others go on. To come back, name the run's folder: this machine then
+    joins whoever is there, or goes on from its last checkpoint until somebody appears.
     """
     from shoal.launch.forkserver import ForkServer
     from shoal.peering.invitation import Invitation
 
-    came_with = ""
     if invitation and os.path.isdir(invitation[0]):  # an invitation is longer than a Path may be
-        found, came_with = _as_before(Path(invitation[0]))
+        found = Path(invitation[0])
     else:
         found = Invitation.find(" ".join(invitation)) if invitation else _pasted()
 
     server = ForkServer.start(starting(silent=as_json))
     with starting(silent=as_json):
         from shoal.cli import opening, running
-    from shoal.launch.joining import bring, move_in
+    from shoal.launch.joining import bring, come_back, go_on_alone, move_in, this_machine
     from shoal.launch.reach import Reach
+    from shoal.worker import RunFolder
 
-    label = name or _this_machine()
+    reach, home, allowed = Reach(port=port, address=address), Path.cwd(), allow or ()
     with waiting("looking for a member of the run", silent=as_json) as tell:
-        brought = bring(
-            found,
-            label=label,
-            home=Path.cwd(),
-            allowed=allow or (),
-            workers=workers,
-            progress=lambda done, of, what: tell(0, 0, _coming(done, of, what)),
-        )
-        brought = replace(brought, came_with=came_with or brought.came_with)
-        prepared = move_in(brought, label=label, workers=workers, runs=runs, reach=Reach(port=port, address=address))
+
+        def progress(done: int, of: int, what: str) -> None:
+            tell(0, 0, _coming(done, of, what))
+
+        if isinstance(found, Path):
+            folder = RunFolder(found)
+            prepared = come_back(
+                folder, label=name, workers=workers, reach=reach, home=home, allowed=allowed, progress=progress
+            ) or go_on_alone(folder, label=name, workers=workers, reach=reach)
+        else:
+            label = name or this_machine()
+            brought = bring(found, label=label, home=home, allowed=allowed, progress=progress, workers=workers)
+            prepared = move_in(brought, label=label, workers=workers, runs=runs, reach=reach)
     shown = running.Shown(world="joined", command="shoal join", as_json=as_json)
     raise typer.Exit(opening.in_open_run(prepared, shown, server=server))
 
@@ -314,6 +318,7 @@ def relay(
     It trains nothing, and cannot read what it forwards. Ctrl-C ends it.
     """
     from shoal import units
+    from shoal.launch.joining import this_machine
     from shoal.launch.reach import Reach
     from shoal.launch.relaying import serve
     from shoal.peering.invitation import Invitation
@@ -326,7 +331,7 @@ def relay(
 
     serve(
         found,
-        label=name or _this_machine(),
+        label=name or this_machine(),
         reach=Reach(port=port, address=address),
         limit=None if limit is None else read("--limit", limit, units.bandwidth),
         ready=ready,
@@ -334,39 +339,19 @@ def relay(
     )
 
 
-def _this_machine() -> str:
-    import socket
-
-    return socket.gethostname().partition(".")[0]
-
-
-def _as_before(run: Path) -> tuple[Invitation, str]:
-    """Who has been in a run knows its charter, and where the others were. Also the name of the invitation with which
-    this machine came first."""
-    import time
-
-    from shoal.launch.network import Network
-
-    network = Network(run)
-    charter, contacts = network.charter, network.contacts()
-    if not contacts:
-        mend = f"go on alone: shoal host {run / 'job.toml'} --resume"
-        raise UserError("nobody else was in this run", file=str(run), mend=mend)
-    return charter.invite(expires=time.time() + seconds("1d"), contacts=contacts), network.came_with
-
-
 def _pasted() -> Invitation:
-    """What a person pastes now, however many lines it has become; an empty one ends it."""
+    """The invitation in whatever is pasted now. At a terminal, two empty lines in a row end the input."""
     from shoal.peering.invitation import Invitation
 
     if sys.stdin.isatty():
         typer.echo("paste the invitation, and press Enter:", err=True)
-    text = ""
+    text, empty = "", 0
     for line in sys.stdin:
         text += line
         with suppress(UserError):
             return Invitation.find(text)
-        if not line.strip():
+        empty = 0 if line.strip() else empty + 1
+        if empty >= 2 and sys.stdin.isatty():
             break
     return Invitation.find(text)
 

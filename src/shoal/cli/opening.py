@@ -33,7 +33,10 @@ def in_open_run(
     with ExitStack() as stack:
         watching = stack.enter_context(running.Watching(prepared, shown))
         stack.enter_context(noted(prepared.folder.root))
-        stack.enter_context(_Company(Network(prepared.folder.root), watching, shown, invite_for))
+        network = Network(prepared.folder.root)
+        if prepared.resume and not prepared.joined and network.contacts():
+            watching.note("no other member answers: going on alone, and merging with those who appear")
+        stack.enter_context(_Company(network, watching, shown, invite_for, joined=prepared.joined))
         ending = running.launch_workers(prepared, watching.tell, server, open_run=True)
     return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
 
@@ -42,8 +45,15 @@ class _Company:
     """Says who comes and goes, beside the progress of the run."""
 
     def __init__(
-        self, network: Network, watching: running.Watching, shown: running.Shown, invite_for: float | None
+        self,
+        network: Network,
+        watching: running.Watching,
+        shown: running.Shown,
+        invite_for: float | None,
+        *,
+        joined: bool,
     ) -> None:
+        self._joined = joined
         self._network, self._watching, self._shown, self._invite_for = network, watching, shown, invite_for
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._follow, name="company", daemon=True)
@@ -100,7 +110,7 @@ class _Company:
             self._watching.note(f"taking over the model: {size(received)} so far")
 
     def _tell(self, members: set[str]) -> None:
-        if self._there is None and len(members) < 2 and self._shown.world == "joined":
+        if self._there is None and len(members) < 2 and self._joined:
             return  # it has not met the others yet
         before, self._there = self._there, members
         if before is None or before == members:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import takewhile
@@ -27,6 +27,8 @@ from shoal.world import Peer
 
 EVERY_S = 1.0
 JOINING = "joining"
+AGAIN_S = 5.0
+"""Seconds after which a peer that has left is sought again: when it returns, it may be unable to call me."""
 SPEED_S = 20.0
 """Seconds over which a speed is a mean."""
 
@@ -92,6 +94,9 @@ class Home(Lobby):
         self._noted: dict[Peer, str] = {}
         self._others = dict[Peer, Spent]()
         self._news = asyncio.Event()
+        self._forgotten: dict[Peer, float] = {}
+        self.more_seen: Callable[[], Iterable[Seen]] = tuple
+        """Asked for further peers to show: those of a relay's other runs."""
 
     async def start(self, *, on_frame: OnFrame = unheard, on_lost: OnLost = unheard, on_met: OnMet = unheard) -> None:
         def met(peer: Peer) -> None:
@@ -104,12 +109,18 @@ class Home(Lobby):
 
         await super().start(on_frame=on_frame, on_lost=lost, on_met=met)
         for contact in self._network.contacts():
-            self.seek(contact.peer, contact.address)
+            with suppress(ValueError):  # not an address
+                self.seek(contact.peer, contact.address)
         self._keeping = asyncio.create_task(self._keep(), name="bulletin")
 
     def forget(self, peer: Peer) -> None:
         super().forget(peer)
+        self._forgotten[peer] = time.monotonic()
         self._news.set()
+
+    def _met(self, peer: Peer) -> None:
+        super()._met(peer)
+        self.seek_introduced()
 
     async def close(self, grace: float) -> None:
         if self._keeping is not None:
@@ -138,32 +149,38 @@ class Home(Lobby):
         for view in self._network.views():  # the other workers of this machine
             if view.me != self.me and self.addresses.get(view.me) != view.address:
                 self.seek(view.me, view.address)
-        if (there := self.whereabouts()) and there != self._noted:
-            self._noted = there
-            self._network.know([Contact(peer=peer, address=address) for peer, address in there.items()])
-        others = tuple(self._seen(peer) for peer in sorted(self.here))
+        for peer in [peer for peer, at in self._forgotten.items() if time.monotonic() > at + AGAIN_S]:
+            del self._forgotten[peer]
+            if peer in self.addresses:
+                self.seek(peer, self.addresses[peer])
+        others = (*(seen(self, peer) for peer in sorted(self.here)), *self.more_seen())
         heard = {peer: new for peer, said in self.doing.items() if (new := Spent.heard(said.get("spent"))) is not None}
         with suppress(OSError):  # a full disk ends no run
+            if (there := self.whereabouts()) and there != self._noted:
+                self._network.know([Contact(peer=peer, address=address) for peer, address in there.items()])
+                self._noted = there
             if not heard.items() <= self._others.items():
                 self._others |= heard
                 self._network.note_spent(self.me, self._others)
             self._network.show(View(me=self.me, address=self.address, at=time.time(), doing=doing, others=others))
 
-    def _seen(self, peer: str) -> Seen:
-        seen = Seen(
-            peer=peer,
-            part=self.part(peer),
-            address=self.addresses.get(peer, ""),
-            doing=self.doing.get(peer, {}),
-            came_with=self.came_with(peer),
+
+def seen(lobby: Lobby, peer: Peer) -> Seen:
+    """What is known of a connected peer."""
+    found = Seen(
+        peer=peer,
+        part=lobby.part(peer),
+        address=lobby.addresses.get(peer, ""),
+        doing=lobby.doing.get(peer, {}),
+        came_with=lobby.came_with(peer),
+    )
+    with suppress(PeerLost):
+        way = lobby.way(peer)
+        return replace(
+            found,
+            round_trip_s=way.round_trip_s,
+            through=way.through,
+            sent_bytes_per_s=way.sent_bytes_per_s,
+            received_bytes_per_s=way.received_bytes_per_s,
         )
-        with suppress(PeerLost):
-            way = self.way(peer)
-            return replace(
-                seen,
-                round_trip_s=way.round_trip_s,
-                through=way.through,
-                sent_bytes_per_s=way.sent_bytes_per_s,
-                received_bytes_per_s=way.received_bytes_per_s,
-            )
-        return seen
+    return found

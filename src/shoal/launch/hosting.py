@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import time
 import warnings
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from shoal import job as jobs
 from shoal import registry
 from shoal.cluster import Cluster
-from shoal.errors import Notice, UserError
+from shoal.errors import Notice
 from shoal.job import AUTO, Job
-from shoal.launch.devices import gpus
-from shoal.launch.guest import charter_of
+from shoal.launch.guest import register, relays_of
+from shoal.launch.joining import come_back, label_of, names_here
 from shoal.launch.luggage import pack
-from shoal.launch.network import Network
+from shoal.launch.network import Network, refuse_twice
 from shoal.launch.prepare import Prepared, prepare, saved
 from shoal.launch.reach import Reach
 from shoal.peering.invitation import Charter, Invitation
-from shoal.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.planners import sync
 
 FAR_MIXING = "decoupled-diloco"
@@ -29,17 +30,10 @@ SILENCE_S = 4.0
 others may wait for it."""
 
 
-def names_here(charter: Charter, label: str, workers: int | None) -> tuple[str, ...]:
-    """What the workers of this machine are called in the run: one for each GPU, or one, if nobody says how many."""
-    machine = machine_secret()
-    count = workers or len(gpus()) or 1
-    return tuple(peer_name(label, public_key(worker_secret(machine, charter.run, n))) for n in range(count))
-
-
 def begin(
     job_file: Path,
     *,
-    label: str,
+    label: str | None,
     overrides: Sequence[str] = (),
     workers: int | None = None,
     runs: Path = Path("runs"),
@@ -50,28 +44,33 @@ def begin(
     """Prepare an open run that begins with the workers of this machine, and what newcomers are given of it.
 
     Args:
-        label: what a person calls this machine.
-        resume: go on with the newest one of this job, if there is one. Its invitations hold as before.
-        relay: what `shoal relay` has printed on another machine, to which all come who know this run.
+        label: what a person calls this machine; see `names_here`.
+        resume: go on with the newest one of this job, if there is one. Its invitations hold as before. If other members
+            are training, this machine joins them and takes their settings.
+        relay: what `shoal relay` has printed on another machine. It is told this run's secret, and serves the run.
 
     Raises:
         UserError: something a person wrote cannot be used, or nobody could join such a run.
     """
     job = jobs.load(job_file, overrides)
     before = saved(runs, f"{job.name}-open") if resume else None
-    charter, contacts = Charter.new() if before is None else Network(before.root).charter, ()
-    if relay is not None:
-        known, contacts = charter_of(relay, label)
-        if before is not None and known != charter:
-            problem = "this relay is of another run"
-            raise UserError(problem, key="--relay", mend="leave out --resume, or name the relay that it began with")
-        charter = known
+    stored = None if before is None else Network(before.root)
+    charter = Charter.new() if stored is None else stored.charter
+    refuse_twice(charter.run)
+    names = names_here(charter, label, workers, before)
+    contacts = [register(relay, charter, label_of(names[0]), stored.now if stored else time.time)] if relay else []
+    if before is not None and stored is not None:
+        stored.know(contacts)
+        if back := come_back(before, label=label, workers=workers, reach=reach, home=job.base):
+            said = f"the run is in progress elsewhere: joining it, with its settings ({back.job.run.steps:,} steps)"
+            warnings.warn(said, Notice, stacklevel=2)
+            return back
     if job.cluster is not None:
         warnings.warn(f"{job.cluster} is not used: an open run has whoever comes", Notice, stacklevel=2)
     prepared = prepare(
         job_file,
         overrides=overrides,
-        names=names_here(charter, label, workers),
+        names=names,
         runs=runs,
         resume=resume,
         world="open",
@@ -79,9 +78,9 @@ def begin(
     )
     network = Network(prepared.folder.root).make(charter)
     pack(prepared, network.root)
-    reach.note(network.reach)
-    if contacts:
-        network.know(contacts)
+    network.know(contacts)
+    network.start(joined=False)
+    replace(reach, relays=reach.relays or relays_of(network.contacts())).note(network.reach)
     return prepared
 
 

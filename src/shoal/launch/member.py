@@ -37,8 +37,9 @@ class Member:
         network, peer, charter = self._network, self._peer, self._network.charter
         secret = secret_of(peer, machine_secret(), charter.run)
         things, catalogue = luggage.shelf(network.root)
-        came_with = network.came_with
-        door = Doorkeeper(peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=came_with)
+        door = Doorkeeper(
+            peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=network.came_with, now=network.now
+        )
         endpoint = Endpoint(peer, secret, door, note=_say, **reach.links(network.reach, self._number))
         self._home = Home(endpoint, door, things, network=network, doing=self.doing)
         return self._home

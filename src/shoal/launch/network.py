@@ -4,7 +4,9 @@
       charter          the secret that makes a member
       invitations      those that were made here: a name and an end each
       reach.json       port, address and relays: see `shoal.launch.reach`
-      contacts.json    where others are
+      contacts.json    the last known addresses of members and relays, those who have left included
+      joined           present if this machine's workers last entered a run in progress, absent if they began alone
+      clock            seconds by which the run's clock is ahead of this machine's
       revoked          names of those that were ended, whoever did it
       came-with        the name of the one with which this machine has come
       expelled         who is let in no more, and why
@@ -31,6 +33,7 @@ from shoal.errors import UserError
 from shoal.files import locked, write_whole
 from shoal.launch.spent import Spent
 from shoal.peering.invitation import MOST_CONTACTS, Charter, Contact, Invitation
+from shoal.peering.keys import key_part
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +71,10 @@ class View:
 
 STALE_S = 20.0
 """A worker that has shown nothing for so long was killed, or its machine sleeps."""
+MOST_KNOWN = 32
+"""Contacts that are remembered."""
+SKEW_S = 60.0
+"""Clocks that differ by less count as equal."""
 
 
 class Network:
@@ -101,14 +108,46 @@ class Network:
             raise UserError("this is no open run", file=str(self.root.parent), mend=mend) from None
 
     def know(self, contacts: Iterable[Contact]) -> None:
-        """Note where others are, whom the workers of this machine seek when they begin."""
-        write_whole(self.root / "contacts.json", json.dumps([[each.peer, each.address] for each in contacts]))
+        """Remember where others are, ahead of those known before. The workers of this machine keep seeking them."""
+        known = dict[str, Contact]()
+        for each in (*contacts, *self.contacts()):
+            known.setdefault(key_part(each.peer), each)
+        listed = [[each.peer, each.address] for each in known.values()]
+        write_whole(self.root / "contacts.json", json.dumps(listed[:MOST_KNOWN]))
 
     def contacts(self) -> list[Contact]:
         with suppress(FileNotFoundError):
             known = json.loads((self.root / "contacts.json").read_bytes())
-            return [Contact(peer=peer, address=address) for peer, address in known]
+            expelled = self.expelled()
+            return [Contact(peer=peer, address=address) for peer, address in known if key_part(peer) not in expelled]
         return []
+
+    @property
+    def joined(self) -> bool:
+        """Whether the workers of this machine enter a run in progress, rather than begin by themselves."""
+        return (self.root / "joined").exists()
+
+    def start(self, *, joined: bool) -> None:
+        """Workers are about to start. Removes the views that killed ones have left behind."""
+        if joined:
+            write_whole(self.root / "joined", "")
+        else:
+            (self.root / "joined").unlink(missing_ok=True)
+        for path in self._views.glob("*.json"):
+            path.unlink(missing_ok=True)
+
+    @property
+    def clock_offset(self) -> float:
+        """Seconds by which the run's clock, which is its first host's, is ahead of this machine's."""
+        return float("".join(self._lines("clock")) or 0)
+
+    def note_clock(self, offset: float | None) -> None:
+        if offset is not None:
+            write_whole(self.root / "clock", f"{offset if abs(offset) > SKEW_S else 0:.0f}\n")
+
+    def now(self) -> float:
+        """Seconds since 1970 on the run's clock."""
+        return time.time() + self.clock_offset
 
     # -------------------------------------------------------------------------------------------------- invitations
 
@@ -131,13 +170,13 @@ class Network:
         return [*told.values()]
 
     def invite(self, expires: float) -> Invitation:
-        """An invitation that holds until `expires`, in seconds since 1970.
+        """An invitation that holds until `expires`, in seconds since 1970 on this machine's clock.
 
         Raises:
             UserError: no worker of this machine takes part, so nobody knows where to send the newcomer.
         """
-        made = self.charter.invite(expires=expires, contacts=self._hosts())
-        self._append("invitations", [f"{made.admits.name} {made.admits.expires}"])
+        made = self.charter.invite(expires=expires + self.clock_offset, contacts=self._hosts())
+        self._append("invitations", [f"{made.admits.name} {int(made.admits.expires - self.clock_offset)}"])
         return made
 
     def renewed(self, invitation: Invitation) -> Invitation:
@@ -228,11 +267,14 @@ def noted(folder: Path) -> Iterator[None]:
     place = state_folder() / "open"
     place.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = place / f"{os.getpid()}.json"
-    write_whole(path, json.dumps({"folder": str(folder.resolve())}))
-    try:
-        yield
-    finally:
-        path.unlink(missing_ok=True)
+    aside = path.with_name(f".{path.name}")
+    write_whole(aside, json.dumps({"folder": str(folder.resolve())}))
+    with locked(aside):  # the lock ends with the process, whereas its number may pass to another one
+        aside.replace(path)
+        try:
+            yield
+        finally:
+            path.unlink(missing_ok=True)
 
 
 def going() -> list[Going]:
@@ -241,19 +283,27 @@ def going() -> list[Going]:
     for path in (state_folder() / "open").glob("[!.]*.json"):
         with suppress(OSError, ValueError, LookupError):
             folder, process = Path(json.loads(path.read_bytes())["folder"]), int(path.stem)
-            if _lives(process) and is_going_on(folder):
+            if is_going_on(path) and is_going_on(folder):
                 found.append(Going(folder, process))
             else:  # it was killed
                 path.unlink()
     return sorted(found, key=lambda run: run.folder)
 
 
-def _lives(process: int) -> bool:
-    try:
-        os.kill(process, 0)
-    except ProcessLookupError:
-        return False
-    return True
+def refuse_twice(run: bytes) -> None:
+    """A machine has one identity in a run, so only one command of it can take part.
+
+    Raises:
+        UserError: this machine is in the run with the id `run`.
+    """
+    for each in going():
+        try:
+            same = Network(each.folder).charter.run == run
+        except UserError:
+            continue
+        if same:
+            mend = "`shoal peers` shows it; for more workers here, type `shoal leave` and join again with --workers N"
+            raise UserError("this machine is in that run already", file=str(each.folder), mend=mend)
 
 
 def is_going_on(run: Path) -> bool:

@@ -6,10 +6,11 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from shoal import cluster as clusters
 from shoal import job as jobs
@@ -21,6 +22,7 @@ from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
 from shoal.launch import heap
 from shoal.launch.devices import check_devices
+from shoal.launch.network import Network
 from shoal.launch.precision import with_precision
 from shoal.launch.seats import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.plan import Plan
@@ -45,6 +47,8 @@ class Prepared:
         before: the job as the run had it until now; of a fresh run, as it was before `settle` chose what it left open.
         numbers: of each worker among those of its machine that compute on the same kind of device.
         gpus: how many the workers use together, where they are processes.
+        open: members come and go, and `cluster` lists only this machine's workers.
+        joined: they enter a run in progress; otherwise they begin by themselves, and merge with whoever appears.
     """
 
     job: Job
@@ -55,16 +59,13 @@ class Prepared:
     before: Job | None = None
     numbers: tuple[int, ...] = ()
     gpus: int = 0
-
-    @property
-    def joined(self) -> bool:
-        """Whether others have begun the run, on machines of their own."""
-        return self.plan.peers[0] not in self.cluster.peers
+    open: bool = False
+    joined: bool = False
 
     @property
     def workers(self) -> tuple[str, ...]:
         """Those who are started together, and whose logs are in the folder."""
-        return self.cluster.peers if self.joined else self.plan.peers
+        return self.cluster.peers if self.open else self.plan.peers
 
 
 def prepare(
@@ -143,6 +144,9 @@ def prepare(
     before = _last_job(folder) if resume else asked
     if resume and before is not None and before.mixing == job.mixing:
         plan = _with_stored_graphs(plan, cluster, folder)
+    if resume and before is not None and world == "open" and _planned_by(before) == _planned_by(job):
+        with suppress(UserError, ValueError):  # members that merge need the same plan, whoever made it
+            plan = read(folder).plan
     prepared = Prepared(
         job=job,
         cluster=cluster,
@@ -152,6 +156,7 @@ def prepare(
         before=before,
         numbers=tuple(seat.local for seat in taken),
         gpus=gpus,
+        open=world == "open",
     )
     try:
         with folder.claimed():
@@ -226,7 +231,10 @@ def read(folder: RunFolder) -> Prepared:
                 f"not a run: it has no {path.name}", file=str(folder.root), mend="name a folder like runs/job/1"
             )
     plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
-    return Prepared(job=load_stored(folder.job), cluster=clusters.load(folder.cluster), plan=plan, folder=folder)
+    job, cluster, network = load_stored(folder.job), clusters.load(folder.cluster), Network(folder.root)
+    return Prepared(
+        job=job, cluster=cluster, plan=plan, folder=folder, open=network.root.is_dir(), joined=network.joined
+    )
 
 
 def cluster_of(
@@ -330,6 +338,11 @@ def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan
     designed = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
     old, new = (([replace(sync, topology=None) for sync in p.sync], p.blocks, p.peers) for p in (stored.plan, plan))
     return replace(plan, sync=stored.plan.sync) if designed and old == new and stored.cluster == cluster else plan
+
+
+def _planned_by(job: Job) -> dict[str, Any]:
+    """The settings that the plan of an open run depends on."""
+    return job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"})
 
 
 def _run_name(job: Job, world: World) -> str:

@@ -35,15 +35,18 @@ class Reach:
             raise UserError(problem, key="--address", value=self.address, mend="add --port N")
 
     def note(self, path: Path) -> None:
-        """Write it down for the workers, and a port that is free, if none is chosen or was used before.
+        """Write it down for the workers, and a port that is free, if none is chosen or was used before. A port
+        and an address that were chosen earlier for this run stay, unless another port is chosen.
 
         Raises:
             UserError: nobody knows the address.
         """
         if self.address is not None and self.port is not None:
             _places(self.address, self.port)
-        usual = _read(path).get("usual") or _free_port()
-        write_whole(path, json.dumps({**asdict(self), "usual": usual}))
+        before, chosen = _read(path), asdict(self)
+        if self.port in (None, before.get("port")):
+            chosen |= {key: chosen[key] or before.get(key) for key in ("port", "address")}
+        write_whole(path, json.dumps({**chosen, "usual": before.get("usual") or _free_port()}))
 
 
 def links(path: Path, number: int) -> dict[str, Any]:

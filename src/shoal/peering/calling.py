@@ -21,7 +21,7 @@ from shoal.world import Peer
 CALL_SECONDS = 10.0
 """A call that nobody answers by then is given up, and made again later."""
 ALONE_SECONDS = 0.5
-"""So long a peer is called only where its address says, if others could forward."""
+"""So long a peer is called only where its address says; then others are asked to forward."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 10.0
 """Seconds between calls of a peer that is not reached."""
 STEADY_SECONDS = 10.0
@@ -32,6 +32,9 @@ class Unreached(Exception):
     """A call has led to no connection, for this reason; `told` is in the words of who has answered."""
 
     told = ""
+
+
+NOT_ADMITTED = "it does not let this peer in"
 
 
 @dataclass(slots=True)
@@ -104,7 +107,8 @@ class Calling:
             return
         try:
             async with asyncio.timeout(CALL_SECONDS):
-                engine = await self._dial(it.address)
+                if (engine := await self._dial(it)) is None:
+                    return
                 hello = self._calls.hello(key, self._door.greeting(key))
                 if hello is None or self._connected(it.peer) is not None:
                     return
@@ -131,7 +135,7 @@ class Calling:
             return None
         if answer.verdict == REFUSED:
             told = answer.greeting.decode(errors="replace")
-            refusal = Unreached(f"it does not let this peer in{f': {told}' if told else ''}")
+            refusal = Unreached(f"{NOT_ADMITTED}{f': {told}' if told else ''}")
             refusal.told = told
             raise refusal
         verdict = self._door.admit(key, answer.greeting)
@@ -146,21 +150,31 @@ class Calling:
             peer=peer, key=key, standing=standing, engine=engine, urgent=[stream], bulk=bulk, seen=answer.seen
         )
 
-    async def _dial(self, address: Address) -> Any:
-        """A connection of the engine with the holder of a key, over any way that there is."""
-        direct = asyncio.get_running_loop().create_task(self._endpoint.connect(target(address), PROTOCOL))
+    async def _dial(self, it: Sought) -> Any | None:
+        """A connection of the engine with `it`, directly or through another peer. While the direct call is unanswered,
+        each peer that connects is asked to forward. None: `it` has called meanwhile, or has another address now."""
+        loop, address = asyncio.get_running_loop(), it.address
+        direct = loop.create_task(self._endpoint.connect(target(address), PROTOCOL))
+        tasks = [direct]
         try:
-            if others := self._others():
-                await asyncio.wait([direct], timeout=ALONE_SECONDS)
-                if not _succeeded(direct) and (tunnel := await self._forwarding.find(address.key, others)) is not None:
+            await asyncio.wait([direct], timeout=ALONE_SECONDS)
+            while not _succeeded(direct):
+                if self._connected(it.peer) is not None or it.address != address:
+                    return None
+                it.news.clear()
+                if (tunnel := await self._forwarding.find(address.key, self._others())) is not None:
                     if not _succeeded(direct):
                         return await self._endpoint.connect(target(address, tunnel.place), PROTOCOL)
                     tunnel.close()
+                if direct.done():
+                    break
+                tasks.append(news := loop.create_task(it.news.wait()))
+                await asyncio.wait([direct, news], return_when=asyncio.FIRST_COMPLETED)
             return await direct
         finally:
-            if not direct.done():
-                direct.cancel()
-                await asyncio.wait([direct])
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
 
 
 def _succeeded(task: asyncio.Task[Any]) -> bool:

@@ -27,7 +27,7 @@ MOST_REVOKED = 500
 """Greetings carry them, and have little room."""
 MOST_EXPELLED, WHY_BYTES = 20, 60
 """Likewise: peers, and what is said of each."""
-MOST_CONTACTS = 16
+MOST_CONTACTS, ADDRESS_LETTERS = 16, 400
 
 Part = Literal["member", "guest", "relay"]
 """A member trains; a guest takes what it needs before it does; a relay introduces and forwards."""
@@ -41,8 +41,12 @@ class _Pass(BaseModel):
     expires: int = Field(ge=0, lt=2**32)
     proof: _Hex
 
+    def read(self) -> Pass:
+        run, serial, proof = map(bytes.fromhex, (self.run, self.serial, self.proof))
+        return Pass(run=run, serial=serial, expires=self.expires, proof=proof)
 
-class _Greeting(BaseModel):
+
+class Greeting(BaseModel):
     """Keys that are not known are left alone: a newer version may have more."""
 
     model_config = ConfigDict(strict=True)
@@ -59,6 +63,16 @@ class _Greeting(BaseModel):
     expelled: dict[Annotated[str, Field(max_length=8)], Annotated[str, Field(max_length=WHY_BYTES)]] = Field(
         default={}, max_length=MOST_EXPELLED
     )
+    address: str = Field(default="", max_length=ADDRESS_LETTERS)
+    now: float | None = Field(default=None, ge=0, lt=2**32)
+
+
+def read_greeting(said: bytes) -> Greeting | Refused:
+    try:
+        it = Greeting.model_validate_json(said)
+    except ValidationError:
+        return Refused("does not speak as this version of Shoal does")
+    return it if it.speaks == SPEAKS else Refused(f"speaks version {it.speaks} of the greeting, not {SPEAKS}")
 
 
 class Doorkeeper:
@@ -67,9 +81,10 @@ class Doorkeeper:
     Args:
         key: my public key, which `me` fits.
         charter: None: I have yet to hear it, from whom `invitation` names.
+        invitation: together with a `charter` of another run, the line of a relay that is to serve that run.
         catalogue: the parcel that lists all others. Newcomers are told of it; a guest hears it.
         came_with: the name of the invitation with which this machine has come.
-        now: seconds since 1970.
+        now: seconds since 1970 on the run's clock, by which invitations expire.
     """
 
     def __init__(
@@ -97,7 +112,13 @@ class Doorkeeper:
         self.known: Callable[[], Mapping[Peer, str]] = dict
         """Asked where others are, whenever a guest is let in."""
         self.heard_of: dict[Peer, str] = {}
-        """Where others are, as those say who have let me in as a guest."""
+        """Where others are, according to relays and to those who have admitted me as a guest."""
+        self.address: Callable[[], str] = str
+        """Asked for my own address."""
+        self.addresses: dict[Peer, str] = {}
+        """The address that each peer gave in its greeting."""
+        self.clock_offset: float | None = None
+        """For a guest: seconds by which the run's clock is ahead of mine."""
         self._key, self._invitation, self._now = key, invitation, now
         self._keys: dict[Peer, bytes] = {me: key}
         self._guests: dict[bytes, bool] = {}  # whom I have just let in as a guest, and whether it has no charter yet
@@ -117,15 +138,21 @@ class Doorkeeper:
         return found
 
     def greeting(self, to: bytes) -> bytes:
-        told = _Greeting(speaks=SPEAKS, name=self.me, part=self.part)
+        told = Greeting(speaks=SPEAKS, name=self.me, part=self.part)
         if self.charter is not None:
             told.ticket, told.revoked = self.charter.ticket(self._key).hex(), list(self.revoked)
             told.expelled, told.came_with = self.expelled, self.came_with[self.me]
-            if to in self._guests:
-                told.charter = self.charter.secret.hex() if self._guests.pop(to) else ""
-                told.catalogue = self.catalogue
+            told.catalogue, told.now = self.catalogue, self._now()
+            if self.part == "member":
+                told.address = self.address()[: ADDRESS_LETTERS + 1]
+                if len(told.address) > ADDRESS_LETTERS:
+                    told.address = told.address.rpartition(",")[0]
+            if to in self._guests or self.part == "relay":
+                told.charter = self.charter.secret.hex() if self._guests.pop(to, False) else ""
                 told.contacts = list(self.known().items())[:MOST_CONTACTS]
-        elif self._invitation is not None:
+        if self._invitation is not None and (self.charter is None or self.charter.run != self._invitation.admits.run):
+            if self.charter is not None and fits(self._invitation.contacts[0].peer, to):
+                told.charter = self.charter.secret.hex()
             admits = self._invitation.admits
             told.admits = _Pass(
                 run=admits.run.hex(), serial=admits.serial.hex(), expires=admits.expires, proof=admits.proof.hex()
@@ -133,12 +160,9 @@ class Doorkeeper:
         return told.model_dump_json(exclude_defaults=True).encode()
 
     def admit(self, key: bytes, said: bytes) -> Admitted | Refused:
-        try:
-            it = _Greeting.model_validate_json(said)
-        except ValidationError:
-            return Refused("does not speak as this version of Shoal does")
-        if it.speaks != SPEAKS:
-            return Refused(f"speaks version {it.speaks} of the greeting, not {SPEAKS}")
+        it = read_greeting(said)
+        if isinstance(it, Refused):
+            return it
         if not fits(it.name, key) or self._keys.get(it.name, key) != key:
             return Refused(f"calls itself {it.name!r}, which is not the name of its key")
         if (why := self.expelled.get(key_part(it.name))) is not None:
@@ -151,25 +175,33 @@ class Doorkeeper:
             self._guests[key] = not it.ticket
         if self.part == "guest":
             self.catalogue = self.catalogue or it.catalogue
-            self.heard_of |= dict(it.contacts)
+            if self.clock_offset is None and it.now is not None and it.part != "guest":
+                self.clock_offset = it.now - self._now()
+        if self.part == "guest" or it.part == "relay":
+            self.heard_of |= {peer: address for peer, address in it.contacts if peer != self.me}
+        self.addresses[it.name] = it.address
         return Admitted(it.name)
 
-    def _judge(self, key: bytes, it: _Greeting, charter: Charter) -> Refused | None:
+    def is_for(self, key: bytes, it: Greeting) -> bool:
+        """Whether the greeting's ticket, or else its invitation, is of this door's run."""
+        assert self.charter is not None
+        if it.ticket:
+            return hmac.compare_digest(bytes.fromhex(it.ticket), self.charter.ticket(key))
+        return it.admits is not None and it.admits.read().run == self.charter.run
+
+    def _judge(self, key: bytes, it: Greeting, charter: Charter) -> Refused | None:
         """Is this a member, or somebody with an invitation?"""
         if it.ticket:
-            if not hmac.compare_digest(bytes.fromhex(it.ticket), charter.ticket(key)):
-                return Refused(f"{it.name} is a member of another run")
+            if not self.is_for(key, it):
+                invited = it.admits is not None and charter.wrote(it.admits.read())
+                told = "this is an invitation to a run, not the line that `shoal relay` prints" if invited else ""
+                return Refused(f"{it.name} is a member of another run", told)
             self.revoke(it.revoked)
             self.expel(it.expelled)
             return None
         if it.admits is None or it.part != "guest":
             return Refused(f"{it.name} has no invitation" if it.admits is None else f"{it.name} is no {it.part} yet")
-        admits = Pass(
-            run=bytes.fromhex(it.admits.run),
-            serial=bytes.fromhex(it.admits.serial),
-            expires=it.admits.expires,
-            proof=bytes.fromhex(it.admits.proof),
-        )
+        admits = it.admits.read()
         if admits.run != charter.run:
             return _turned_away(it.name, "is to another run")
         if not charter.wrote(admits):
@@ -180,7 +212,7 @@ class Doorkeeper:
             return _turned_away(it.name, f"expired {clock(late)} ago")
         return None
 
-    def _judge_host(self, it: _Greeting) -> Refused | None:
+    def _judge_host(self, it: Greeting) -> Refused | None:
         """Is this one of those who are named in my invitation, and does it let me in?"""
         assert self._invitation is not None, "a peer without a charter has an invitation"
         if it.name not in [contact.peer for contact in self._invitation.contacts]:

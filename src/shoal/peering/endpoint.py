@@ -207,8 +207,7 @@ class Endpoint:
         self._serving[it.peer] = self._keep(self._forwarding.serve(connection), f"forward for {it.peer}")
         self._on_met(it.peer)
         for sought, _ in self._sought.values():
-            if sought.peer not in self._connections:  # this one may know the way
-                sought.news.set()
+            sought.news.set()  # this one may know the way
 
     def _ended(self, connection: Connection, why: str) -> None:
         if self._connections.get(connection.peer) is connection:

@@ -62,7 +62,7 @@ class Lobby:
         self._links, self._door, self._on_revoked, self._on_expelled = links, door, on_revoked, on_expelled
         self.turned_away = ""
         """What the others say if they want no more of me."""
-        door.known = self.whereabouts
+        door.known, door.address = self.whereabouts, lambda: links.address
         self._known = {*door.revoked, *door.expelled}
         self._members = set[Peer]()
         self._insiders = set[Peer]()  # members and relays
@@ -85,10 +85,10 @@ class Lobby:
         await self._links.start(on_frame=self._arrived, on_lost=self._lost, on_met=self._met)
 
     def seek(self, peer: Peer, address: str) -> None:
-        if key_part(peer) in self._door.expelled:
+        if key_part(peer) in self._door.expelled or key_part(peer) == key_part(self.me):
             return
-        self.addresses[peer] = address
         self._links.seek(peer, address)
+        self.addresses[peer] = address
 
     def forget(self, peer: Peer) -> None:
         self._gone(peer)
@@ -142,7 +142,16 @@ class Lobby:
 
     def whereabouts(self) -> dict[Peer, str]:
         """Of those who are connected, and can help a newcomer."""
-        return {p: address for p, address in self.addresses.items() if p in self.here and self.part(p) != "guest"}
+        known = self._door.addresses | self.addresses
+        return {p: address for p, address in known.items() if address and p in self.here and self.part(p) != "guest"}
+
+    def seek_introduced(self) -> None:
+        """Seek those whom others have introduced since the last call."""
+        introduced, self._door.heard_of = self._door.heard_of, {}
+        for peer, address in introduced.items():
+            if peer not in self.here:
+                with suppress(ValueError):  # not an address
+                    self.seek(peer, address)
 
     def _spread(self) -> None:
         """Pass on which invitations were ended, and who was expelled, if the door has heard of others."""

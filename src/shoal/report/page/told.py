@@ -233,7 +233,8 @@ def _link(cluster: Cluster, source: str, target: str) -> Link | None:
 
 def predicted(prepared: Prepared) -> Prediction | None:
     with suppress(ShoalError):
-        return None if prepared.joined else at_once(prepared.job, prepared.cluster, prepared.plan)
+        if prepared.plan.peers == prepared.workers:  # otherwise the plan is of other machines
+            return at_once(prepared.job, prepared.cluster, prepared.plan)
     return None
 
 
