@@ -32,7 +32,7 @@ from shoal.models.compact import compact
 from shoal.models.losses import IGNORE, masked_token
 from shoal.models.partial import if_partial
 from shoal.models.trained import digests
-from shoal.tensors import is_dense, pieces, plain
+from shoal.tensors import is_dense, is_given, pieces, plain, sketch
 
 if TYPE_CHECKING:
     from shoal.graph.capture import Captured
@@ -326,14 +326,19 @@ def load_corpus(job: Job) -> data.Corpus:
 
 
 def describe(model: nn.Module, checkpoint: str = "") -> list[tuple[str, str]]:
-    """(name, description) of every parameter and buffer, in order; the description ends with a digest of the values.
+    """(name, description) of every parameter and buffer, in order: shape, dtype, "given" or "fixed" unless it is
+    trained, a `sketch` of floating-point values, and a digest of the values.
 
     Args:
         checkpoint: the digest of the files that placeholders read, which stands for their values.
     """
-    named = [*model.named_parameters(), *model.named_buffers()]
-    digests = [checkpoint if placeholders.is_placeholder(t) else digest_of([t]) for _, t in named]
-    return [(name, f"{tuple(t.shape)} {t.dtype} {digest}") for (name, t), digest in zip(named, digests, strict=True)]
+
+    def one(t: Tensor) -> str:
+        kind = "" if t.requires_grad else "given" if is_given(t) else "fixed"
+        values = (checkpoint,) if placeholders.is_placeholder(t) else (sketch(t), digest_of([t]))
+        return " ".join(filter(None, (str(tuple(t.shape)), str(t.dtype), kind, *values)))
+
+    return [(name, one(t)) for name, t in (*model.named_parameters(), *model.named_buffers())]
 
 
 def checkpoint_digest(job: Job) -> str:

@@ -6,8 +6,11 @@ the drift, checkpoints and the values that all processes begin with.
 
 from __future__ import annotations
 
+import hashlib
+import math
 from collections.abc import Collection
 from enum import Enum, auto
+from functools import cache
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +27,8 @@ COUNTERS = frozenset(
     {torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64}
     | {torch.uint16, torch.uint32, torch.uint64}
 )
+ROUNDING = 2e-5
+"""Share of a float32 tensor's norm by which initialisation may differ between processors."""
 
 
 class Role(Enum):
@@ -150,6 +155,26 @@ def to_bytes(tensor: Tensor) -> Tensor:
 def write_bytes(tensor: Tensor, raw: Tensor) -> None:
     """`tensor` takes the values that `to_bytes` gave."""
     tensor.copy_(raw.to(tensor.device).view(tensor.dtype).reshape(tensor.shape))
+
+
+def sketch(tensor: Tensor) -> str:
+    """``~PROJECTION±TOLERANCE``: tensors that differ only by rounding, as one seed's do on different processors, have
+    projections within the tolerance. Empty for what is not an array of floating-point numbers."""
+    if role_of(tensor) is not Role.AVERAGED:
+        return ""
+    projection = square = 0.0
+    for chunk in real(once(tensor)).reshape(-1).split(len(_signs())):
+        x = chunk.to("cpu", torch.float64).nan_to_num(0.0, 0.0, 0.0)
+        projection, square = projection + float(x @ _signs()[: len(x)]), square + float(x @ x)
+    tolerance = max(ROUNDING, torch.finfo(tensor.dtype).eps / 4) * math.sqrt(square)
+    return f"~{projection:.9g}±{tolerance:.2g}" if math.isfinite(tolerance) else ""
+
+
+@cache
+def _signs() -> Tensor:
+    """Pseudo-random, and the same on every machine."""
+    raw = torch.frombuffer(bytearray(hashlib.shake_128(b"sketch").digest(65521)), dtype=torch.uint8)
+    return (raw & 1).double() * 2 - 1
 
 
 def give(tensor: Tensor) -> None:

@@ -24,7 +24,7 @@ from shoal.settle import settle
 from shoal.state import Block, passing
 from shoal.worker.flow_trainer import FlowTrainer
 from shoal.worker.group import Group
-from shoal.worker.handshake import brief, refuse_unlike
+from shoal.worker.handshake import align_members, brief, refuse_unlike
 from shoal.worker.pools import reformed
 from shoal.worker.setup import Parts, assemble, hello
 from shoal.worker.standing import owed
@@ -106,6 +106,9 @@ class FlowGroup(Group):
         said = await self._hear(mine)
         example = min((peer for peer, one in said.items() if one.holds), default=members.leader)
         refuse_unlike(mine.hello, said[example].hello, example)
+        briefs = {peer: one.hello for peer, one in said.items()}
+        if not self._among and all("weights" in one for one in briefs.values()):  # those who begin together
+            await align_members(world, briefs, example, lambda: hello(self._first_plan, parts, []))
         head = max(((one.done, one.line) for one in said.values() if one.holds), default=(0, ""))
         self._decided = max((one.decided for one in said.values() if one.decided), default=None)
         since = max(head[0], members.since)

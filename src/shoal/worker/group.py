@@ -28,7 +28,7 @@ from shoal.plan import Plan
 from shoal.settle import letter, read, settle
 from shoal.state import Block, passing
 from shoal.worker.factors import turns_of
-from shoal.worker.handshake import brief, refuse_unlike
+from shoal.worker.handshake import align_members, brief, refuse_unlike
 from shoal.worker.remaining import remaining
 from shoal.worker.setup import Parts, assemble, hello
 from shoal.worker.standing import NEW, Course, Standing, Take, course, owed
@@ -125,6 +125,9 @@ class Group:
             raise UserError("the run is over: nobody who is left has its model", mend=mend)
         example = min((peer for peer, one in said.items() if one.line != NEW), default=members.peers[0])
         refuse_unlike(mine.hello, said[example].hello, example)
+        briefs = {peer: one.hello for peer, one in said.items()}
+        if await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
+            self._brief = {}
         sends = await self._give(parts, found)
         await self._take(parts, found, said)
         for block in parts.blocks:
@@ -170,6 +173,7 @@ class Group:
         near |= dict.fromkeys(self._distrusted & near.keys(), FAR)
         if not self._brief and parts.ingredients is not None:
             self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
+            self._brief["number of steps"] = str(self._job.run.steps)
         drawn = None if self._mine.line == NEW else parts.trainer.drawn
         merged = partial(parts.mixing.merged, done - self._cut_short)
         compared = {name: what for name, what in self._brief.items() if name != "weights" or self._mine.line == NEW}

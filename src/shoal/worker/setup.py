@@ -17,10 +17,10 @@ from shoal.job import Job
 from shoal.mixing import Context, Groups, Mixing
 from shoal.plan import BlockSpec, Plan
 from shoal.state import Block, Gate, make_blocks
-from shoal.tensors import is_given
 from shoal.worker.expert_trainer import ExpertTrainer
 from shoal.worker.flow_trainer import FlowTrainer
 from shoal.worker.handshake import Hello, engine
+from shoal.worker.initial import Held
 from shoal.worker.keeping import Keeping
 from shoal.worker.loading import load_part
 from shoal.worker.pipeline import Pipeline
@@ -211,7 +211,7 @@ def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
         engine=engine(),
         checkpoints=tuple(checkpoints),
         model=tuple(parts.described),
-        given=tuple(name for name, p in parts.ingredients.model.named_parameters() if is_given(p)),
+        held=Held(parts.ingredients.model, parts.blocks, parts.described),
     )
 
 
