@@ -340,9 +340,9 @@ class Roster:
         epoch = max(ballot.epoch, self.members.epoch) + 1
         peers = tuple(sorted(ballot.peers))
         mark = mark_of(epoch, peers, since, self._me) if ballot.broken else self.members.mark
-        self._ballot = None
+        self._ballot, told = None, ballot.asked | {*self.members.peers}  # a dropped member may be waiting for us
         self._adopt(Members(epoch, peers, since, mark))
-        for other in sorted(ballot.asked - {self._me}):
+        for other in sorted(told - {self._me}):
             self._say(other)
 
     def _part(self, peer: Peer, missing: Iterable[Peer]) -> None:
