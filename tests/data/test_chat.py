@@ -55,6 +55,11 @@ def shown(folder: Path, turns: list[Turn], template: str | None = None) -> str:
     return "".join(f"{{{text}}}" if learned else text for text, learned in made(turns) if text)
 
 
+def test_a_template_that_asks_for_the_date_gets_the_same_on_every_day(folder: Path) -> None:
+    (folder / "chat_template.jinja").write_text("{{ 'Today: ' + strftime_now('%d %b %Y %H:%M') }}" + CHATML)
+    assert shown(folder, TURNS).startswith("Today: 26 Jul 2024 00:00<|im_start|>user")
+
+
 def test_what_an_answer_is_and_what_ends_it_is_learned(folder: Path) -> None:
     (folder / "chat_template.jinja").write_text(CHATML)
     assert shown(folder, TURNS) == (

@@ -22,6 +22,12 @@ from shoal.data.tokenizer import Part, Tokenizer
 from shoal.data.turns import ASSISTANT, Turn
 from shoal.errors import UserError
 
+_DATE = {"Y": "2024", "y": "24", "m": "07", "-m": "7", "B": "July", "b": "Jul", "d": "26", "-d": "26", "e": "26"}
+_DATE |= {"A": "Friday", "a": "Fri", "F": "2024-07-26", "H": "00", "I": "12", "M": "00", "S": "00", "p": "AM"}
+_FILLED = "".join(f" | replace('%{code}', '{text}')" for code, text in _DATE.items())
+_FIXED_DATE = "{% macro strftime_now(format) %}{{ format" + _FILLED + " }}{% endmacro %}\n"
+"""Put before a template that asks for the date: tokens must not depend on the day on which a machine makes them."""
+
 
 class Template(Protocol):
     """`digest` names the template."""
@@ -53,7 +59,8 @@ class Own:
     """The template that came with the tokenizer in `folder`, filled in by the `transformers` library."""
 
     def __init__(self, folder: Path, template: bytes) -> None:
-        self._folder, self.digest = folder, hashlib.sha256(template).hexdigest()[:16]
+        self._folder, self._dated = folder, b"strftime_now" in template
+        self.digest = hashlib.sha256(_FIXED_DATE.encode() * self._dated + template).hexdigest()[:16]
 
     def __call__(self, turns: Sequence[Turn]) -> list[Part]:
         """An answer begins where a generated one would, and ends where the next turn begins."""
@@ -76,7 +83,10 @@ class Own:
 
     def _fill(self, turns: Sequence[Turn], *, answer: bool = False) -> str:
         try:
-            return self._tokenizer.apply_chat_template(list(turns), tokenize=False, add_generation_prompt=answer)
+            template = _FIXED_DATE * self._dated + self._tokenizer.get_chat_template()
+            return self._tokenizer.apply_chat_template(
+                list(turns), chat_template=template, tokenize=False, add_generation_prompt=answer
+            )
         except Exception as error:  # a template raises what it likes
             raise ValueError(f"does not fit the tokenizer's chat template ({error})") from error
 
