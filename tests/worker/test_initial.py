@@ -70,7 +70,7 @@ def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", firs
         'mixing={name="all-reduce"}',
         'mixing={name="zero"}',
         'mixing={name="diloco", period=2}',
-        'mixing={name="decoupled-diloco", period=2}',
+        'mixing={name="decoupled-diloco", period=3}',
         'mixing={name="choco", topology="ring", codec="top-k/0.2"}',
         'memory.name="offload"',
     ],
