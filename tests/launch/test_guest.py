@@ -154,14 +154,15 @@ async def _visit(to: Invitation) -> None:
 
 
 def test_an_unreachable_member_is_named_with_its_port_and_the_remedies(
-    hosted: Prepared, monkeypatch: pytest.MonkeyPatch
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shoal.launch.guest.MEET_S", 0.2)
     with member(hosted, []) as (door, address):
         to = invitation(door, address)
+    _live(tmp_path / "guest", monkeypatch)
     with pytest.raises(UserError, match=r"no member could be reached within 0.2 s") as raised:
         asyncio.run(_visit(to))
-    assert f"{door.me} at UDP {address.partition('@')[2]}: no answer" in str(raised.value)
+    assert f"{door.me} at UDP {' or '.join(address.partition('@')[2].split(','))}: no answer" in str(raised.value)
     assert all(word in str(raised.value) for word in ("firewall", "--port", "--relay"))
 
 

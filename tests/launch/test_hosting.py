@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
 from shoal.launch.hosting import FAR_MIXING, begin
 from shoal.launch.network import Network
@@ -48,6 +49,21 @@ def test_a_run_that_goes_on_keeps_its_charter_and_its_names(job: Path) -> None:
     other = begin(job, label="anna", runs=job.parent / "runs")
     assert Network(other.folder.root).charter != Network(first.folder.root).charter
     assert other.workers != first.workers
+
+
+@pytest.mark.system
+def test_a_table_of_positions_is_not_taken_for_a_table_of_tokens(job: Path) -> None:
+    """GPT-2 with LoRA on packed records: its `wpe` has fewer rows than there are tokens."""
+    transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+    config = transformers.GPT2Config(vocab_size=256, n_positions=32, n_embd=8, n_layer=1, n_head=1)
+    transformers.GPT2LMHeadModel(config).save_pretrained(job.parent / "model")
+    save_bytes(job.parent / "model")
+    (job.parent / "records.jsonl").write_text("".join(f'{{"text": "zz {n}"}}\n' for n in range(400)))
+    job.write_text(
+        'model = { pretrained = "model", adapt.name = "lora" }\n'
+        'data = { source = "records", files = ["records.jsonl"], sequence = 16, pack = true }\n'
+    )
+    assert len(begin(job, label="anna", runs=job.parent / "runs").workers) == 1
 
 
 def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:

@@ -11,12 +11,18 @@ import pytest
 from forks import Program
 from lab.conftest import own_labs
 from lab.hosts import make
+from shoal import cluster as clusters
 from shoal import lab as labs
 from shoal.lab import Lab
 
 __all__ = ["own_labs"]
 
 NAMES = ["open", "one", "other", "stubborn"]
+ON_THE_WAY = """
+defaults.within_island = { latency = "20 ms", bandwidth = "100 Mbps" }
+device = [{ name = "h", count = 3, speed = "1 GFLOP/s", memory = "1 GiB" }]
+link = [{ from = "h-0", to = "h-1", latency = "0.1 ms", bandwidth = "100 Mbps" }]
+"""
 
 
 @pytest.fixture
@@ -44,6 +50,20 @@ class Peer:
         while (way := self.ask(f"way {peer}")) != wanted and time.monotonic() < until:
             time.sleep(0.05)
         return way
+
+
+def test_a_forwarder_that_lies_on_the_way_is_left_for_the_direct_path(own_labs: None) -> None:
+    """The forwarder is next to one of the two, so the path through it is no slower."""
+    far = clusters.parse(ON_THE_WAY, file="far.toml")
+    with labs.up(far, labs.Settings(routers=(("h-1", "home"), ("h-2", "home")))) as lab:
+        middle, one, other = (Peer(lab, f"h-{n}", name) for n, name in enumerate(NAMES[:3]))
+        for peer in (one, other):
+            assert peer.ask(f"seek open {middle.address}") == "met open"
+        assert one.ask(f"seek other {other.address}") == "met other"
+        assert other.read() == "met one"
+        assert (one.way("other", "way None"), other.way("one", "way None")) == ("way None", "way None")
+        for peer in (middle, one, other):
+            peer.program.communicate()
 
 
 def test_two_homes_meet_through_a_third(lab: Lab) -> None:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 from contextlib import suppress
 
 import pytest
 import torch
 
-from peering.ends import End, Rude, begin, ends, run
+from peering.ends import End, Rude, begin, ends, key, run
 from shoal.errors import PeerLost, UserError
+from shoal.peering.address import Address
 from shoal.peering.calling import FIRST_PAUSE
 from shoal.peering.connection import Connection
 from shoal.transport import URGENT
@@ -110,6 +112,49 @@ def test_a_peer_that_died_without_a_word_takes_its_own_place() -> None:
                 assert await a.told.get() == ("met", "b", "")
                 del streams  # until here they were open
                 await b.links.close(5.0)
+
+    run(test())
+
+
+def test_a_second_process_with_a_key_does_not_displace_the_first() -> None:
+    async def test() -> None:
+        async with ends("a", "b") as both:
+            twin = await begin("b", "a")
+            twin.links.seek("a", both["a"].links.address)
+            while not twin.links.told("a"):
+                await both["b"].send("a", torch.ones(1))
+                await asyncio.sleep(0.1)
+            assert twin.links.told("a") == "b is in the run already: another process has this machine's key"
+            await twin.links.close(0.0)
+            await both["a"].send("b", torch.ones(1))
+            assert (await both["b"].frames.get())[0] == "a" and both["a"].told.empty()
+
+    run(test())
+
+
+def test_a_forwarder_that_connects_during_a_call_is_asked_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As when a newcomer calls a relay and a member behind a router at the same moment."""
+    monkeypatch.setattr("shoal.peering.calling.CALL_SECONDS", 3600.0)
+
+    async def test() -> None:
+        async with ends("hub", "host", known=["new"]) as there:
+            new = await begin("new", "hub", "host")
+            with socket.socket(type=socket.SOCK_DGRAM) as router:  # drops all packets
+                router.bind(("127.0.0.1", 0))
+                new.links.seek("host", str(Address(key("host"), ("{}:{}".format(*router.getsockname()),))))
+                await asyncio.sleep(0.7)
+                new.links.seek("hub", there["hub"].links.address)
+                assert [(await new.told.get())[:2] for _ in range(2)] == [("met", "hub"), ("met", "host")]
+            assert new.links.trouble("host") is None  # the first call did not fail
+            await new.links.close(0.0)
+
+    run(test())
+
+
+def test_an_address_names_the_engines_relay_from_the_start() -> None:
+    async def test() -> None:
+        async with ends("a", relays=["https://127.0.0.1:9/"]) as there:
+            assert Address.read(there["a"].links.address).relay == "https://127.0.0.1:9/"
 
     run(test())
 

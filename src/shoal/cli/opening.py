@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 from types import TracebackType
 
 from shoal.cli import running
-from shoal.cli.who import invitation_text, told, wider_text
+from shoal.cli.who import farther_text, invitation_text, told, wider_text
 from shoal.errors import UserError
 from shoal.launch.forkserver import ForkServer
 from shoal.launch.network import Network, View, noted
@@ -58,6 +58,7 @@ class _Company:
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._follow, name="company", daemon=True)
         self._made: Invitation | None = None
+        self._ways = set[str]()
         self._there: set[str] | None = None
         self._received, self._told_at = 0, time.monotonic()
 
@@ -85,18 +86,20 @@ class _Company:
 
     def _invite(self, seconds: float) -> None:
         with suppress(UserError):  # its worker has ended already, and says why
-            self._made = self._network.invite(time.time() + seconds)
-            self._show(self._made, invitation_text(self._made, seconds))
+            made = self._network.invite(time.time() + seconds)
+            self._show(made, invitation_text(made, seconds))
 
     def _widen(self, made: Invitation) -> None:
-        """Say the invitation again when it can lead to twice as many machines."""
+        """Say the invitation again when it can lead to twice as many machines, or to this one from afar: a router takes
+        some seconds to open a port."""
         with suppress(UserError):
             now = self._network.renewed(made)
-            if len(now.contacts) >= 2 * len(made.contacts) and made.admits.name not in self._network.revoked():
-                self._made = now
-                self._show(now, wider_text(now))
+            wider, farther = len(now.contacts) >= 2 * len(made.contacts), now.ways_in() - self._ways
+            if (wider or farther) and made.admits.name not in self._network.revoked():
+                self._show(now, wider_text(now) if wider else farther_text(now, min(farther)))
 
     def _show(self, made: Invitation, text: str) -> None:
+        self._made, self._ways = made, self._ways | made.ways_in()
         if self._shown.as_json:
             json_line({"kind": "invitation", **told(made)})
         else:

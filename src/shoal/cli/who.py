@@ -72,6 +72,11 @@ def invitation_text(invitation: Invitation, seconds: float) -> str:
     return f"{until}\n\n  shoal join {invitation}\n"
 
 
+def farther_text(invitation: Invitation, way: str) -> str:
+    """The same invitation, when this machine has found out how it is reached from other networks."""
+    return f"this machine is now known at {way}; send distant friends this line instead\n\n  shoal join {invitation}\n"
+
+
 def wider_text(invitation: Invitation) -> str:
     """The same invitation, when others have come who can let friends in."""
     others = len(invitation.contacts) - 1

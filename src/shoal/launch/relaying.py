@@ -60,7 +60,7 @@ def serve(
     Args:
         invitation: to a run in progress, which is served from the start.
         limit: bytes per second that it forwards at most.
-        ready: told the line with which hosts register their runs, and where this is.
+        ready: told the line with which hosts register their runs, and where this is; again at a new public address.
         say: told one line about whoever calls and is not let in.
     """
     if invitation:
@@ -101,9 +101,12 @@ class Serving:
                 with suppress(UserError):  # its registration was cut off
                     self._add(Network(path))
             await asyncio.sleep(_LOOK_S)
-            me = Contact(peer=self._me, address=home.address)
-            ready(self._issuer.invite(expires=time.time() + YEAR_S, contacts=[me]), me.address.partition("@")[2])
-            while not over():  # noqa: ASYNC110 - a signal says so
+            line, ways = self._issuer.invite(expires=time.time() + YEAR_S, contacts=()), None
+            while not over():
+                line = replace(line, contacts=(Contact(peer=self._me, address=home.address),))
+                if ways is None or line.ways_in() - ways:  # a router takes some seconds to open a port
+                    ways = line.ways_in() | (ways or set())
+                    ready(line, home.address.partition("@")[2])
                 await asyncio.sleep(_LOOK_S)
         finally:
             for lobby in (home, *self._runs.values()):

@@ -66,6 +66,11 @@ def _checked(place: str) -> str:
     return f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"
 
 
+def is_public(place: str) -> bool:
+    """Whether `place` can be called from another network."""
+    return ipaddress.ip_address(split(place)[0]).is_global
+
+
 def can_be_reached(host: str) -> bool:
     """Whether another machine can be at this IP address. What is link-local means something else on each, and often
     a service of its own."""

@@ -22,6 +22,9 @@ PENDING_CALLERS = 32
 """Callers that are greeted at once; further ones are turned away."""
 READING_SECONDS = 1.0
 """In these a caller that is not let in may read why, and end its call by itself."""
+IN_FLIGHT_SECONDS, SILENT_SECONDS = 1.0, 1.5
+"""When a second process calls with a connected key: how long packets of a dead one may still arrive, and after how much
+silence the first one counts as dead."""
 TOLD_BYTES = 1000
 _GLANCE_SECONDS = 0.05
 _NOTE_SECONDS = 1.0
@@ -110,7 +113,7 @@ class Answering:
         try:
             stream = await engine.accept_bi()
             hello = await handshake.hear(stream.recv())
-            verdict = self._judge(key, hello)
+            verdict = await self._judge(key, hello)
             if not isinstance(verdict, Admitted):
                 told = Answer(verdict=CROSSED) if verdict is None else Answer(verdict=REFUSED, greeting=_brief(verdict))
                 await handshake.answer(stream.send(), told)
@@ -141,7 +144,7 @@ class Answering:
         finally:
             watch.cancel()
 
-    def _judge(self, key: bytes, hello: Hello) -> Admitted | Refused | None:
+    async def _judge(self, key: bytes, hello: Hello) -> Admitted | Refused | None:
         """What the door says of a caller; None if its call must give way to mine."""
         verdict = self._door.admit(key, hello.greeting)
         if isinstance(verdict, Refused):
@@ -150,9 +153,23 @@ class Answering:
         if there is not None and there.key != key:
             why = f"another peer is called {verdict.peer!r}"
             return Refused(why, told=why)
+        if there is not None and there.standing.instance != hello.instance:
+            if await self._lives(there):
+                told = f"{verdict.peer} is in the run already: another process has this machine's key"
+                return Refused(f"{verdict.peer} calls from a second process", told=told)
+            there = self._connected(verdict.peer)
         if self._calls.crosses(key, hello, there.standing if there else None):
             return None
         return verdict
+
+    async def _lives(self, there: Connection) -> bool:
+        """Whether the process at the other end still sends. If not, the caller is its successor after a crash."""
+        since = there.now() + IN_FLIGHT_SECONDS
+        while self._connected(there.peer) is there and there.now() < there.heard_at + SILENT_SECONDS:
+            if there.heard_at > since:
+                return True
+            await asyncio.sleep(_GLANCE_SECONDS)
+        return False
 
 
 async def _watch(engine: Any) -> None:

@@ -95,6 +95,7 @@ class Connection:
         self.sent, self.received = Rate(self.now()), Rate(self.now())
         self._on_frame, self._on_end, self._heard, self._limits = on_frame, on_end, heard, limits
         self._closing = self._over = False
+        self.heard_at = self.now()
         self._urgent, self._bulk = (_Lane(self, streams, limits) for streams in (it.urgent, it.bulk))
         self._task = loop.create_task(self._run(), name=f"connection to {it.peer}")
 
@@ -138,7 +139,8 @@ class Connection:
             self._on_frame(self.peer, frame)
 
     def count(self, nbytes: int) -> None:
-        self.received.add(nbytes, self.now())
+        self.heard_at = self.now()
+        self.received.add(nbytes, self.heard_at)
         self._heard(nbytes)
 
     def broke(self, why: str) -> None:

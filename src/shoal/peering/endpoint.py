@@ -18,7 +18,7 @@ from typing import Any
 from shoal.errors import PeerLost
 from shoal.peering import engine
 from shoal.peering._protocol import Door, OnMet, Way
-from shoal.peering.address import MOST_PLACES, Address, can_be_reached, split
+from shoal.peering.address import MOST_PLACES, Address, can_be_reached, is_public, split
 from shoal.peering.answering import Answering
 from shoal.peering.calling import Calling, Sought
 from shoal.peering.connection import Connection
@@ -110,7 +110,9 @@ class Endpoint:
         found = (*reversed(self._seen), *mine.direct_addresses(), *self._engine.bound_sockets())
         places = dict.fromkeys((*self._outside, *found))
         reached = [place for place in places if can_be_reached(split(place)[0])]
-        return str(Address(self._key, tuple(reached[:MOST_PLACES]), mine.relay_url()))
+        reached.sort(key=lambda place: (place not in self._outside, not is_public(place)))  # invitations take the first
+        relay = mine.relay_url() or next(iter(self._relays), None)  # the engine names it only once it is connected
+        return str(Address(self._key, tuple(reached[:MOST_PLACES]), relay))
 
     def seek(self, peer: Peer, address: str) -> None:
         """See `Links.seek`.

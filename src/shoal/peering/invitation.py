@@ -24,7 +24,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 from shoal.errors import UserError
-from shoal.peering.address import Address, split
+from shoal.peering.address import Address, is_public, split
 from shoal.peering.keys import KEY_BYTES, peer_name
 
 if TYPE_CHECKING:
@@ -78,6 +78,12 @@ class Invitation:
         body += _sum(body)
         whole = len(body).to_bytes(_LENGTH_BYTES, "big") + body
         return MARKER + base64.b32encode(whole).decode().rstrip("=").lower()
+
+    def ways_in(self) -> set[str]:
+        """How its first contact is reached from afar: public IP addresses, and the URL of the engine's relay."""
+        address = Address.read(self.contacts[0].address)
+        hosts = {split(place)[0] for place in address.places[:MOST_PLACES] if is_public(place)}
+        return hosts | ({address.relay.rstrip("/")} if address.relay else set())
 
     @classmethod
     def find(cls, text: str) -> Invitation:
