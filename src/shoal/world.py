@@ -263,6 +263,11 @@ class World(Protocol):
         """Leave an open run: a later `regroup` returns members without me."""
         ...
 
+    def renew(self) -> int | None:
+        """Ask for a new epoch of an open run, even if nobody has come or gone. Returns the first step of the next
+        epoch once the members have agreed on one."""
+        ...
+
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
         """What `coro` returns, once all tasks that it has spawned have ended, too. The first failure ends them all.
 

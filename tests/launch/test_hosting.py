@@ -5,11 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from shoal.cli.main import app
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
-from shoal.launch.hosting import FAR_MIXING, begin
+from shoal.launch.hosting import begin
 from shoal.launch.network import Network
+from shoal.launch.prepare import read
+from shoal.worker import RunFolder
 
 JOB = """
 name = "tiny"
@@ -33,12 +37,27 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_job_that_names_no_mixing_gets_one_for_far_machines(job: Path) -> None:
     made = begin(job, label="Anna", workers=2, runs=job.parent / "runs")
-    assert made.job.mixing.name == FAR_MIXING
+    assert made.job.mixing.name == "adaptive"
     assert made.folder.root == job.parent / "runs" / "tiny-open" / "1"
     assert [name.partition("-")[0] for name in made.workers] == ["anna", "anna"]
     named = begin(job, label="anna", overrides=["mixing.name=diloco"], runs=job.parent / "runs")
     assert named.job.mixing.name == "diloco"
     assert len(named.workers) == 1
+
+
+def test_an_open_simulation_runs_what_the_host_would(job: Path) -> None:
+    runs = job.parent / "runs"
+    hosted = begin(job, label="anna", runs=runs).job
+    words = ["simulate", str(job), "--open", "--timing", "--steps", "2", "--runs", str(runs), "--json"]
+    assert CliRunner().invoke(app, words).exit_code == 0
+    simulated = read(RunFolder(runs / "tiny-virtual" / "1")).job
+    assert (simulated.mixing, simulated.run.peer_deadline) == (hosted.mixing, hosted.run.peer_deadline)
+
+
+def test_a_resumed_run_keeps_the_synchronisation_that_it_had(job: Path) -> None:
+    runs, before = job.parent / "runs", ["mixing.name=decoupled-diloco"]
+    first = begin(job, label="anna", runs=runs, overrides=before)
+    assert begin(job, label="anna", runs=runs, resume=True).job.mixing == first.job.mixing
 
 
 @pytest.mark.system

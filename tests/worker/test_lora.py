@@ -29,6 +29,7 @@ from shoal.worker.handshake import brief, refuse_unlike
 from shoal.worker.setup import assemble, hello
 from shoal.world import World
 from shoal.worlds.simulation import Simulation
+from worlds.clusters import flat
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
@@ -110,6 +111,25 @@ def test_gradients_that_are_averaged_give_what_one_process_gives(folder: Path, t
     for name, tensor in one["worker-0"].items():
         torch.testing.assert_close(many["worker-2"][name], tensor, atol=1e-6, rtol=0)
     assert any(product.abs().max() > 1e-3 for product in products(job, one["worker-0"]))
+
+
+@pytest.mark.parametrize("bandwidth", [1e12, 1e2])
+def test_an_open_run_trains_both_factors_unless_it_takes_local_steps(
+    folder: Path, tmp_path: Path, bandwidth: float
+) -> None:
+    job, cluster = job_of(folder, {"name": "adaptive"}), flat(3, bandwidth=bandwidth, flops=1e6)
+    job = job.model_copy(update={"run": job.run.model_copy(update={"wait_deadline": 1e6, "peer_deadline": 1e6})})
+    rehearse(job, cluster, planning.plan(job, cluster), folder=RunFolder(tmp_path).make(), open=True).or_raise()
+    saved = checkpoint.read_shard(newest(tmp_path / "checkpoints", None), "p0001").tensors
+    if bandwidth > 1e6:
+        wanted = trained(job_of(folder, {"name": "all-reduce"}), tmp_path / "one", 1)["worker-0"]
+    else:
+        begun = ingredients.load(job).model.named_parameters()
+        wanted = {name: p.detach() for name, p in begun if "lora_A" in name}
+        assert all(saved[f"model/{name.replace('lora_A', 'lora_B')}"].any() for name in wanted)
+    assert any("lora_A" in name for name in wanted)
+    for name, tensor in wanted.items():
+        torch.testing.assert_close(saved[f"model/{name}"], tensor, atol=1e-6, rtol=0)
 
 
 @pytest.mark.parametrize(("mixing", "turn"), [(GOSSIP, 3), (LOCAL, 4)])

@@ -152,7 +152,8 @@ def simulate(
     ] = False,
     faults: Annotated[Path | None, typer.Option("--faults", help=FAULTS, autocompletion=complete_toml)] = None,
     open: Annotated[
-        bool, typer.Option("--open", help="An open run: the others go on when somebody comes, leaves or dies.")
+        bool,
+        typer.Option("--open", help="An open run, with the defaults of `shoal host`: members may join, leave or fail."),
     ] = False,
     resume: Resume = False,
     steps: Steps = None,
@@ -177,7 +178,7 @@ def simulate(
 
     asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
     words = ["--timing"] * timing + ["--faults", str(faults)] * (faults is not None) + ["--open"] * open
-    prepared, command = asked.prepare("virtual", weights=not timing), asked.command("simulate", words)
+    prepared, command = asked.prepare("virtual", weights=not timing, elastic=open), asked.command("simulate", words)
     shown = running.Shown(world="timing" if timing else "virtual", command=command, steps=steps, as_json=as_json)
     raise typer.Exit(running.in_virtual_time(prepared, shown, script=_script(faults, prepared, open), open=open))
 
@@ -223,7 +224,7 @@ class _Asked:
                 resume=self.resume,
                 world=world,
                 judge=judge,
-                settle=partial(settled, tell=tell),
+                settle=(lambda job, cluster: job) if found.get("elastic") else partial(settled, tell=tell),
                 progress=partial(tell, 0, 0),
                 **found,
             )

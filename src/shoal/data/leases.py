@@ -65,6 +65,11 @@ class Leases:
         back = common(joined([*lower.back, (lower.next, upper.next)]), upper.back)
         return Leases(upper.next, back)
 
+    def __and__(self, other: Leases) -> Leases:
+        """What both have done is done."""
+        upto = min(self.next, other.next)
+        return Leases(upto, common(joined([*self.back, *other.back]), [(0, upto)]))
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drawn:

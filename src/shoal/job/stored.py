@@ -16,6 +16,7 @@ from typing import Any
 from shoal.errors import UserError
 from shoal.files import Source
 from shoal.job.job import Job, from_source
+from shoal.job.tables import AUTO
 
 KEPT: Mapping[str, Any] = {
     "model.revision": None,
@@ -30,6 +31,8 @@ KEPT: Mapping[str, Any] = {
     "run.on_failure": None,
 }
 """Key → the value implied by a stored job from before the key existed; None if there is no such value."""
+KEPT_OPEN = ("mixing.name", "model.adapt.average")
+"""The further keys that an open run chooses by itself."""
 
 
 def load_stored(path: str | Path, overrides: Sequence[str] = ()) -> Job:
@@ -51,18 +54,18 @@ def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
     return dict(source.raw)
 
 
-def resumed(job: Job, stored: Job) -> Job:
+def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
     """`job` with the `stored` job's value for each key of `KEPT` that it leaves open. These keys then count as set.
 
     A strategy's name brings the strategy's options along. A value that contradicts what `job` says is not taken.
     """
-    for key in KEPT:
-        path = tuple(key.split("."))
-        if job.source.value(path) is not None or stored.source.value(path) is None:
+    for key in (*KEPT, *(KEPT_OPEN if open else ())):
+        path, unset = tuple(key.split(".")), (None, AUTO) if key in KEPT_OPEN else (None,)
+        if job.source.value(path) not in unset or stored.source.value(path) is None:
             continue
         table = path[:-1]
         paths = [(*table, name) for name in stored.source.value(table)] if path[-1] == "name" else [path]
-        values = {at: stored.source.value(at) for at in paths if job.source.value(at) is None}
+        values = {at: stored.source.value(at) for at in paths if job.source.value(at) in unset}
         origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}  # for error messages
         with suppress(UserError):
             job = from_source(replace(_with(job.source, values), flags=origins))

@@ -166,7 +166,7 @@ class Mix(_Mixing):
         min_length=1,
         examples=["all-reduce"],
         description='One of `shoal list mixing`, or "auto": what `shoal plan --compare` finds best for plan.objective.'
-        " Where it is left out, `shoal host` takes one that suits machines that are far apart.",
+        ' Where it is left out, `shoal host` takes "adaptive".',
     )
     bucket: (
         Annotated[_Size, Tag("size")]

@@ -12,7 +12,7 @@ from shoal import job as jobs
 from shoal import registry
 from shoal.cluster import Cluster
 from shoal.errors import Notice
-from shoal.job import AUTO, Job
+from shoal.job import Job
 from shoal.launch.guest import register, relays_of
 from shoal.launch.joining import come_back, label_of, names_here
 from shoal.launch.luggage import pack
@@ -21,13 +21,6 @@ from shoal.launch.prepare import Prepared, prepare, saved
 from shoal.launch.reach import Reach
 from shoal.peering.invitation import Charter, Invitation
 from shoal.planners import sync
-
-FAR_MIXING = "decoupled-diloco"
-"""For machines that are far apart, and a job that chooses none."""
-
-SILENCE_S = 4.0
-"""After which a peer is lost, unless the job says otherwise: one that was killed does not close its connections, and
-others may wait for it."""
 
 
 def begin(
@@ -85,19 +78,11 @@ def begin(
 
 
 def _for_far_machines(job: Job, cluster: Cluster) -> Job:
-    """`job` with a mixing and a deadline for silent peers, checked.
+    """`job`, checked.
 
     Raises:
         UserError: its workers cannot come and go.
     """
-    named = job.source.value(("mixing", "name"))
-    if named in (None, AUTO) and job.mixing.group is None:
-        job = job.model_copy(update={"mixing": job.mixing.model_copy(update={"name": FAR_MIXING})})
-    if job.source.value(("model", "adapt", "average")) is None and job.model.adapt.name != "none":
-        adapt = job.model.adapt.model_copy(update={"average": "frozen-a"})  # in turns all would wait for all
-        job = job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt})})
-    if job.source.value(("run", "peer_deadline")) is None:
-        job = job.model_copy(update={"run": job.run.model_copy(update={"peer_deadline": SILENCE_S})})
     if not getattr(registry.load("planners", job.plan.name), "whole", False):
         problem = "its machines hold parts of the model, and none of them could leave"
         raise job.error("plan.name", problem, mend='write "data-parallel"')

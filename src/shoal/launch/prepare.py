@@ -21,6 +21,7 @@ from shoal.files import write_whole
 from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
 from shoal.launch import heap
+from shoal.launch.defaults import open_defaults
 from shoal.launch.devices import check_devices
 from shoal.launch.network import Network
 from shoal.launch.precision import with_precision
@@ -77,6 +78,7 @@ def prepare(
     runs: Path = Path("runs"),
     resume: bool = False,
     world: World = "processes",
+    elastic: bool = False,
     used: Callable[[Path], int] = lambda folder: 0,
     seats: Sequence[Seat] | None = None,
     names: Sequence[str] = (),
@@ -95,6 +97,7 @@ def prepare(
         resume: take the newest run of this job that has saved something; where there is no run, a fresh one. The
             run keeps the defaults it began with (`shoal.job.stored`).
         world: where the workers will live.
+        elastic: a simulation of an open run, which gets the same defaults.
         used: the highest number that a run in a folder has on any machine, where not all share this one's.
         seats: of the processes, where somebody else has started them; each is one device of the cluster.
         names: of the workers on this machine, where others come and go; then no cluster file counts.
@@ -106,7 +109,8 @@ def prepare(
     Raises:
         UserError: something a person wrote cannot be used.
     """
-    keep = partial(_as_stored, runs=runs, world=world) if resume else None
+    elastic = elastic or world == "open"
+    keep = partial(_as_stored, runs=runs, world=world, elastic=elastic) if resume else None
     asked, cluster = load(job_file, overrides, cluster_file, workers, seats, names, keep=keep)
     taken = seats or on_this_machine(len(cluster.peers))
     if len(taken) != len(cluster.peers):
@@ -125,7 +129,7 @@ def prepare(
     if world in ("processes", "lab"):  # the devices of a simulation, and of those who will join, are unknown
         job = with_precision(job, cluster, taken)
         cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
-    job = settle(job, cluster)
+    job = settle(open_defaults(job) if elastic else job, cluster)
     if job.run.on_failure == "continue" and world != "open":
         _check_survivable(job)
     fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
@@ -318,14 +322,14 @@ def _last_job(folder: RunFolder) -> Job | None:
         return None
 
 
-def _as_stored(job: Job, *, runs: Path, world: World) -> Job:
+def _as_stored(job: Job, *, runs: Path, world: World, elastic: bool) -> Job:
     """`job` with the defaults that the run to be resumed began with. A closed run without a checkpoint starts over."""
     try:
         found = saved(runs, _run_name(job, world))
     except OSError as error:
         raise _cannot_write(error, runs) from error
     stored = _last_job(found) if found and (world == "open" or committed(found.checkpoints)) else None
-    return job if stored is None else resumed(job, stored)
+    return job if stored is None else resumed(job, stored, open=elastic)
 
 
 def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:

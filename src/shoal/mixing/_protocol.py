@@ -55,6 +55,8 @@ class Traits:
     hides: bool = False  # once that is done it only reads parameters, so the loop's next pass need not wait for it
     reforms: bool = False  # can be built anew around the living when a worker is lost in mid-step
     forgets: bool = False  # and what it keeps in `Block.mixing_state` begins anew with every change of an open run
+    weighs: bool = False  # its mean of parameters weights each worker by its samples
+    lags: bool = False  # a step's update is completed during the next step, or by `settle`; see `Lagging`
     common: tuple[str, ...] = ()  # keys of `Block.mixing_state` that all hold alike, if all average with all; from the
     # first of them a block's parameters go on at who has missed what the others agreed on
 
@@ -70,6 +72,7 @@ class Context:
     Args:
         local_step: takes the local step of a block; None: `Block.step` does. A training loop's own optimizer steps all
             blocks at once: it returns when each of them has come to its step.
+        idle: the peers that get no samples.
     """
 
     world: World
@@ -78,6 +81,7 @@ class Context:
     topology: Topology | None
     options: BaseModel
     local_step: LocalStep | None = None
+    idle: tuple[Peer, ...] = ()
 
 
 class Mixing(Protocol):
@@ -130,4 +134,13 @@ class Mixing(Protocol):
     def awaited(self, t: int) -> int:
         """The first step from `t` on in which anybody may wait for what I send. Up to there, who is late can leave
         steps out."""
+        ...
+
+
+class Lagging(Mixing, Protocol):
+    """A mixing whose traits say `lags`."""
+
+    async def rewind(self, t: int) -> int:
+        """A failure has interrupted step `t`. Go back to the last update that all replicas share; returns the number
+        of steps that it contains."""
         ...

@@ -28,6 +28,7 @@ from shoal.finite import finite
 from shoal.mixing._coded import Coded
 from shoal.mixing._guard import Guard
 from shoal.mixing._memories import Memories, step_number
+from shoal.mixing._spares import Spares
 from shoal.state import Block
 from shoal.world import Key, Message, Payload, Peer, Tag, Task, Work, World, chunks, dense
 
@@ -132,6 +133,7 @@ class CodedSum:
     feedback: keep error memories, in the block's `mixing_state`; not for lossless codecs, which lose nothing.
     clean: applied to memories and results, since some codecs fill zeros.
     number: of a sum, see `Memories`.
+    spares: owners that contribute nothing and are sent the result.
     """
 
     def __init__(
@@ -142,7 +144,9 @@ class CodedSum:
         feedback: bool,
         clean: Clean = clear_padding,
         number: Callable[[Block, int], int] = step_number,
+        spares: Spares | None = None,
     ) -> None:
+        self._spares = spares or Spares(world, (), window=0)
         self._world, self._coded, self._clean = world, Coded(world, codec), clean
         self._memories = Memories(world, number)
         self._feedback = feedback and not codec.lossless
@@ -157,19 +161,28 @@ class CodedSum:
             kind: of the messages.
             tail: a few numbers that are summed beside it, exactly.
         """
-        peers, world = block.owners.peers, self._world
-        if len(peers) == 1:
-            return
-        tail = vector.new_zeros(0) if tail is None else tail
-        mine, turns = peers.index(world.me), Turns()
+        if len(block.owners.peers) > 1:
+            await self._sum(block, vector, t, kind, vector.new_zeros(0) if tail is None else tail)
+
+    async def _sum(self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor) -> None:
+        peers, world = self._spares.contributors(block), self._world
         cuts = self._cuts(block.numel, len(peers))
+        if world.me not in peers:
+            await self._follow(block, vector, t, kind, tail, cuts)
+            return
+        mine, turns = peers.index(world.me), Turns()
         tails = [tail, *(tail[:0] for _ in cuts[1:])]
         sizes = [[self._coded.size(cut.stop - cut.start, block.g.dtype) for cut in piece] for piece in cuts]
 
         async def total(k: int) -> Sequence[Message]:
             async def add(parts: Sequence[Message]) -> Payload:
                 added = partial(self._add, block, tails[k], t, cuts[k][mine], parts)
-                return await world.run(added, _work(kind, block, 3 / len(cuts)), timing=sizes[k][mine])
+                body = await world.run(added, _work(kind, block, 3 / len(cuts)), timing=sizes[k][mine])
+                self._spares.forward(block, Tag(kind, t, (*block.key, k, "down")), body)
+                if self._spares.peers and mine == k == 0:
+                    summed = await world.run(tail.clone, _work(kind, block, 0), timing=tail)
+                    self._spares.forward(block, Tag(kind, t, (*block.key, "tail")), dense(summed))
+                return body
 
             return await two_hops(world, peers, Tag(kind, t, (*block.key, k)), bodies[k], add, turns)
 
@@ -181,6 +194,21 @@ class CodedSum:
         await world.run(partial(self._write, block, vector, cuts, sums), _work(kind, block, 2))
         for send in turns.values():
             await send
+
+    async def _follow(
+        self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor, cuts: Sequence[Sequence[slice]]
+    ) -> None:
+        """A spare's part: receive the summed chunks and the summed tail."""
+        peers, world = self._spares.contributors(block), self._world
+        tags = [Tag(kind, t, (*block.key, k, "down")) for k in range(len(cuts))]
+        sums = [[await world.recv(tag, source=peer) for peer in peers] for tag in tags]
+        summed = await world.recv(Tag(kind, t, (*block.key, "tail")), source=peers[0])
+
+        def write() -> None:
+            self._write(block, vector, cuts, sums)
+            tail.copy_(summed.one(tail, finite=False))
+
+        await world.run(write, _work(kind, block, 2))
 
     def _cuts(self, numel: int, n: int) -> Sequence[Sequence[slice]]:
         """The pieces in which a sum travels, each with its part of every owner's chunk. Encoded by itself, a piece is
@@ -204,7 +232,8 @@ class CodedSum:
         """What goes to each owner, piece by piece; my memory takes what is lost."""
         self._memories.begin(block, t)
         if SERVER in block.mixing_state and block.key not in self._moved:
-            self._move(block, chunks(block.numel, len(block.owners.peers))[block.owners.peers.index(self._world.me)])
+            peers = self._spares.contributors(block)
+            self._move(block, chunks(block.numel, len(peers))[peers.index(self._world.me)])
         self._moved.add(block.key)
         wanted = vector + self._memories.of(block, WORKER) if self._feedback else vector
         bodies = [[self._coded.pack_any(block, wanted[cut], t, 0, k) for k, cut in enumerate(piece)] for piece in cuts]
@@ -218,18 +247,23 @@ class CodedSum:
 
     def _add(self, block: Block, tail: Tensor, t: int, cut: slice, parts: Sequence[Message]) -> Payload:
         """The sum of my chunk, encoded. The tails' sum is written at once: every owner has all of them."""
-        like, tails = block.g[cut], torch.zeros_like(tail)
+        like = block.g[cut]
         total = self._memories.of(block, SERVER)[cut].clone() if self._feedback else torch.zeros_like(like)
-        for message in parts:
-            *parts_of_it, last = message.body.tensors or (tail,)
-            body = Payload(tuple(parts_of_it), message.body.nbytes, message.body.codec)
-            tails.add_(Message(message.source, message.tag, dense(last)).one(tail, finite=False))
-            total.add_(self._coded.unpack_from(Message(message.source, message.tag, body), like, finite_only=False))
-        tail.copy_(tails)
+        self._accumulate(total, tail, parts)
         body = self._coded.pack_any(block, total, t, 1)
         if self._feedback:
             self._remember(block, SERVER, cut, total - self._coded.unpack(body, like))
         return body
+
+    def _accumulate(self, total: Tensor, tail: Tensor, parts: Sequence[Message]) -> None:
+        """Add the decoded `parts` to `total`, and write the sum of their tails into `tail`."""
+        tails = torch.zeros_like(tail)
+        for message in parts:
+            *parts_of_it, last = message.body.tensors or (tail,)
+            body = Payload(tuple(parts_of_it), message.body.nbytes, message.body.codec)
+            tails.add_(Message(message.source, message.tag, dense(last)).one(tail, finite=False))
+            total.add_(self._coded.unpack_from(Message(message.source, message.tag, body), total, finite_only=False))
+        tail.copy_(tails)
 
     def _write(
         self, block: Block, vector: Tensor, cuts: Sequence[Sequence[slice]], sums: Sequence[Sequence[Message]]
@@ -251,6 +285,33 @@ class CodedSum:
     def _remember(self, block: Block, name: str, cut: slice, missing: Tensor) -> None:
         if finite(missing):
             self._clean(block, self._memories.keep(block, name, missing, cut))
+
+
+class OneHopSum(CodedSum):
+    """Every contributor sends its whole vector to all owners, and each adds them up in the order of peers.
+
+    This costs one latency instead of two, and n/2 times the bytes. An element is encoded once.
+    """
+
+    async def _sum(self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor) -> None:
+        peers, world, tag = self._spares.contributors(block), self._world, Tag(kind, t, block.key)
+        came, sends = dict[Peer, Message](), list[Task[None]]()
+        if world.me in peers:
+            encode = partial(self._encode, block, vector, [tail], t, [[slice(0, block.numel)]])
+            size = _with_tail(self._coded.size(block.numel, block.g.dtype), tail)
+            ((body,),) = await world.run(encode, _work(kind, block, 4), timing=[[size]])
+            sends = [world.spawn(world.send(peer, tag, body), kind) for peer in peers if peer != world.me]
+            self._spares.forward(block, tag, body)
+            came[world.me] = Message(world.me, tag, body)
+        parts = [came.get(peer) or await world.recv(tag, source=peer) for peer in peers]
+
+        def add() -> None:
+            self._accumulate(vector.zero_(), tail, parts)
+            self._clean(block, vector)
+
+        await world.run(add, _work(kind, block, len(peers) + 1))
+        for send in sends:
+            await send
 
 
 def _with_tail(body: Payload, tail: Tensor) -> Payload:

@@ -121,7 +121,14 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     """
 
     traits = Traits(
-        rests=True, lends=True, asynchronous=True, alone=True, vectors=4, reforms=True, common=(ANCHOR, diloco.MOMENTUM)
+        rests=True,
+        lends=True,
+        asynchronous=True,
+        alone=True,
+        weighs=True,
+        vectors=4,
+        reforms=True,
+        common=(ANCHOR, diloco.MOMENTUM),
     )
     kind = Options
 

@@ -121,7 +121,8 @@ def choices(job: Job, wanted: Wanted | None = None) -> Iterator[Choice]:
     """
     wanted = wanted or Wanted()
     own = job.mixing.name
-    names = wanted.mixings or [*registry.names("mixing"), *([own] if ":" in own else [])]
+    fixed = [name for name in registry.names("mixing") if name != "adaptive" or name == own]  # it chooses at run time
+    names = wanted.mixings or [*fixed, *([own] if ":" in own else [])]
     shapes: Sequence[Chosen] = wanted.topologies or registry.names("topology")
     if job.mixing.topology is not None and not wanted.topologies:
         shapes = [job.mixing.topology]

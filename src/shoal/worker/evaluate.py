@@ -1,7 +1,7 @@
 """Held-out loss of the mean model, shared out over the routes; training state is never touched.
 
 The same held-out batches every time: the first `eval_batches` micro-batches of the held-out set, batch k going to
-route k mod n. The leader adds the sums up.
+route k mod n; in an elastic run they are dealt out in proportion to the routes' samples. The leader adds the sums up.
 """
 
 from __future__ import annotations
@@ -124,7 +124,15 @@ def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
     if pipeline.route not in routes:
         return []
     mine = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
+    if pipeline.world.open and not own and any(route.share for route in routes):
+        mine = _dealt(count, [route.share for route in routes], routes.index(pipeline.route))
     found: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
     if pipeline.route.segments[0].ops:
         return found
     return [part for batch in found for part in micro_batches(batch, pipeline.micro)]  # a joiner's may be smaller
+
+
+def _dealt(count: int, shares: Sequence[int], me: int) -> list[int]:
+    """The batches of route `me`, if each goes to the route that would finish it first."""
+    finished = sorted(((k + 1) / share, n) for n, share in enumerate(shares) if share for k in range(count))
+    return [k for k, (_, n) in enumerate(finished[:count]) if n == me]

@@ -14,6 +14,7 @@ from shoal.plan import Plan
 from shoal.state import Block
 from shoal.worker.consensus import mean_of
 from shoal.worker.setup import Parts, assemble
+from shoal.worker.tuning import is_adaptive
 from shoal.world import Tag, Work, World
 
 MEET = "factors-meet"
@@ -47,7 +48,7 @@ class Turns:
             await self._mean(block, t)
         anew = assemble(self._world, job, plan, before=parts)
         anew.trainer.keep(parts.trainer.learned())
-        anew.trainer.drawn = parts.trainer.drawn
+        anew.trainer.drawn, anew.trainer.pace = parts.trainer.drawn, parts.trainer.pace
         return anew
 
     async def _mean(self, block: Block, t: int) -> None:
@@ -55,6 +56,14 @@ class Turns:
         mean = await self._world.run(lambda: block.x.detach().clone(), work, timing=block.x)
         await mean_of(self._world, mean, block.owners.peers, Tag(MEET, t, block.key), nbytes=block.nbytes)
         await self._world.run(partial(block.step, mean, 0.0), work)
+
+
+def rest_a(job: Job, parts: Parts, *, rests: bool) -> None:
+    """A run that changes between gradients and local steps trains A only with gradients. So A is equal everywhere
+    during local steps, and nobody waits for a meeting."""
+    if parts.ingredients is not None and job.model.adapt.name != "none" and job.model.adapt.average == "alternate":
+        for parameter in factors(parts.ingredients.model)["A"]:
+            parameter.requires_grad_(not rests)
 
 
 def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> Turns | None:
@@ -65,6 +74,8 @@ def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> Turns | None:
     """
     adapt, traits = job.model.adapt, parts.mixing.traits
     if adapt.name == "none" or adapt.average != "alternate" or traits.replicas_equal or not traits.agrees:
+        return None
+    if world.open and is_adaptive(job):  # see `rest_a`
         return None
     if plan.pipelined:
         mend = 'write "frozen-a", or mixing.name = "all-reduce"'

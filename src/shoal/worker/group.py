@@ -11,10 +11,11 @@ Where it has not, no block has changed: gradients are forgotten, and the step's 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from pydantic import TypeAdapter, ValidationError
@@ -23,16 +24,19 @@ from shoal import registry
 from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, UserError
 from shoal.job import Job
-from shoal.mixing import Setting, mixing_of, traits_of, unfit
+from shoal.mixing import Setting, Traits, mixing_of, traits_of, unfit
+from shoal.mixing._protocol import Lagging
 from shoal.plan import Plan
 from shoal.settle import letter, read, settle
 from shoal.state import Block, passing
-from shoal.worker.factors import turns_of
+from shoal.worker.factors import rest_a, turns_of
 from shoal.worker.handshake import align_members, brief, refuse_unlike
+from shoal.worker.links import LinkMeter
 from shoal.worker.remaining import remaining
 from shoal.worker.setup import Parts, assemble, hello
-from shoal.worker.standing import NEW, Course, Standing, Take, course, owed
-from shoal.world import Members, Message, Payload, Peer, Tag, Task, Work, World, patiently
+from shoal.worker.standing import NEW, Course, Standing, Take, course, heads_of, keeps_local_steps, owed
+from shoal.worker.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
+from shoal.world import Members, Message, Payload, Peer, Tag, Task, Work, World, only_bytes, patiently
 
 STANDING, STATE, WHERE, BEGINS = "standing", "state", "where", "begins"
 RESUMED = "resumed"
@@ -41,8 +45,11 @@ BEHIND = -1
 """Priority of what training does not wait for."""
 FAR = (1e9, 1.0)
 """A way that is taken only if there is no other."""
+STATE_VECTORS = 3
+"""Like its parameters, in the state of a block; for timing mode."""
 REMEMBERED = 64
 """Lines that a state knows to come from."""
+_STANDINGS = TypeAdapter(Standing)
 
 
 class Group:
@@ -67,6 +74,11 @@ class Group:
         """Has my last step come to an end without what is exchanged in it?"""
         self._brief: dict[str, str] = {}
         self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
+        self._adaptive = is_adaptive(job) and plan.experts is None
+        self._links = LinkMeter(world)
+        self._chosen: object = None
+        self.note = ""
+        """What the user is to be told about a new choice of synchronisation or shares."""
         self.since = self.doing = 0
         """The first step of the present members, and the one in progress."""
         self.inherited: Mapping[Peer, int] = {}
@@ -90,6 +102,8 @@ class Group:
 
     async def mend(self, parts: Parts, t: int) -> int:
         """Step `t`, or what follows on it, was broken off, and nothing of it runs. Returns how many steps are done."""
+        if parts.mixing.traits.lags:
+            return await cast(Lagging, parts.mixing).rewind(t)
         decided = parts.gate.decided
         counts = decided is not None and decided[0] == t
         self._cut_short = counts and not parts.mixing.traits.replicas_equal
@@ -111,35 +125,91 @@ class Group:
             UserError: the others train something else, or nobody who is left has the model.
         """
         world, members = self._world, self._world.members
-        tag, mine = Tag(STANDING, members.since, (members.epoch,)), replace(self._say(parts, done), **more)
-        told = await settle(world, members.peers, tag, asdict(mine), lambda all_: {"said": all_})
-        said = _read(members, told, len(parts.blocks))
-        found = course(said, [block.nbytes for block in parts.blocks])
+        if not parts.trainer.pace.speed and len(members.peers) > 1 and self._first_plan.experts is None:
+            half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
+            await parts.trainer.probe([1, min(parts.trainer.pipeline.micro, half_share)])
+        said = await self._hear_all(parts, done, more)
         self.since = since = max(members.since, *(one.done for one in said.values()))
+        tuner = self._tuner(said)
+        choice = tuner.choose()
+        local = self._adaptive and choice.options is None
+        continues = local and keeps_local_steps(said)
+        found = course(said, [block.nbytes for block in parts.blocks], local=local)
+        if self._adaptive:
+            takes = (replace(take, mixing=LOCAL if continues else ADAPTIVE) for take in found.takes)
+            found = replace(found, takes=tuple(takes))
         lines = {one.line for one in said.values() if one.line != NEW and one.done == since}  # who comes back is behind
         halves = [[one for one in said.values() if one.line == line] for line in lines]
         self.owes = owed([one.done == since > one.seen_to for one in half] for half in halves)
         self.owes_checkpoint = owed([one.unsaved for one in half] for half in halves)
-        if not found.lines and world.numeric and (self._came or since):
+        if not found.lines and world.numeric and (since or not any(one.founder for one in said.values())):
             mend = "join another one, or go on from a checkpoint with --resume"
             raise UserError("the run is over: nobody who is left has its model", mend=mend)
-        example = min((peer for peer, one in said.items() if one.line != NEW), default=members.peers[0])
-        refuse_unlike(mine.hello, said[example].hello, example)
+        example = min((peer for peer, one in said.items() if one.line != NEW), default=members.leader)
+        refuse_unlike(said[world.me].hello, said[example].hello, example)
         briefs = {peer: one.hello for peer, one in said.items()}
         if await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
             self._brief = {}
         sends = await self._give(parts, found)
+        for block in parts.blocks if continues and not self._mine.local else ():
+            block.mixing_state.clear()
         await self._take(parts, found, said)
         for block in parts.blocks:
-            if mixing_of(parts.mixing, block).traits.forgets:
+            if not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
                 block.mixing_state.clear()
-        self._adopt(members, found)
+            if local and not continues:  # more than any earlier state has
+                block.met, block.merged = max(since, *(max(one.met) for one in said.values())) + 1, {}
+        self._adopt(members, found, local=local)
         self.plan = self._remaining({peer: one.speed for peer, one in said.items() if one.speed})
+        if self.plan.experts is None:
+            self._follow(parts, tuner, choice)
         new = assemble(world, self._job, self.plan, before=parts)
+        new.trainer.pace = parts.trainer.pace
         shares = {route.name: route.share for route in self.plan.routes}
         new.trainer.drawn = Drawn(leases=found.leases, since=since, shares=((since, shares),))
         self.doing = since
         return new, await self._begin(new, found, sends)
+
+    async def _hear_all(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, Standing]:
+        """What all members say. They say it again if links had to be measured, or halves meet."""
+        unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
+        said = await self._exchange(parts, replace(self._say(parts, done), starts={}, unmeasured=unmeasured, **more), 0)
+        wanted = {peer: one.unmeasured for peer, one in said.items() if one.unmeasured}
+        if not wanted and len(heads_of(said)) < 2:
+            return said
+        await self._links.measure(wanted)
+        return await self._exchange(parts, replace(self._say(parts, done), **more), 1)
+
+    async def _exchange(self, parts: Parts, mine: Standing, turn: int) -> dict[Peer, Standing]:
+        world, members = self._world, self._world.members
+        tag = Tag(STANDING, members.since, (members.epoch, turn))
+        if world.numeric:
+            told = await settle(world, members.peers, tag, asdict(mine), lambda all_: {"said": all_})
+        else:
+            told = {"said": await _gathered_in_tags(world, tag, asdict(mine))}
+        return _read(members, told, len(parts.blocks))
+
+    def _tuner(self, said: Mapping[Peer, Standing]) -> Tuner:
+        """Knows what all have said of their speeds and links."""
+        tuner = Tuner(
+            plan=self._first_plan,
+            micro=max(1, min(one.micro for one in said.values())),
+            speeds={peer: one.speed for peer, one in said.items()},
+            links={peer: one.near for peer, one in said.items()},
+            fixed=self._job.mixing.extra if self._adaptive else None,
+        )
+        return tuner.after_local_steps(self._job.run.steps - self.since) if keeps_local_steps(said) else tuner
+
+    def _follow(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
+        """Train as `choice` says."""
+        self.plan = planned(self.plan, choice, adaptive=self._adaptive)
+        parts.trainer.pace.begin(tuner, choice)
+        if self._adaptive:
+            rest_a(self._job, parts, rests=choice.options is None)
+        chosen = choice.shares, choice.options
+        self.note, self._chosen = "" if chosen == self._chosen else tuner.describe(choice), chosen
+        fields = {"mixing": self.plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
+        self._world.event("synchronisation", step=self.since, step_s=choice.step_s, **fields)
 
     def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
         """Of the present members."""
@@ -158,7 +228,7 @@ class Group:
             )
             self._mine = Standing(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
             return
-        self._mine = one = TypeAdapter(Standing).validate_python(meta["standing"])
+        self._mine = one = _STANDINGS.validate_python(meta["standing"])
         assert one.drawn is not None
         parts.trainer.drawn, self._first = one.drawn, dict(one.first)
         for block, met in zip(parts.blocks, one.met, strict=True):
@@ -167,36 +237,42 @@ class Group:
     # ------------------------------------------------------------------------------------------- what I say of myself
 
     def _say(self, parts: Parts, done: int) -> Standing:
-        world = self._world
-        links = {peer: world.link(peer) for peer in world.peers if peer != world.me}
+        links = self._links.links()
         near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
         near |= dict.fromkeys(self._distrusted & near.keys(), FAR)
         if not self._brief and parts.ingredients is not None:
             self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
             self._brief["number of steps"] = str(self._job.run.steps)
         drawn = None if self._mine.line == NEW else parts.trainer.drawn
-        merged = partial(parts.mixing.merged, done - self._cut_short)
+        workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
+        resumed = self._mine.local and parts.mixing.traits.replicas_equal  # its rounds are not known
         compared = {name: what for name, what in self._brief.items() if name != "weights" or self._mine.line == NEW}
         return replace(
             self._mine,
+            founder=not self._came,
             done=done,
-            merged={} if drawn is None else {peer: merged(peer) for _, shares in drawn.shares for peer in shares},
+            merged={
+                peer: 0 if resumed else parts.mixing.merged(done - self._cut_short, peer) for peer in sorted(workers)
+            },
             rested=parts.trainer.rested,
             met=tuple(self._met(parts, block, done) for block in parts.blocks),
             drawn=drawn,
             first=self._first,
-            speed=parts.trainer.speed,
+            speed=parts.trainer.pace.speed or parts.trainer.speed,
+            micro=parts.trainer.pipeline.micro,
             near=near,
             hello=compared,
         )
 
     def _met(self, parts: Parts, block: Block, done: int) -> int:
         traits = mixing_of(parts.mixing, block).traits
+        if self._mine.local:
+            return block.met
         if traits.replicas_equal:
             return done
         return block.met if traits.common and self._topology[block.spec.name] is None else -1
 
-    def _adopt(self, members: Members, found: Course) -> None:
+    def _adopt(self, members: Members, found: Course, *, local: bool) -> None:
         """All go on with one state, on a line of their own."""
         self._cut_short = False
         name = f"{self.since}.{members.epoch}.{members.leader}"
@@ -206,7 +282,9 @@ class Group:
         self._mine = Standing(
             line=name,
             lines=lines,
+            starts={line: start for line, start in self._mine.starts.items() if line in lines} | {name: found.leases},
             trunk=found.trunk or name,
+            local=local,
             alone=found.alone,
             again=found.again,
             twice=found.twice,
@@ -224,7 +302,8 @@ class Group:
             what = take.block, take.whole
             if what not in copies:
                 work = Work("copy", touched_bytes=_touched(parts, [take]), lane="serve")
-                copies[what] = await self._world.run(partial(_told, parts, take), work)
+                size = only_bytes(0 if take.block is None else STATE_VECTORS * parts.blocks[take.block].nbytes)
+                copies[what] = await self._world.run(partial(_told, parts, take), work, timing=size)
             priority = BEHIND if take.whole else 0  # who is new can wait; training cannot
             send = self._world.send(take.to, self._tag(take), copies[what], priority=priority)
             sends.setdefault(take.to, []).append(self._world.spawn(send, STATE))
@@ -240,6 +319,8 @@ class Group:
         if mine:
             work = Work("take", touched_bytes=_touched(parts, mine), lane="update")
             await self._world.run(partial(_install, parts, mine, messages, said), work)
+        for take in () if self._world.numeric else mine:
+            _count(parts, take, said)
 
     async def _recv(self, tag: Tag, source: Peer) -> Message:
         return await self._world.recv(tag, source=source)
@@ -257,7 +338,7 @@ class Group:
         ahead = parts.mixing.awaited(since)
         if (turns := turns_of(world, self._job, self.plan, parts)) is not None:
             ahead = min(ahead, turns.next(since))
-        if ahead == since or not found.late:
+        if ahead == since or not found.late or not world.numeric:
             return since
         for peer in found.late:
             if peer != world.me:
@@ -296,6 +377,27 @@ def _refuse(job: Job, plan: Plan) -> None:
         raise UserError(why, key="batch.drop_after", value="auto", mend=mend)
 
 
+async def _gathered_in_tags(world: World, tag: Tag, mine: Mapping[str, Any]) -> list[Any]:
+    """What all members say, in timing mode, where only the tag of a message arrives."""
+    leader, *others = world.peers
+
+    async def say(to: Peer, text: str) -> None:
+        await world.send(to, replace(tag, part=(*tag.part, text)), only_bytes(len(text)))
+
+    async def hear(source: Peer) -> Any:
+        message = await world.recv_any(tag.kind, match=lambda m: (m.source, m.tag.part[:-1]) == (source, tag.part))
+        return json.loads(str(message.tag.part[-1]))
+
+    if world.me != leader:
+        await say(leader, json.dumps(mine))
+        return await hear(leader)
+    said = [mine, *[await hear(peer) for peer in others]]
+    text = json.dumps(said)
+    for peer in others:
+        await say(peer, text)
+    return said
+
+
 def _read(members: Members, told: Mapping[str, Any], blocks: int) -> dict[Peer, Standing]:
     """What all have said.
 
@@ -305,10 +407,12 @@ def _read(members: Members, told: Mapping[str, Any], blocks: int) -> dict[Peer, 
     said = dict[Peer, Standing]()
     for peer, raw in zip(members.peers, told.get("said", ()), strict=True):
         try:
-            said[peer] = one = TypeAdapter(Standing).validate_python(raw)
+            said[peer] = one = _STANDINGS.validate_python(raw)
         except ValidationError as error:
             why = error.errors(include_input=False)[0]["msg"]
             raise BadMessage(peer, members.since, f"{STANDING}: not readable: {why}") from None
+        if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
+            raise BadMessage(peer, members.since, f"{STANDING}: a link without bandwidth")
         if len(one.met) != blocks or (one.line != NEW) != (one.drawn is not None):
             raise BadMessage(peer, members.since, f"{STANDING}: not of this model")
     return said
@@ -324,7 +428,7 @@ def _told(parts: Parts, take: Take) -> Payload:
 def _state(parts: Parts, take: Take) -> passing.State:
     assert take.block is not None
     block = parts.blocks[take.block]
-    traits = mixing_of(parts.mixing, block).traits
+    traits = _traits(parts, block, take)
     return passing.told(block, traits.common, equal=traits.replicas_equal, whole=take.whole)
 
 
@@ -345,11 +449,19 @@ def _install(
                 passing.take_buffers(parts.ingredients.model, state)
                 continue
             block = parts.blocks[take.block]
-            traits = mixing_of(parts.mixing, block).traits
-            passing.take(block, state, traits.common, goes_on=take.to in take.givers)
-            block.met = max(0, *(said[giver].met[take.block] for giver in take.givers))
+            passing.take(block, state, _traits(parts, block, take).common, goes_on=take.to in take.givers)
+            _count(parts, take, said)
         except (UserError, ValueError) as error:
             raise BadMessage(next(iter(take.givers)), said[take.to].done, f"{STATE}: {error}") from error
+
+
+def _count(parts: Parts, take: Take, said: Mapping[Peer, Standing]) -> None:
+    if take.block is not None:
+        parts.blocks[take.block].met = max(0, *(said[giver].met[take.block] for giver in take.givers))
+
+
+def _traits(parts: Parts, block: Block, take: Take) -> Traits:
+    return mixing_of(parts.mixing, block).traits if take.mixing is None else traits_of(take.mixing, None)
 
 
 def _touched(parts: Parts, takes: Sequence[Take]) -> float:

@@ -21,8 +21,10 @@ class Tally:
 
     loss: float = 0.0
     weight: float = 0.0
+    seconds: float = 0.0
 
-    def add(self, loss: float, weight: float) -> None:
+    def add(self, loss: float, weight: float, seconds: float = 0.0) -> None:
+        self.seconds += seconds
         self.loss += loss
         self.weight += weight
 

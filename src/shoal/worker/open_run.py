@@ -52,7 +52,7 @@ class OpenRun(Run):
                 doing, self._done = self._done, await self._group.mend(self._parts, self._done)
                 self._world.event("broken-off", step=doing, counts=self._done > doing)
                 self._evaluated = self._saved = -1  # it may not have come to an end
-                self._since.add(self._reporting.loss, self._reporting.weight)
+                self._since.add(self._reporting.loss, self._reporting.weight, self._reporting.seconds)
                 self._reporting = Tally()
 
     async def _do_without(self, bad: PeerError) -> None:
@@ -108,8 +108,10 @@ class OpenRun(Run):
         )
         if not self._started:
             self._started, self._first = True, self._done
+            self._reported_at = self._world.now()  # loading and joining are no part of the throughput
             self._world.event("start", step=self._done)
             self._tell(Report(kind="start", fields=self._start_fields(self._done)))
+            self._tell_choice()
             return
         fields = {
             "step": self._done,
@@ -122,6 +124,11 @@ class OpenRun(Run):
         }
         self._world.event("members", **fields)
         self._tell(Report(kind="members", fields=fields))
+        self._tell_choice()
+
+    def _tell_choice(self) -> None:
+        if self._group.note:
+            self._tell(Report(kind="note", fields={"step": self._done, "text": self._group.note}))
 
     async def _regroup(self, t: int) -> bool:
         """Before step `t`: do I still take part?"""

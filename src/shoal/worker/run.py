@@ -279,18 +279,21 @@ class Run:
     def _report(self, done: int) -> None:
         world, since = self._world, self._since
         began, self._reported_at = self._reported_at, world.now()
+        since.seconds += world.now() - began
         values = [since.loss, since.weight, float(world.sent_bytes), float(world.received_bytes)]
+        if world.open:  # members may be steps apart, so each measures its own throughput
+            values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
         self._train_loss = since.mean()
         self._since, self._reporting = Tally(), since
 
         def then(rows: list[list[float]]) -> None:
             self._reporting = Tally()
-            loss, weight, sent, received = (sum(column) for column in zip(*rows, strict=True))
+            loss, weight, sent, received, *rate = (sum(column) for column in zip(*rows, strict=True))
             seconds = self._world.now() - began
             fields = {
                 "step": done,
                 "loss": loss / weight if weight else None,
-                "tokens_per_s": weight / seconds if seconds > 0 else None,
+                "tokens_per_s": rate[0] if rate else weight / seconds if seconds > 0 else None,
                 "sent_bytes": int(sent),
                 "received_bytes": int(received),
                 "seconds": self._world.now(),
@@ -336,6 +339,8 @@ class Run:
 
     async def _mean_model(self, done: int) -> MeanModel:
         assert self._parts.ingredients is not None
+        if self._parts.mixing.traits.lags:
+            await self._parts.mixing.settle()
         if self._mean is None:
             traits, keeping = self._parts.mixing.traits, self._parts.keeping
             self._mean = MeanModel(

@@ -231,6 +231,7 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate)
             gate=gate,
             topology=None if sync.topology is None else topology.make(sync.topology),
             options=options or registry.NoOptions(),
+            idle=tuple(peer for peer in plan.peers if not plan.route_of(peer).share),
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)

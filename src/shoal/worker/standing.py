@@ -14,7 +14,7 @@ sequence, so `Standing.met` says what of them differs.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from shoal.data import Drawn, Leases
 from shoal.world import Peer
@@ -34,7 +34,11 @@ class Standing:
     Args:
         line: on which it trains, or `NEW`.
         lines: this one and all that it comes from → samples that had been seen when each began.
+        starts: of these lines, as far as it knows → the samples that were done when each began. Told only when halves
+            meet.
         trunk: the line that began with the last mean of two halves, or the first one.
+        local: in a run that chooses its synchronisation: does this line take local steps?
+        founder: did it begin the run?
         done: its steps.
         seen_to: steps after which it has done all that was due then: reports, evaluations, checkpoints.
         unsaved: was a checkpoint broken off?
@@ -44,14 +48,19 @@ class Standing:
         drawn: what its group has drawn since the last change.
         first: the first step of those workers who began later than the others since then, as far as it knows.
         speed: samples per second that it computes; 0.0: not known.
+        micro: samples of its micro-batches.
         near: its ways to others: (latency in seconds, bytes per second).
+        unmeasured: the members to which it wants to measure its link.
         hello: what it is about to train: name → digest.
         alone, again, twice: as of `Course`.
     """
 
     line: str = NEW
     lines: Mapping[str, int] = field(default_factory=dict)
+    starts: Mapping[str, Leases] = field(default_factory=dict)
     trunk: str = NEW
+    local: bool = False
+    founder: bool = False
     done: int = 0
     seen_to: int = 0
     unsaved: bool = False
@@ -61,7 +70,9 @@ class Standing:
     drawn: Drawn | None = None
     first: Mapping[Peer, int] = field(default_factory=dict)
     speed: float = 0.0
+    micro: int = 1
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
+    unmeasured: tuple[Peer, ...] = ()
     hello: Mapping[str, str] = field(default_factory=dict)
     alone: Mapping[Peer, Learnt] = field(default_factory=dict)
     again: int = 0
@@ -76,12 +87,14 @@ class Take:
         block: its number; None: the model's buffers.
         givers: → weight; they sum to 1. The taker may be one of them.
         whole: with the local optimizer's state, for who has none; else only what all hold alike.
+        mixing: whose traits say what that is; None: the block's own.
     """
 
     to: Peer
     block: int | None
     givers: Mapping[Peer, float]
     whole: bool
+    mixing: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,35 +124,39 @@ class Course:
     late: tuple[Peer, ...]
 
 
-def course(said: Mapping[Peer, Standing], sizes: Sequence[int]) -> Course:
+def course(said: Mapping[Peer, Standing], sizes: Sequence[int], *, local: bool = False) -> Course:
     """What follows from what all members have `said`.
 
     Args:
         sizes: bytes of each block, which say how long it travels.
+        local: as of `Standing`, from now on. Where local steps end, all go on with the mean of their models.
     """
-    heads = _heads(said)
+    heads = heads_of(said)
     if not heads:
         return Course(takes=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=())
     halves = {line: {p: one for p, one in said.items() if one.line == line} for line in heads}
     if len(heads) == 1:
         (half,) = halves.values()
         head = next(iter(half.values()))
-        half |= {p: one for p, one in said.items() if one.trunk == head.trunk and one.line in head.lines}
+        behind = {p: one for p, one in said.items() if one.trunk == head.trunk and one.line in head.lines}
+        unlike = (-1,) * len(sizes)  # counts of two synchronisations cannot be compared
+        half |= {p: one if one.local == head.local else replace(one, met=unlike) for p, one in behind.items()}
+    stays = local and keeps_local_steps(said)
+    averaged = {one.line for one in said.values() if one.line in heads and one.local and not stays}
     left = {line: _left(line, half) for line, half in halves.items()}
-    weights, together = _weights(halves, {line: each.leases.seen for line, each in left.items()})
+    weights = _weights(halves, {line: each.leases.seen for line, each in left.items()})
     leases = Leases()
     for each in left.values():
         leases |= each.leases
-    seen = [each.leases.seen for each in left.values()]
     return Course(
-        takes=tuple(_takes(said, halves, weights, sizes)),
+        takes=tuple(_takes(said, halves, weights, sizes, averaged)),
         leases=leases,
         lines={name: start for half in halves.values() for one in half.values() for name, start in one.lines.items()},
         trunk=next(iter(halves[heads[0]].values())).trunk if len(heads) == 1 else None,
-        alone={peer: learnt for each in left.values() for peer, learnt in each.alone.items()},
+        alone={peer: learnt for line in heads if line not in averaged for peer, learnt in left[line].alone.items()},
         kept={peer: step for each in left.values() for peer, step in each.kept.items() if peer not in said},
         again=max(one.again for one in said.values()) + sum(each.again for each in left.values()),
-        twice=max(one.twice for one in said.values()) + sum(seen) - leases.seen - (len(seen) - 1) * together,
+        twice=max(one.twice for one in said.values()) + _twice(halves, left),
         late=tuple(peer for peer, one in sorted(said.items()) if one.line == NEW),
     )
 
@@ -155,7 +172,13 @@ def owed(halves: Iterable[Iterable[bool]]) -> bool:
     return bool(missing) and all(missing)
 
 
-def _heads(said: Mapping[Peer, Standing]) -> list[str]:
+def keeps_local_steps(said: Mapping[Peer, Standing]) -> bool:
+    """Do all who have the newest state take local steps?"""
+    heads = heads_of(said)
+    return bool(heads) and all(one.local for one in said.values() if one.line in heads)
+
+
+def heads_of(said: Mapping[Peer, Standing]) -> list[str]:
     """The lines from which no other one that is there comes."""
     there = {one.line for one in said.values()} - {NEW}
     behind = {line for one in said.values() for line in one.lines if line != one.line}
@@ -208,16 +231,35 @@ def _learnt(
             yield from ((t, start, stop) for start, stop in drawn.spans(t, peer))
 
 
-def _weights(halves: Mapping[str, Mapping[Peer, Standing]], seen: Mapping[str, int]) -> tuple[Mapping[str, float], int]:
-    """What each line counts: the samples that it has seen since they parted; and how many they had seen by then."""
+def _twice(halves: Mapping[str, Mapping[Peer, Standing]], left: Mapping[str, _Left]) -> int:
+    """Samples that several lines have done, less those that they had in common when they parted."""
+    lines = {line: next(iter(half.values())).lines for line, half in halves.items()}
+    starts = {name: start for half in halves.values() for one in half.values() for name, start in one.starts.items()}
+    first, *others = halves
+    merged, done, twice = [first], left[first].leases, 0
+    for line in others:
+        kin = max(merged, key=lambda other: len(lines[other].keys() & lines[line].keys()))
+        parted = [(a, next(name for name in lines[a] if name not in lines[b])) for a, b in ((line, kin), (kin, line))]
+        both = done & left[line].leases
+        if all(name in starts for _, name in parted):
+            shared = starts[parted[0][1]] & starts[parted[1][1]]
+            twice += (both | shared).seen - shared.seen
+        else:  # all who saw them part are gone: a lower bound
+            twice += max(0, both.seen - min(lines[half][name] for half, name in parted))
+        merged, done = [*merged, line], done | left[line].leases
+    return twice
+
+
+def _weights(halves: Mapping[str, Mapping[Peer, Standing]], seen: Mapping[str, int]) -> Mapping[str, float]:
+    """What each line counts: the samples that it has seen since they parted."""
     if len(halves) == 1:
-        return dict.fromkeys(halves, 1.0), 0
+        return dict.fromkeys(halves, 1.0)
     lines = {line: next(iter(half.values())).lines for line, half in halves.items()}
     shared = set[str].intersection(*(set(each) for each in lines.values()))
     parted = {line: min(start for name, start in each.items() if name not in shared) for line, each in lines.items()}
-    since = {line: seen[line] - parted[line] for line in halves}
+    since = {line: max(0, seen[line] - parted[line]) for line in halves}
     total = sum(since.values())
-    return {line: count / total if total else 1 / len(halves) for line, count in since.items()}, min(parted.values())
+    return {line: count / total if total else 1 / len(halves) for line, count in since.items()}
 
 
 def _takes(
@@ -225,7 +267,9 @@ def _takes(
     halves: Mapping[str, Mapping[Peer, Standing]],
     weights: Mapping[str, float],
     sizes: Sequence[int],
+    averaged: Collection[str],
 ) -> Iterator[Take]:
+    """Args: averaged: the lines of which every member gives its model."""
     busy = dict.fromkeys(said, 0.0)
     """Seconds for which a peer's way out is taken."""
 
@@ -246,6 +290,10 @@ def _takes(
                 continue  # each has parameters of its own
             givers = dict[Peer, float]()
             for line, met in furthest.items():
+                if line in averaged:
+                    members = sorted(peer for peer, each in halves[line].items() if each.line == line)
+                    givers |= dict.fromkeys(members, weights[line] / len(members))
+                    continue
                 holders = [peer for peer, each in sorted(halves[line].items()) if each.met[k] == met]
                 givers[nearest(to, holders, size)] = weights[line]
             if [*givers] != [to]:

@@ -22,6 +22,7 @@ from shoal.worker.compute import micro_batches
 from shoal.worker.evaluate import held_out_loss
 from shoal.worker.meter import Tally
 from shoal.worker.omnilearn import Shares
+from shoal.worker.pace import Pace
 from shoal.worker.pipeline import Pipeline
 from shoal.worker.step import Passes, Ready, Step
 from shoal.worker.weighing import step_length
@@ -56,6 +57,8 @@ class Trainer:
         """Which samples each worker takes."""
         self.rested: tuple[Span, ...] = ()
         """Steps in which I have computed nothing."""
+        self.pace = Pace(world, pipeline.job.run.steps)
+        """My speed. An elastic run hands it on from one trainer to the next."""
 
     @property
     def blocks(self) -> list[Block]:
@@ -95,6 +98,12 @@ class Trainer:
 
     async def step(self, t: int) -> Tally:
         """Do step `t`; returns my route's sum of losses and number of targets where they are known, else zeros."""
+        traits = self._mixing.traits
+        if traits.alone and traits.rests and t < self.pace.excused_until():
+            self.rested = joined([*self.rested, (t, t + 1)])
+            return Tally()
+        if not self._shares.now[self.pipeline.route.name] and (probe := self.pace.probe(self.pipeline.micro)):
+            await self.probe([probe])
         todo = await self._mixing.begin(t)
         if todo is None:
             self.rested = joined([*self.rested, (t, t + 1)])
@@ -109,9 +118,11 @@ class Trainer:
 
         pipeline, micros = self.pipeline, self._micros(t)
         count = sum(map(len, micros))
-        step = self._begin(t, micros, ready)
-        with self._world.undisturbed() if self._mixing.traits.alone else nullcontext():
-            await step.go()
+        step = self._begin(t, micros or [()], ready)  # without samples, blocks are still sealed and updated
+        with self._world.undisturbed() if traits.alone else nullcontext():
+            with self.pace.watching(count):
+                await step.go()
+            self.pace.note(count, step.clock[-1] - step.clock[0])
             if pipeline.adapting is not None:
                 await pipeline.adapting.after(t)
             if not self._blocks:
@@ -124,6 +135,7 @@ class Trainer:
             self._world.event("data", step=t, seconds=pipeline.fetching_s)
         pipeline.fetching_s = 0.0
         self._computed, self._seconds = self._computed + count, self._seconds + ended - began
+        self.pace.review(t)
         await self._shares.learn(t, ended - began)
         if self._shares.now != self.drawn.shares[-1][1]:
             self.drawn = replace(self.drawn, shares=(*self.drawn.shares, (t + 1, dict(self._shares.now))))
@@ -148,24 +160,29 @@ class Trainer:
 
     async def measure(self) -> None:
         """Find out how fast I compute, before I have anything to lose."""
+        await self.probe([self.pipeline.micro] * MEASURED)
+
+    async def probe(self, sizes: Sequence[int]) -> None:
+        """Between steps, compute micro-batches of these sizes, time the last one, and discard the gradients."""
         loaded, pipeline = self.pipeline.ingredients, self.pipeline
         model = None if loaded is None else loaded.model
         buffers = [] if model is None else [(b, b.detach().clone()) for b in model.buffers()]
-        samples = range(MEASURED * pipeline.micro)
         if self._world.numeric:
             self._close(0)
-        step = Step(pipeline, 0, micro_batches(samples, pipeline.micro), lambda key: None)
+        step = Step(pipeline, 0, [range(size) for size in sizes], lambda key: None)
         await step.go()
         for block in self._blocks.values():
             block.drop()
         for buffer, before in buffers:
             fill(buffer, before)
-        self._computed, self._seconds = pipeline.micro, step.clock[-1] - step.clock[-2]
+        self._computed, self._seconds = sizes[-1], step.clock[-1] - step.clock[-2]
+        self.pace.note(self._computed, self._seconds, only=True)
 
     def _close(self, t: int) -> None:
         """Passes may read the parameters from now on."""
         me, shares, island = self.pipeline.route.name, self._shares.now, self._plan.island
-        length = cache(lambda traits: step_length(traits, shares, me, island))
+        weighed = self._world.open and self._mixing.traits.weighs  # fixed-membership runs keep their results
+        length = cache(lambda traits: 1.0 if weighed else step_length(traits, shares, me, island))
         for stage in self.pipeline.stages.values():
             stage.watch.begin()
         for block in self._blocks.values():

@@ -101,6 +101,9 @@ class PeerWorld(ABC):
         if self.roster is not None:
             self.roster.depart()
 
+    def renew(self) -> int | None:
+        return None if self.roster is None else self.roster.renew()
+
     async def regroup(self, t: int) -> Members:
         self._notice(None)
         if self.roster is None:

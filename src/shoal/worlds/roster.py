@@ -79,6 +79,7 @@ class Roster:
         self._promised: Peer | None = None  # to whom I have answered
         self._number = 0
         self._gathered = self._reminding = self._over = False
+        self._renewing = False  # somebody wants a new epoch, even of the same members
         self._bell = Bell(loop)
 
     # --------------------------------------------------------------------------------- what the world's program asks
@@ -146,6 +147,13 @@ class Roster:
         self._consider()
         self._bell.ring()
 
+    def renew(self) -> int | None:
+        """I want a new epoch. Returns its first step, if one is agreed on."""
+        if not self._coming and not self._renewing:
+            self._renewing = True
+            self._consider()
+        return self._coming[0].since if self._coming else None
+
     def close(self) -> None:
         """I take part no more, and say nothing."""
         self._over = True
@@ -202,6 +210,7 @@ class Roster:
         self._compare(peer, theirs, note["there"])
         if theirs is not None and theirs == self.members:
             self._sight.leavers |= set(note["leavers"])
+            self._renewing |= bool(note.get("renew"))
             for other, why in note["torn"].items():
                 self._tear(other, f"{why} (says {peer!r})")
         if theirs is None and self._sight.is_member(peer):
@@ -247,7 +256,7 @@ class Roster:
         there, guests = self._sight.there(), frozenset(self._sight.guests)
         peers, leavers = frozenset(there - self._sight.leavers) | guests, frozenset(there & self._sight.leavers)
         broken = bool(self._torn)
-        if not broken and peers == set(self.members.peers):
+        if not broken and not self._renewing and peers == set(self.members.peers):
             self._put(None)
             return
         first = self._sight.first()
@@ -366,7 +375,7 @@ class Roster:
         if before is None or members.mark != before.mark:
             self._coming = []
         self._coming.append(members)
-        self._torn = {}
+        self._torn, self._renewing = {}, False
         self._asks, self._promised = {}, None
         if self._current is not None and members.mark != self._current.mark:
             self._interrupt(members.leader if members.peers else self._me, "takes this peer in")
@@ -416,6 +425,7 @@ class Roster:
         return bool(
             self.members is None
             or self._torn
+            or self._renewing
             or self._sight.guests
             or self._sight.leavers
             or self._ballot is not None
@@ -445,5 +455,5 @@ class Roster:
             "where": self._notes.where(self._sight.unknown_to(to)),
             "ask": asdict(ballot.ask) if ballot is not None and ballot.asks(to) else None,
             "here": here,
-        }
+        } | ({"renew": True} if self._renewing else {})
         self._notes.say(to, note)

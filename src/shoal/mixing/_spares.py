@@ -1,0 +1,71 @@
+"""Spares: members that compute no samples but apply every update, so that they hold the current model.
+
+Contributors send them the result of each sum without waiting. A spare acknowledges every step to the first contributor,
+which waits only for a spare that is a whole window of steps behind: that bounds the memory of queued messages.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+from shoal.state import Block
+from shoal.world import Payload, Peer, Tag, Task, World, only_bytes
+
+APPLIED = "applied"
+BACKLOG_BYTES, SHORTEST, LONGEST = 128 << 20, 2, 64
+
+
+def window_of(step_bytes: float) -> int:
+    """Steps that a spare may be behind, if it receives so many bytes in each."""
+    return max(SHORTEST, min(LONGEST, int(BACKLOG_BYTES // max(1.0, step_bytes))))
+
+
+class Spares:
+    """Args:
+    peers: the spares.
+    window: steps that they may be behind.
+    """
+
+    def __init__(self, world: World, peers: Sequence[Peer], *, window: int) -> None:
+        self._world, self.peers, self._window = world, tuple(peers), window
+        self._sends: list[Task[None]] = []
+        self._unacknowledged = deque[int]()
+
+    def contributors(self, block: Block) -> tuple[Peer, ...]:
+        """The owners of `block` that are not spares."""
+        return tuple(peer for peer in block.owners.peers if peer not in self.peers)
+
+    def forward(self, block: Block, tag: Tag, body: Payload) -> None:
+        """Send `body` to the spares that hold `block`, in the background. Nobody may write to it afterwards."""
+        for peer in self.peers:
+            if peer in block.owners.peers:
+                self._send(peer, tag, body)
+
+    async def end(self, t: int) -> None:
+        """Step `t` is done here."""
+        if not self.peers:
+            return
+        world = self._world
+        first = next(peer for peer in world.peers if peer not in self.peers)
+        if world.me in self.peers:
+            self._send(first, Tag(APPLIED, t), only_bytes(0))
+        elif world.me == first:
+            self._unacknowledged.append(t)
+            await self._wait(self._window)
+
+    async def leave(self) -> None:
+        """Returns when nothing is in flight to or from a spare."""
+        await self._wait(0)
+        for send in self._sends:
+            await send
+
+    def _send(self, to: Peer, tag: Tag, body: Payload) -> None:
+        self._sends = [send for send in self._sends if not send.done()]
+        self._sends.append(self._world.spawn(self._world.send(to, tag, body, priority=-1), tag.kind))
+
+    async def _wait(self, allowed: int) -> None:
+        while len(self._unacknowledged) > allowed:
+            tag = Tag(APPLIED, self._unacknowledged.popleft())
+            for peer in self.peers:
+                await self._world.recv(tag, source=peer)

@@ -1,0 +1,163 @@
+"""The default of `shoal host`: the most exact synchronisation that the measured links keep up with.
+
+An elastic run chooses this mixing's options whenever its members or their speeds change (`shoal.worker.tuning`), or
+replaces it by local steps. Options that nobody has chosen mean exact gradients, summed in two hops.
+
+With `late`, the sum of step t travels while step t + 1 is computed:
+
+    y(t+1)   = y(t) + local step with the mean gradient of step t       equal on all members
+    x_i(t+1) = y(t) + local step with member i's own gradient of t      what its next pass reads
+
+That is the rule of `delayed-gradient-averaging`. Here `settle` applies the sum in flight, and after a failure `rewind`
+returns to y and repeats the step. So evaluations, checkpoints and membership changes see equal replicas, and every
+sample counts once.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import Literal
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from shoal.compress import parse
+from shoal.finite import finite
+from shoal.mixing._base import Base, chosen
+from shoal.mixing._coded import CodecName, FeedbackOptions
+from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._spares import Spares, window_of
+from shoal.mixing._two_hops import CodedSum, OneHopSum
+from shoal.state import Block
+from shoal.world import Key
+
+
+class Options(FeedbackOptions):
+    codec: CodecName = Field(
+        default="none",
+        description='The codec of gradients, with error feedback. Left out: "none", "int8" or "int4", as the links'
+        " require.",
+    )
+    hops: Literal[1, 2] = Field(
+        default=2,
+        description="1: every member sends its whole gradient to all others. 2: each sums one chunk, which takes fewer"
+        " bytes and one more latency. Left out: the faster one.",
+    )
+    late: bool = Field(
+        default=False,
+        description="Apply the mean gradient one step late, so that it travels during the next step. Left out: only if"
+        " steps would otherwise wait for the network.",
+    )
+
+
+class Adaptive(Base):
+    """Synchronous data parallelism in which members without samples are not waited for."""
+
+    traits = Traits(replicas_equal=True, gradients=True, reforms=True, forgets=True, vectors=4)
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        options = chosen(context, Options)
+        codec, self.traits = parse(options.codec), replace(self.traits, lags=options.late)
+        received = sum(codec.nbytes(block.numel, block.g.element_size()) for block in self.blocks)
+        received *= len(self.world.peers) - len(context.idle) if options.hops == 1 else 1
+        self._spares = Spares(self.world, context.idle, window=window_of(received))
+        self._sum = (OneHopSum if options.hops == 1 else CodedSum)(
+            self.world, codec, feedback=True, spares=self._spares
+        )
+        self._agreed: dict[Key, Tensor] = {}
+        """y, while the block holds a step ahead of it."""
+        self._rate: dict[Key, float] = {}
+        """The learning rate of the step whose sum is not applied yet."""
+        self._arrived: dict[Key, int] = {}
+        """Blocks whose gradient is that sum → its step."""
+        self._first: int | None = None
+        self._last = 0
+        self._scale = 0.0
+        """The latest clipping factor; no step ahead is taken before there is one."""
+
+    async def begin(self, t: int) -> int:
+        self._first, self._last = t if self._first is None else self._first, t
+        return t
+
+    async def update(self, block: Block, t: int) -> None:
+        if not self.traits.lags:
+            await self._reduce(block, block.wire, t)
+            await self.step(block, scale=await self.gate.scale(block, t))
+            return
+        flight = self._flight.pop(block.key, None)
+        total = None if flight is None else await flight
+        swap, nothing = partial(self._swap, block, total), (block.wire, block.wire)
+        mine, own = await self.compute("swap", swap, 6.0 * block.wire_nbytes, timing=nothing)
+        self._flight[block.key] = self.world.spawn(self._reduce(block, mine, t), "reduce")
+        if flight is not None:
+            self._scale = await self.gate.scale(block, t - 1)
+        ahead = partial(self._step_ahead, block, own)
+        await self.compute("update", ahead, 2.0 * block.update_bytes + 4.0 * block.nbytes)
+
+    async def end(self, t: int) -> None:
+        await self._spares.end(t)
+
+    async def settle(self) -> None:
+        """Apply the sums in flight."""
+        for task in [self.world.spawn(self._drain(block), "update") for block in self.blocks if self._flight]:
+            await task
+
+    async def leave(self) -> None:
+        await self.settle()
+        await self._spares.leave()
+
+    async def rewind(self, t: int) -> int:
+        decided = self.gate.decided
+        done = decided[0] + 1 if decided else t if self._first is None else self._first
+
+        def back(block: Block) -> None:
+            if decided is not None and self._arrived.get(block.key) == decided[0]:
+                self._apply(block, decided[1])
+            block.drop()
+            block.step(self._agreed.pop(block.key, None), 0.0)
+
+        for block in self.blocks:
+            await self.compute("mend", partial(back, block), block.update_bytes)
+        return done
+
+    async def _reduce(self, block: Block, wire: Tensor, t: int) -> Tensor:
+        await self._sum(block, wire[: block.numel], t, kind="reduce", tail=wire[block.numel :])
+        return wire
+
+    async def _drain(self, block: Block) -> None:
+        total = await self._flight.pop(block.key)
+        await self.compute("swap", partial(self._put, block, total, self._last), 2.0 * block.wire_nbytes)
+        self._scale = await self.gate.scale(block, self._last)
+        await self.compute("update", partial(self._apply, block, self._scale), block.update_bytes)
+
+    def _swap(self, block: Block, total: Tensor | None) -> tuple[Tensor, Tensor]:
+        """Two copies of my gradient, to be summed and to step ahead with. The previous sum takes its place."""
+        mine = block.wire.clone()
+        if total is not None:
+            self._put(block, total, self._last - 1)
+        return mine, mine.clone()
+
+    def _put(self, block: Block, total: Tensor, t: int) -> None:
+        block.wire.copy_(total)
+        self._arrived[block.key] = t
+
+    def _apply(self, block: Block, scale: float) -> None:
+        """From y(t) to y(t + 1), with the sum that is the block's gradient."""
+        del self._arrived[block.key]
+        rate, block.lr = block.lr, self._rate.pop(block.key)
+        block.step(self._agreed.pop(block.key), scale)
+        block.lr = rate
+
+    def _step_ahead(self, block: Block, own: Tensor) -> None:
+        if block.key in self._arrived:
+            self._apply(block, self._scale)
+        with torch.no_grad():
+            self._agreed[block.key], self._rate[block.key] = block.x.clone(), block.lr
+        block.wire.copy_(own)
+        block.try_step(self._scale if finite(own) else 0.0)
+
+
+strategy = Adaptive
