@@ -21,7 +21,10 @@ NAMES = ["open", "one", "other", "stubborn"]
 ON_THE_WAY = """
 defaults.within_island = { latency = "20 ms", bandwidth = "100 Mbps" }
 device = [{ name = "h", count = 3, speed = "1 GFLOP/s", memory = "1 GiB" }]
-link = [{ from = "h-0", to = "h-1", latency = "0.1 ms", bandwidth = "100 Mbps" }]
+link = [
+  { from = "h-0", to = "h-1", latency = "0.1 ms", bandwidth = "100 Mbps" },
+  { from = "h-0", to = "h-2", latency = "17 ms", bandwidth = "100 Mbps" },
+]
 """
 
 
@@ -53,7 +56,7 @@ class Peer:
 
 
 def test_a_forwarder_that_lies_on_the_way_is_left_for_the_direct_path(own_labs: None) -> None:
-    """The forwarder is next to one of the two, so the path through it is no slower."""
+    """The forwarder is next to one of the two, and the path through it is even a little quicker."""
     far = clusters.parse(ON_THE_WAY, file="far.toml")
     with labs.up(far, labs.Settings(routers=(("h-1", "home"), ("h-2", "home")))) as lab:
         middle, one, other = (Peer(lab, f"h-{n}", name) for n, name in enumerate(NAMES[:3]))

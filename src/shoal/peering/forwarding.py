@@ -5,7 +5,6 @@
 
 At both ends a socket on this machine stands for the other peer: to the engine it is one more place where that one can
 be reached. Two engines that are connected by it look for a direct way by themselves, and leave it when they find one.
-To the engine a tunnel looks direct, and it changes only to a path that is 5 ms quicker, so a new tunnel delays packets.
 """
 
 from __future__ import annotations
@@ -27,8 +26,6 @@ IDLE_SECONDS = 30.0
 """A tunnel that nobody uses is closed."""
 ANSWER_SECONDS = 3.0
 """A member that has not said by then whether it reaches somebody is gone: the next one is asked."""
-HANDICAP_SECONDS, YOUNG_SECONDS = 0.008, 20.0
-"""Delay in each direction, and for how long: while the engines look for a direct path."""
 
 _QUEUE_BYTES = 512 * 1024  # that wait for the member; what exceeds it is dropped, as in any router
 _COPY_BYTES = 256 * 1024
@@ -61,7 +58,7 @@ class Tunnel:
         self._into, self._from, self._gone = stream.send(), stream.recv(), gone
         self._waiting, self._packet = bytearray(), asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._used = self._opened = self._loop.time()
+        self._used = self._loop.time()
         host, port = split(engine_at)
         host = "127.0.0.1" if host == "0.0.0.0" else host
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -119,23 +116,15 @@ class Tunnel:
 
     def _deliver(self, data: bytes) -> bytes:
         """Give the engine the packets in `data`; returns the beginning of one that has not come whole."""
-        at, packets = 0, list[bytes]()
+        at = 0
         while at + 2 <= len(data):
             (length,) = _LENGTH.unpack_from(data, at)
             if at + 2 + length > len(data):
                 break
-            packets.append(data[at + 2 : at + 2 + length])
+            with suppress(OSError):  # its queue is full: lost, as anywhere else
+                self._socket.send(data[at + 2 : at + 2 + length])
             at += 2 + length
-        if self._loop.time() < self._opened + YOUNG_SECONDS:
-            self._loop.call_later(HANDICAP_SECONDS, self._hand_over, packets)
-        else:
-            self._hand_over(packets)
         return data[at:]
-
-    def _hand_over(self, packets: Iterable[bytes]) -> None:
-        for packet in packets:
-            with suppress(OSError):  # its queue is full, or the tunnel has ended: lost, as anywhere else
-                self._socket.send(packet)
 
     async def _watch(self) -> None:
         while True:
