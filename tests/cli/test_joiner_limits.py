@@ -13,6 +13,7 @@ from cli.test_joining import INSIDE, JOB, Machine, anna, machines, started, unti
 from forks import Program
 from offline import CLONE_NEWNET
 from shoal.data.tokenizer import save_bytes
+from shoal.launch.logs import read_events
 
 pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures
@@ -44,6 +45,9 @@ def test_a_friend_with_less_memory_takes_smaller_micro_batches_or_is_told_its_ne
     for kind in ("members", "step", "eval"):
         until(joining, kind)
     assert 0 < json.loads((bob.home / "runs/tiny-open/1/plan.json").read_text())["micro"] < 32
+    events = read_events(next((bob.home / "runs/tiny-open/1/events").iterdir()))
+    cached = sum(path.stat().st_size for path in (bob.home / "cache" / "shoal").iterdir())
+    assert [cached < event.fields["bytes"] < 2 * cached for event in events if event.kind == "fetched"] == [True]
 
     invitation = json.loads(bob.run("invite", "--json"))["invitation"]
     started.append(refused := join(machines("clara"), invitation, data_limit(5.4e8)))

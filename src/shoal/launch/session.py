@@ -70,6 +70,7 @@ def run_session(
             resume=prepared.resume,
             tell=tell,
             should_stop=lambda: should_stop() or bool(member and member.turned_away),
+            weights=member and member.weights(world),
         )
 
     with logged(prepared, peer, session, device, member and member.doing) as trace, within_plan(plan, peer, device):
