@@ -264,6 +264,16 @@ def test_one_who_wants_to_leave_as_the_last_others_are_lost_saves_and_ends(
     assert checkpoint.committed(tmp_path / "checkpoints")[-1] == outcomes["p0001"].step
 
 
+@pytest.mark.parametrize("mixing", ["all-reduce", "decoupled"])
+def test_a_member_that_leaves_keeps_a_checkpoint(make_job: Callable[..., Job], tmp_path: Path, mixing: str) -> None:
+    """Also before the first one is due, and while others go on."""
+    outcomes, _ = train(make_job(*RUN, MIXINGS[mixing]), 2, Part("p0000", 0.4 * RUN_S), folder=tmp_path)
+    left = outcomes["p0000"]
+    assert 0 < left.step < STEPS == outcomes["p0001"].step
+    assert left.checkpoint == str(checkpoint.step_folder(tmp_path / "checkpoints", left.step))
+    assert checkpoint.read_shard(checkpoint.find(tmp_path / "checkpoints", left.step), "p0000").tensors
+
+
 def test_one_who_leaves_before_it_is_let_in_ends_quietly(make_job: Callable[..., Job], tmp_path: Path) -> None:
     faults = Arrive("p0002", 0.3 * RUN_S), Part("p0002", 0.3 * RUN_S + 0.001)
     outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, *faults, first=2, folder=tmp_path)

@@ -146,9 +146,10 @@ class Run:
         }
 
     async def _left(self) -> Outcome:
-        """I am no member any more. If nobody else is, nobody else keeps the model."""
-        if self._training is not None and self._world.open and not self._world.peers:
-            await self._training.save_alone()
+        """I am no member any more. I keep a checkpoint if I hold the whole model, or if nobody else is left."""
+        training = self._training
+        if training is not None and self._world.open and (training.holds_all or not self._world.peers):
+            await training.save_alone()
         return await self._close()
 
     async def _close(self) -> Outcome:

@@ -107,6 +107,10 @@ class Training:
         await self.parts.trainer.finish()
         await self.stopping.finish()
 
+    @property
+    def holds_all(self) -> bool:
+        return not (self._plan.pipelined or self._plan.experts)
+
     async def save_alone(self) -> None:
         """Write a checkpoint that is complete without the others."""
         if self.saver is not None:
