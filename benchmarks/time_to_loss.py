@@ -102,7 +102,7 @@ def slow(counts: Sequence[int] = (2, 4), steps: int = 500) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("case", choices=["small", "lora", "slow"])
-    parser.add_argument("records", type=Path, nargs="?", help="questions and answers, for lora")
+    parser.add_argument("records", type=Path, nargs="?", help='records with a field "answer", for lora')
     chosen = parser.parse_args()
     if chosen.case == "slow":
         slow()
@@ -111,7 +111,7 @@ def main() -> None:
     elif chosen.records is None:
         parser.error("lora needs a file of records")
     else:
-        data = {"source": "records", "files": [str(chosen.records.resolve())], "sequence": 32, "pack": True}
+        data = {"source": "records", "files": [str(chosen.records.resolve())], "fields": ["answer"], "sequence": 32}
         sooner({**LORA, "data": data}, 50, 16)
 
 

@@ -125,7 +125,7 @@ class Tuner:
         if codec == "none" and not late:
             return text
         exact = min(c.step_s for c in tried if c.options and c.options["codec"] == "none" and not c.options["late"])
-        return f"{text}; with exact gradients it would wait {show_seconds(exact - choice.compute_s)}"
+        return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact - choice.compute_s)}"
 
     # ------------------------------------------------------------------------------------------------- who computes
 
