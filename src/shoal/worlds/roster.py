@@ -31,6 +31,8 @@ from shoal.world import Members, Peer
 from shoal.worlds.ballot import Ask, Ballot, Bell, listed, mark_of, members_of
 from shoal.worlds.sight import Notes, Sight
 
+NOBODY = ""
+"""Is lost where an attempt has been interrupted although all members are there."""
 GATHER_S = 0.05
 """Seconds for which whoever asks waits for further newcomers: those who were apart come back one after another."""
 ALONE_S = 5.0
@@ -182,6 +184,8 @@ class Roster:
     def missed(self, peer: Peer, why: str) -> None:
         """I have waited in vain for `peer`, whatever became of it."""
         self._tear(peer, why)
+        if self._interrupted is None:  # it was no member any more; the others must still learn that I have stopped
+            self._tear(NOBODY, f"{peer!r} {why}")
         self._consider()
 
     def ended(self, peer: Peer, why: str) -> None:
@@ -405,7 +409,9 @@ class Roster:
 
     def _tear(self, peer: Peer, why: str) -> None:
         """`peer` is lost to the members, or to those of the step in progress: it may be about to leave."""
-        needed = self._sight.is_member(peer) or (self._current is not None and peer in self._current.peers)
+        needed = (
+            peer == NOBODY or self._sight.is_member(peer) or (self._current is not None and peer in self._current.peers)
+        )
         if needed and peer != self._me and peer not in self._torn:
             self._torn[peer] = why
             self._interrupt(peer, why)
