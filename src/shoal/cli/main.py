@@ -41,6 +41,7 @@ from shoal.cli import (
 from shoal.cli.commands import Shoal
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
 from shoal.imports import own_lines
+from shoal.launch.heap import reserve_less
 from shoal.launch.place import place
 
 app = typer.Typer(
@@ -88,6 +89,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     Raises:
         SystemExit: always, with the exit status.
     """
+    reserve_less()
     warnings.formatwarning = _warning
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):  # of a stream that another program has set up

@@ -22,6 +22,7 @@ GROWTH_BYTES = 12e6
 """Between two trims, so that a process whose tensors fill the budget does not trim all the time."""
 RESERVED_BYTES = 220e6
 """Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
+STACK_BYTES = 2 << 20
 POLL_S = 0.01
 _STATM = Path("/proc/self/statm")
 _MMAP_THRESHOLD, _MAPPED_BYTES = -3, 128 * 1024
@@ -66,6 +67,14 @@ def _trim_above(limit: float, trim: Callable[[], object], over: threading.Event)
 def _glibc() -> Any:
     libc = ctypes.CDLL(None) if _STATM.exists() else None
     return libc if hasattr(libc, "malloc_trim") else None
+
+
+def reserve_less() -> None:
+    """Under ``ulimit -d``, which also counts memory that is never touched, shrink numpy's BLAS buffers (32 MB a thread;
+    torch has a BLAS of its own) and thread stacks. Call it before numpy is imported."""
+    if os.name == "posix" and usable_bytes() < math.inf:
+        os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+        threading.stack_size(STACK_BYTES)
 
 
 def usable_bytes() -> float:
