@@ -1,7 +1,11 @@
-"""The feature matrix of docs/choose.md, checked against what `shoal train` and `shoal host` accept."""
+"""The feature matrix of docs/choose.md, generated from what `shoal train` and `shoal host` accept.
+
+SHOAL_WRITE_DOCS=1 rewrites the page instead of comparing it.
+"""
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -11,14 +15,24 @@ import pytest
 
 from shoal import registry
 
-PAGE = (Path(__file__).parents[2] / "docs" / "choose.md").read_text(encoding="utf-8")
-SECTION = PAGE.partition("## What each command accepts\n")[2].partition("\n## ")[0]
-ROWS = re.findall(r"^\| .+ \| (`.+`) \| (yes|no) \| (yes|no) \|$", SECTION, re.MULTILINE)
-CELLS = [
-    pytest.param(command, settings.strip("`").split("` `"), answer == "yes", id=f"{command} {settings}")
-    for settings, *answers in ROWS
-    for command, answer in zip(("train", "host"), answers, strict=True)
-]
+PAGE = Path(__file__).parents[2] / "docs" / "choose.md"
+FEATURES = {
+    "data parallelism": ("plan.name=data-parallel",),
+    "LoRA": ("model.adapt.name=lora",),
+    "[offloading](memory.md)": ("memory.name=window",),
+    "[pipeline](pipelines.md)": ("plan.name=even",),
+    "pipeline with LoRA": ("plan.name=even", "model.adapt.name=lora"),
+    "pipeline with offloading": ("plan.name=even", "memory.name=window"),
+    "tensor parallelism": ("plan.name=megatron", "plan.tensor=2"),
+    "automatic [planning](planning.md)": ("plan.name=auto",),
+    "[pools](pipelines.md#pools-and-flows)": ("plan.name=pools", "mixing.name=all-reduce"),
+    "pools with DiLoCo": ("plan.name=pools", "mixing.name=diloco"),
+    "[expert parallelism](experts.md)": ("plan.name=experts",),
+    "experts with offloading": ("plan.name=experts", "memory.name=window"),
+    "`far-all-reduce`": ("mixing.name=far-all-reduce",),
+    "`hierarchical`": ("mixing.name=hierarchical", "mixing.topology=complete"),
+    "Gloo or NCCL collectives": ("run.collective=engine",),
+}
 MIXTURE = ["model.factory=shoal.models.mixture_gpt:MixtureGPT", "model.args.grid=[2, 2]"]
 Refusal = Callable[[str, Sequence[str]], str | None]
 
@@ -49,41 +63,46 @@ def refusal(shoal: Callable[..., Any], tiny_job: Path, tmp_path: Path, monkeypat
     return run
 
 
-def documented(kind: str) -> set[str]:
-    """The names that the page lists as the only ones of this kind that `shoal host` accepts."""
-    (names,) = re.findall(rf"^Of the \[?{kind}.*? accepts only (.+?)\.$", SECTION, re.MULTILINE | re.DOTALL)
-    return set(re.findall(r"`([\w-]+)`", names))
-
-
-def test_every_row_of_the_table_is_checked() -> None:
-    assert len(ROWS) == len(re.findall(r"^\| ", SECTION, re.MULTILINE)) - 1 > 0
-
-
-@pytest.mark.parametrize(("command", "settings", "accepted"), CELLS)
-def test_a_command_accepts_what_the_table_says(
-    refusal: Refusal, command: str, settings: list[str], accepted: bool
-) -> None:
-    error = refusal(command, settings)
-    if accepted:
-        assert error is None
+def check_page(pattern: str, generated: str) -> None:
+    page = PAGE.read_text(encoding="utf-8")
+    (written,) = re.findall(pattern, page, re.MULTILINE)
+    if os.environ.get("SHOAL_WRITE_DOCS"):
+        PAGE.write_text(page.replace(written, generated), encoding="utf-8")
     else:
-        assert error is not None and any(setting.partition("=")[0] in error for setting in settings), error
+        assert written == generated
 
 
-def test_host_accepts_exactly_the_listed_planners(refusal: Refusal) -> None:
+def listed(errors: dict[str, str | None], key: str) -> str:
+    """The names that were refused, each because of `key`."""
+    refused = {name: error for name, error in errors.items() if error is not None}
+    assert {name: error for name, error in refused.items() if key not in error} == {}
+    return ", ".join(f"`{name}`" for name in refused) or "none"
+
+
+def test_the_table_says_what_the_commands_accept(refusal: Refusal) -> None:
+    rows = ["| feature | settings | `shoal train` | `shoal host` |", "|---|---|---|---|"]
+    for feature, settings in FEATURES.items():
+        errors = [refusal(command, settings) for command in ("train", "host")]
+        assert all(any(s.partition("=")[0] in error for s in settings) for error in errors if error is not None), errors
+        cells = [feature, " ".join(f"`{s}`" for s in settings), *("yes" if error is None else "no" for error in errors)]
+        rows.append(f"| {' | '.join(cells)} |")
+    check_page(r"^\| feature \| settings .*\n(?:\|.*\n)*", "\n".join(rows) + "\n")
+
+
+def test_the_page_lists_the_planners_that_host_refuses(refusal: Refusal) -> None:
     required = {"manual": ['plan.devices=["a", "b"]']}
     errors = {
         name: refusal("host", [f"plan.name={name}", *required.get(name, [])]) for name in registry.names("planners")
     }
-    assert {name for name, error in errors.items() if error is None} == documented("planners")
-    assert {name: error for name, error in errors.items() if error is not None and "plan.name" not in error} == {}
+    start = "Planners that `shoal host` refuses: "
+    check_page(f"^{start}.*$", f"{start}{listed(errors, 'plan.name')}.")
 
 
-def test_host_accepts_exactly_the_listed_synchronisation_algorithms(refusal: Refusal) -> None:
+def test_the_page_lists_the_synchronisation_algorithms_that_host_refuses(refusal: Refusal) -> None:
     errors: dict[str, str | None] = {}
     for name in registry.names("mixing"):
         errors[name] = error = refusal("host", [f"mixing.name={name}"])
         if error is not None and "needs a topology" in error:
-            errors[name] = refusal("host", [f"mixing.name={name}", "mixing.topology=ring"])
-    assert {name for name, error in errors.items() if error is None} == documented("synchronisation")
-    assert {name: error for name, error in errors.items() if error is not None and "mixing.name" not in error} == {}
+            errors[name] = refusal("host", [f"mixing.name={name}", "mixing.topology=complete"])
+    start = "Synchronisation algorithms that `shoal host` refuses with the default optimizer: "
+    check_page(f"^{start}.*$", f"{start}{listed(errors, 'optimizer')}.")

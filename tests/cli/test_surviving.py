@@ -108,7 +108,8 @@ def test_a_pipeline_on_encrypted_links_has_the_bits_of_one_on_tcp(anna: Machine)
 
 
 @pytest.mark.parametrize(
-    ("override", "said"), [("run.collective=engine", "run.collective"), ("mixing.name=zero", "needs all its workers")]
+    ("override", "said"),
+    [("run.collective=engine", "run.collective"), ('plan={name="manual", devices=["a"]}', "names devices")],
 )
 def test_what_cannot_continue_is_refused(anna: Machine, shoal: Callable[..., Any], override: str, said: str) -> None:
     ran = shoal("train", anna.home / "job.toml", *CONTINUE, "--set", override, "--runs", anna.home / "runs")

@@ -93,9 +93,9 @@ def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "problem"),
     [
-        (["plan.name=even"], 'machines hold parts of the model, .*; write "data-parallel"'),
-        (["mixing.name=pipe-sgd"], "pipe-sgd cannot be built anew around the others"),
-        (["run.collective=engine"], 'knows only those who begin together, .*write "ring"'),
+        (['plan={name="manual", devices=["a"]}'], 'it names devices, .*write "op-fence"'),
+        (["plan.name=experts", "mixing.name=pipe-sgd"], "pipe-sgd cannot be built anew around the others"),
+        (["run.collective=engine"], 'cannot continue without a failed worker, .*write "ring"'),
         (
             ["mixing.name=gossip", 'mixing.topology={name="graph", edges=[[0, 1]]}'],
             "is made for a fixed number of workers",

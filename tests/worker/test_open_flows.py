@@ -10,7 +10,6 @@ from typing import Any, cast
 import pytest
 
 from shoal.cluster import Cluster
-from shoal.errors import UserError
 from shoal.flows import finding
 from shoal.job import Job
 from shoal.planners import planning
@@ -52,7 +51,7 @@ def train(make_job: Callable[..., Job]) -> Iterator[Callable[..., tuple[dict[Pee
 
         async def program(world: World) -> Outcome:
             tell = None if told is None else told[world.me].append
-            return await work(world, longer, plan, tell=tell or (lambda _: None))
+            return await work(world, longer, plan, tell=tell or (lambda _: None), cluster=cluster)
 
         cluster, more = crowd(FOUNDERS + 2), {"network_seed": seed, "seed": job.run.seed, "threads": 1}
         simulation = Simulation(cluster, faults=faults, open=True, **cast(Any, more | settings))
@@ -102,9 +101,9 @@ def test_two_halves_find_each_other_again(train: Callable[..., tuple[dict[Peer, 
         assert steps == sorted({*steps}) and steps[-1] == 9
 
 
-def test_nobody_can_go_on_without_a_stage(
+def test_without_checkpoints_the_loss_of_a_whole_pool_repeats_the_run(
     train: Callable[..., tuple[dict[Peer, Outcome], float]], undisturbed: tuple[float, float]
 ) -> None:
-    half = undisturbed[1] / 2
-    with pytest.raises(UserError, match=r"nobody is left who holds the part .*; go on from a checkpoint with --resume"):
-        train(Crash("p0001", at=half), Crash("p0004", at=half))
+    loss, seconds = undisturbed
+    outcomes, _ = train(Crash("p0001", at=seconds / 2), Crash("p0004", at=seconds / 2))
+    assert [outcome.eval_loss for outcome in outcomes.values()] == pytest.approx([loss] * (FOUNDERS - 2), abs=1e-9)

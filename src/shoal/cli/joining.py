@@ -20,9 +20,10 @@ from shoal.cli.options import JobFile, Overrides, all_overrides, read
 from shoal.cli.training import AsJson, Recipe, Runs, Steps
 from shoal.cli.waiting import PLANNING, starting, waiting
 from shoal.errors import UserError
-from shoal.units import seconds
+from shoal.units import byte_count, seconds
 
 if TYPE_CHECKING:
+    from shoal.launch.resources import Resources
     from shoal.peering.invitation import Invitation
 
 HOST_EXAMPLES = """\
@@ -74,6 +75,18 @@ Address = Annotated[
 Here = Annotated[
     int | None, typer.Option("--workers", min=1, help="On this machine (default: one for each GPU, or 1).")
 ]
+Memory = Annotated[
+    str | None,
+    typer.Option(
+        "--memory", metavar="SIZE", help='For each worker on this machine: "6 GB" (default: all of its device).'
+    ),
+]
+Threads = Annotated[
+    int | None, typer.Option("--threads", min=1, help="For each worker (default: its share of the cores).")
+]
+Device = Annotated[
+    str | None, typer.Option("--device", help='"cpu", "cuda" or "cuda:1" (default: all GPUs, else the CPU).')
+]
 Json = Annotated[bool, typer.Option("--json", help="One JSON object.")]
 OpenRun = Annotated[
     Path | None,
@@ -103,6 +116,9 @@ def host(
     overrides: Overrides = None,
     recipe: Recipe = None,
     workers: Here = None,
+    memory: Memory = None,
+    threads: Threads = None,
+    device: Device = None,
     name: Name = None,
     port: Port = None,
     address: Address = None,
@@ -119,6 +135,8 @@ def host(
     once.
     """
     lasting = read("--invite-for", invite_for, seconds)
+    memory_bytes = None if memory is None else read("--memory", memory, byte_count)
+    _use_only(device)
     from shoal.launch.forkserver import ForkServer, modules_for
 
     server = ForkServer.start(starting(silent=as_json), modules_for(job, overrides))
@@ -142,6 +160,7 @@ def host(
             resume=resume,
             relay=Invitation.find(" ".join(words)) if words else None,
             reach=Reach(port=port, address=address, relays=tuple(urls)),
+            resources=_resources(memory_bytes, threads, device),
         )
     typed = ["shoal", "host", str(job), *(word for text in overrides or () for word in ("--set", text))]
     typed += ["--recipe", str(recipe)] * (recipe is not None) + ["--runs", str(runs)] * (runs != Path("runs"))
@@ -159,6 +178,9 @@ def join(
         typer.Option("--allow", metavar="NAME", help="Let the run use this code or path of yours; repeatable."),
     ] = None,
     workers: Here = None,
+    memory: Memory = None,
+    threads: Threads = None,
+    device: Device = None,
     name: Name = None,
     port: Port = None,
     address: Address = None,
@@ -173,6 +195,8 @@ def join(
     from shoal.launch.forkserver import ForkServer
     from shoal.peering.invitation import Invitation
 
+    memory_bytes = None if memory is None else read("--memory", memory, byte_count)
+    _use_only(device)
     if invitation and os.path.isdir(invitation[0]):  # an invitation is longer than a Path may be
         found = Path(invitation[0])
     else:
@@ -186,6 +210,7 @@ def join(
     from shoal.worker import RunFolder
 
     reach, home, allowed = Reach(port=port, address=address), Path.cwd(), allow or ()
+    resources = _resources(memory_bytes, threads, device)
     with waiting("looking for a member of the run", silent=as_json) as tell:
 
         def progress(done: int, of: int, what: str) -> None:
@@ -194,14 +219,47 @@ def join(
         if isinstance(found, Path):
             folder = RunFolder(found)
             prepared = come_back(
-                folder, label=name, workers=workers, reach=reach, home=home, allowed=allowed, progress=progress
-            ) or go_on_alone(folder, label=name, workers=workers, reach=reach)
+                folder,
+                label=name,
+                workers=workers,
+                reach=reach,
+                home=home,
+                allowed=allowed,
+                progress=progress,
+                resources=resources,
+            ) or go_on_alone(folder, label=name, workers=workers, reach=reach, resources=resources)
         else:
             label = name or this_machine()
-            brought = bring(found, label=label, home=home, allowed=allowed, progress=progress, workers=workers)
-            prepared = move_in(brought, label=label, workers=workers, runs=runs, reach=reach)
+            brought = bring(
+                found, label=label, home=home, allowed=allowed, progress=progress, workers=workers, resources=resources
+            )
+            prepared = move_in(brought, label=label, workers=workers, runs=runs, reach=reach, resources=resources)
     shown = running.Shown(world="joined", command="shoal join", as_json=as_json)
     raise typer.Exit(opening.in_open_run(prepared, shown, server=server))
+
+
+def _use_only(device: str | None) -> None:
+    """Hide the other GPUs from this process and its workers, before torch is loaded."""
+    if device is None or device == "cuda":
+        return
+    if not (found := re.fullmatch(r"cpu|cuda:(\d{1,3})", device)):
+        raise UserError("no such device", key="--device", value=device, mend='write "cpu", "cuda" or "cuda:1"')
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if found[1] is None or visible is None:
+        os.environ["CUDA_VISIBLE_DEVICES"] = found[1] or ""
+    else:
+        os.environ["CUDA_VISIBLE_DEVICES"] = "".join(visible.split(",")[int(found[1]) :][:1])
+
+
+def _resources(memory_bytes: float | None, threads: int | None, device: str | None) -> Resources:
+    from shoal.launch.devices import gpus
+    from shoal.launch.resources import Resources
+
+    if device not in (None, "cpu") and not gpus():
+        raise UserError("this machine has no such GPU", key="--device", value=device, mend='write "cpu"')
+    if memory_bytes is not None and memory_bytes <= 0:
+        raise UserError("a worker needs memory", key="--memory", value=memory_bytes, mend='write "4 GB"')
+    return Resources(memory_bytes=memory_bytes, threads=threads)
 
 
 def leave(run: OpenRun = None) -> None:

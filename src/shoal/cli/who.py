@@ -19,7 +19,9 @@ def peer_lines(views: Sequence[View]) -> list[str]:
     rows = [("peer", "doing", "speed", "away", "sent to it", "received")]
     rows += [(view.me, _doing(view.doing), _speed(view.doing), "here", "", "") for view in views]
     rows += [_row(others[peer]) for peer in sorted(others, key=lambda peer: (others[peer].part != "member", peer))]
-    return aligned(rows)
+    said = {view.me: view.doing for view in views} | {peer: seen.doing for peer, seen in others.items()}
+    layers = [re.sub(r"[^\w.,* -]", "", str(said.get(row[0], {}).get("holds", "")))[:100] for row in rows[1:]]
+    return aligned([(*row, held) for row, held in zip(rows, ["layers", *layers], strict=True)] if any(layers) else rows)
 
 
 def peer_called(word: str, there: Collection[str]) -> str:

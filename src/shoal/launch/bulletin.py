@@ -45,9 +45,13 @@ class Doing:
         self._spent: Spent | None = None
         self._spent_at = -math.inf
         self._step: int | None = None
+        self._holds = self._idle = ""  # in a pooled run: its layers, or why it has none
         self._done: list[tuple[float, float]] = []  # when steps ended, and how many tokens they had
 
     def __call__(self, event: Event) -> None:
+        if event.kind in ("epoch", "waiting"):
+            self._holds = event.fields.get("layers", "")
+            self._idle = "waiting" if event.kind == "waiting" else "" if self._holds else "spare"
         if event.kind == "step":
             self._step = event.fields["step"] + 1
             self._done.append((event.at, float(event.fields.get("weight") or 0.0)))
@@ -56,8 +60,9 @@ class Doing:
 
     def told(self) -> dict[str, Any]:
         """Ready for JSON."""
-        if self._step is None:
-            return {"doing": JOINING}
+        holds = {"holds": self._holds} if self._holds else {}
+        if self._idle or self._step is None:
+            return {"doing": self._idle or JOINING, **holds}
         doing = "training" if self._step < self._steps else "done"
         (first, _), (last, _) = self._done[0], self._done[-1]
         tokens = sum(weight for _, weight in self._done[1:])
@@ -66,7 +71,7 @@ class Doing:
             self._spent_at = last
             self._spent = spent(_since(first, self.trace.spans), (first, last), len(self._done) - 1)
         spends = {"spent": self._spent.told()} if self._spent is not None else {}
-        return {"doing": doing, "step": self._step, "steps": self._steps, **speed, **spends}
+        return {"doing": doing, "step": self._step, "steps": self._steps, **holds, **speed, **spends}
 
 
 def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:

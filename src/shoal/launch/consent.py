@@ -50,6 +50,11 @@ def check(job: Job, allowed: Collection[str], folder: Path) -> None:
     _refuse(named, allowed, folder)
 
 
+def named_in(job: Job) -> set[str]:
+    """What `job` names outside Shoal."""
+    return {name for name, _ in _names(job.model_dump(mode="json", exclude={"folder", "cluster"}))}
+
+
 def check_plan(plan: Plan, allowed: Collection[str], folder: Path) -> None:
     """A plan names strategies, too, and need not keep to its job. As `check`."""
     named = {

@@ -9,18 +9,15 @@ from dataclasses import replace
 from pathlib import Path
 
 from shoal import job as jobs
-from shoal import registry
-from shoal.cluster import Cluster
 from shoal.errors import Notice
-from shoal.job import Job
 from shoal.launch.guest import register, relays_of
 from shoal.launch.joining import come_back, label_of, names_here
 from shoal.launch.luggage import pack
 from shoal.launch.network import Network, refuse_twice
 from shoal.launch.prepare import Prepared, prepare, saved
 from shoal.launch.reach import Reach
+from shoal.launch.resources import Resources
 from shoal.peering.invitation import Charter, Invitation
-from shoal.planners import sync
 
 
 def begin(
@@ -33,6 +30,7 @@ def begin(
     resume: bool = False,
     relay: Invitation | None = None,
     reach: Reach = Reach(),  # noqa: B008 - it is frozen
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Prepared:
     """Prepare an open run that begins with the workers of this machine, and what newcomers are given of it.
 
@@ -54,7 +52,7 @@ def begin(
     contacts = [register(relay, charter, label_of(names[0]), stored.now if stored else time.time)] if relay else []
     if before is not None and stored is not None:
         stored.know(contacts)
-        if back := come_back(before, label=label, workers=workers, reach=reach, home=job.base):
+        if back := come_back(before, label=label, workers=workers, reach=reach, home=job.base, resources=resources):
             said = f"the run is in progress elsewhere: joining it, with its settings ({back.job.run.steps:,} steps)"
             warnings.warn(said, Notice, stacklevel=2)
             return back
@@ -67,7 +65,7 @@ def begin(
         runs=runs,
         resume=resume,
         world="open",
-        settle=_for_far_machines,
+        resources=resources,
     )
     network = Network(prepared.folder.root).make(charter)
     pack(prepared, network.root)
@@ -75,23 +73,3 @@ def begin(
     network.start(joined=False)
     replace(reach, relays=reach.relays or relays_of(network.contacts())).note(network.reach)
     return prepared
-
-
-def _for_far_machines(job: Job, cluster: Cluster) -> Job:
-    """`job`, checked.
-
-    Raises:
-        UserError: its workers cannot come and go.
-    """
-    if not getattr(registry.load("planners", job.plan.name), "whole", False):
-        problem = "its machines hold parts of the model, and none of them could leave"
-        raise job.error("plan.name", problem, mend='write "data-parallel"')
-    if job.run.collective != "ring":
-        raise job.error("run.collective", "it knows only those who begin together", mend='write "ring"')
-    for part in job.by_mixing:
-        topology, options = registry.split(part.mixing.topology or "")
-        if topology == "graph" or "links" in options:
-            mend = 'write one that fits any number, such as "one-peer-exponential"'
-            raise part.error("mixing.topology", "it is made for a fixed number of workers", mend=mend)
-    sync.check_open(job)
-    return job

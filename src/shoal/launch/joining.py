@@ -24,13 +24,15 @@ from shoal.launch.fitting import fitted
 from shoal.launch.guest import Brought, Guest, UnreachableError, relays_of
 from shoal.launch.luggage import Progress, Taken, keep, shelf
 from shoal.launch.network import Network, refuse_twice
-from shoal.launch.prepare import Prepared, here, read, texts, with_threads, write
+from shoal.launch.prepare import Prepared, here, offered, read, texts, with_threads, write
 from shoal.launch.reach import Reach
+from shoal.launch.resources import Resources
 from shoal.launch.seats import numbered, on_this_machine
 from shoal.peering.invitation import Charter, Invitation
 from shoal.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.plan import Plan
 from shoal.worker import RunFolder
+from shoal.worker.pooling import is_pooled
 from shoal.worker.saving import refuse_to_resume
 
 RETURN_S = 6.0
@@ -69,22 +71,31 @@ def bring(
     allowed: Collection[str],
     progress: Progress,
     workers: int | None = None,
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Brought:
     """Be a guest, and take over what there is. Arguments and errors as of `Guest` and its `take`."""
 
     async def go() -> Brought:
         async with Guest(invitation, label) as guest:
-            fit = partial(fitted, cluster=here(names_here(guest.charter, label, workers)))
+            fit = partial(fitted, cluster=resources.cluster(here(names_here(guest.charter, label, workers))))
             return await guest.take(home, allowed, progress, fit=fit)
 
     refuse_twice(invitation.admits.run)
     return asyncio.run(go())
 
 
-def move_in(brought: Brought, *, label: str, workers: int | None, runs: Path, reach: Reach) -> Prepared:
+def move_in(
+    brought: Brought,
+    *,
+    label: str,
+    workers: int | None,
+    runs: Path,
+    reach: Reach,
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+) -> Prepared:
     """Lay out the run's folder on this machine, for workers that join the others."""
     taken, names = brought.taken, names_here(brought.charter, label, workers)
-    prepared = _seated(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names)
+    prepared = _seated(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
     write(prepared.folder, texts(prepared))
     network = Network(prepared.folder.root).make(brought.charter)
     keep(network.root, taken.luggage, taken.held, taken.downloaded_bytes)
@@ -102,6 +113,7 @@ def come_back(
     label: str | None = None,
     workers: int | None = None,
     reach: Reach = Reach(),  # noqa: B008 - it is frozen
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
     home: Path,
     allowed: Collection[str] = (),
     progress: Progress = lambda done, of, what: None,
@@ -124,7 +136,8 @@ def come_back(
             same = await guest.catalogue() == shelf(network.root)[1]
             network.know(guest.contacts)
             network.note_clock(guest.clock_offset)
-            return None if same else await guest.take(home, allowed, progress, fit=partial(fitted, cluster=here(names)))
+            fit = partial(fitted, cluster=resources.cluster(here(names)))
+            return None if same else await guest.take(home, allowed, progress, fit=fit)
 
     if not contacts:
         return None
@@ -134,15 +147,24 @@ def come_back(
         return None
     stored = read(folder)
     if brought is None:
-        return _reopened(_seated(stored.job, stored.plan, folder, names), reach)
+        return _reopened(_seated(stored.job, stored.plan, folder, names, resources), reach)
     if (job := _updated(stored, brought.taken)) is None:
         brought, runs = replace(brought, came_with=network.came_with), folder.root.resolve().parents[1]
-        return move_in(brought, label=label_of(names[0]), workers=len(names), runs=runs, reach=reach)
+        return move_in(
+            brought, label=label_of(names[0]), workers=len(names), runs=runs, reach=reach, resources=resources
+        )
     keep(network.root, brought.taken.luggage, brought.taken.held, brought.taken.downloaded_bytes)
-    return _reopened(_seated(job, brought.taken.plan, folder, names), reach)
+    return _reopened(_seated(job, brought.taken.plan, folder, names, resources), reach)
 
 
-def go_on_alone(folder: RunFolder, *, label: str | None, workers: int | None, reach: Reach) -> Prepared:
+def go_on_alone(
+    folder: RunFolder,
+    *,
+    label: str | None,
+    workers: int | None,
+    reach: Reach,
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+) -> Prepared:
     """Prepare to go on from the newest checkpoint in `folder`. The workers keep seeking the members that they knew.
 
     Raises:
@@ -150,7 +172,7 @@ def go_on_alone(folder: RunFolder, *, label: str | None, workers: int | None, re
     """
     stored, names = read(folder), names_here(Network(folder.root).charter, label, workers, folder)
     refuse_to_resume(folder.checkpoints, stored.job)
-    return _reopened(replace(_seated(stored.job, stored.plan, folder, names), joined=False), reach)
+    return _reopened(replace(_seated(stored.job, stored.plan, folder, names, resources), joined=False), reach)
 
 
 def _updated(stored: Prepared, taken: Taken) -> Job | None:
@@ -165,10 +187,13 @@ def _updated(stored: Prepared, taken: Taken) -> Job | None:
     return None
 
 
-def _seated(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...]) -> Prepared:
-    seats, cluster = on_this_machine(len(names)), here(names)
+def _seated(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
+    if resources.memory_bytes is None and is_pooled(job) and folder.cluster.is_file():  # as much as last time
+        resources = replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
+    seats, cluster = on_this_machine(len(names)), resources.cluster(here(names))
+    cluster = offered(job, cluster, resources) if is_pooled(job) else cluster
     return Prepared(
-        job=with_threads(job, seats),
+        job=with_threads(resources.job(job), seats),
         cluster=cluster,
         plan=plan,
         folder=folder,

@@ -21,13 +21,14 @@ from shoal.files import write_whole
 from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
 from shoal.launch import heap
-from shoal.launch.defaults import open_defaults
+from shoal.launch.defaults import ample_pool, open_defaults, whole_or_pooled
 from shoal.launch.devices import check_devices
 from shoal.launch.network import Network
 from shoal.launch.precision import with_precision
+from shoal.launch.resources import Resources
 from shoal.launch.seats import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.plan import Plan
-from shoal.planners import planning
+from shoal.planners import planning, sync
 from shoal.state.checkpoint import committed
 from shoal.text import size
 from shoal.worker import RunFolder
@@ -82,6 +83,7 @@ def prepare(
     used: Callable[[Path], int] = lambda folder: 0,
     seats: Sequence[Seat] | None = None,
     names: Sequence[str] = (),
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
     judge: planning.Judge | None = None,
     settle: Callable[[Job, Cluster], Job] = lambda job, cluster: job,
     weights: bool = True,
@@ -101,6 +103,7 @@ def prepare(
         used: the highest number that a run in a folder has on any machine, where not all share this one's.
         seats: of the processes, where somebody else has started them; each is one device of the cluster.
         names: of the workers on this machine, where others come and go; then no cluster file counts.
+        resources: of each of those.
         judge: predicts plans by the virtual world, to choose between the planner's last few.
         settle: chooses what the job leaves open (``mixing.name = "auto"``).
         weights: the run computes values, so the weights of a model on the Hub are downloaded now.
@@ -125,14 +128,26 @@ def prepare(
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
         gpus = _gpus(cluster, taken, ours=not (seats or names) and _file(asked, cluster_file) is not None)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
-    job = with_threads(asked, taken)
+    job = with_threads(resources.job(asked), taken)
+    if world == "open":
+        cluster = offered(job, cluster, resources)
     if world in ("processes", "lab"):  # the devices of a simulation, and of those who will join, are unknown
         job = with_precision(job, cluster, taken)
         cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
-    job = settle(open_defaults(job) if elastic else job, cluster)
-    if job.run.on_failure == "continue" and world != "open":
-        _check_survivable(job)
-    fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
+
+    def fit(job: Job) -> planning.Fitted:
+        job = settle(open_defaults(job) if elastic else job, cluster)
+        if job.run.on_failure == "continue" or world == "open":
+            _check_survivable(job)
+        nominal = world == "open" and is_pooled(job)
+        devices = ample_pool(job) if nominal else cluster
+        return located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
+
+    if world == "open":
+        stored = saved(runs, _run_name(job, world)) if resume else None
+        fitted = whole_or_pooled(job, fit, stored=stored and _last_job(stored))
+    else:
+        fitted = fit(job)
     job, plan = fitted.job, fitted.plan
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)
@@ -181,9 +196,10 @@ def _check_survivable(job: Job) -> None:
         if topology in ("graph", "fmmd") or "links" in options:
             mend = 'write one that fits any number, such as "one-peer-exponential"'
             raise part.error("mixing.topology", "it is made for a fixed number of workers", mend=mend)
-    if is_pooled(job):
-        mend = 'write "stop", or plan.name = "data-parallel" and a mixing such as "all-reduce"'
-        raise job.error("run.on_failure", "this planner or mixing needs all its workers", mend=mend)
+    if job.plan.name == "manual":
+        raise job.error("plan.name", "it names devices, which may fail", mend='write "op-fence"')
+    if job.plan.name == "experts":
+        sync.check_open(job)
 
 
 def load(
@@ -285,6 +301,12 @@ def here(names: Sequence[str]) -> Cluster:
     """Workers of this machine, called by these names."""
     found = cluster_for(on_this_machine(len(names)))
     return replace(found, devices=tuple(replace(d, name=name) for d, name in zip(found.devices, names, strict=True)))
+
+
+def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
+    """This machine's `cluster` with the memory that its user and its limits allow."""
+    cluster = resources.cluster(cluster)
+    return cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
 
 
 def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:

@@ -16,13 +16,15 @@ import torch
 
 from shoal.cluster import Cluster
 from shoal.errors import Notice, UserError
-from shoal.launch import heap
+from shoal.launch import consent, heap
 from shoal.launch.held import Held
 from shoal.launch.logs import EventLog, span_file
 from shoal.launch.prepare import Prepared
+from shoal.launch.resources import with_speed
 from shoal.plan import Plan
 from shoal.trace import Event, Trace
 from shoal.worker import Outcome, Report, work
+from shoal.worker.pooling import is_pooled
 from shoal.world import Link, World
 from shoal.worlds.process import run_open, run_process
 from shoal.worlds.rendezvous import Coordinator
@@ -61,6 +63,13 @@ def run_session(
     member = None if isinstance(through, Coordinator) else through
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
+    pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
+    if pooled and member is not None:
+        cluster = with_speed(cluster, peer, device, job.run.threads or 1)
+
+    def check_plan(theirs: Plan) -> None:
+        consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
+
     async def program(world: World) -> Outcome:
         return await work(
             world,
@@ -70,10 +79,13 @@ def run_session(
             resume=prepared.resume,
             tell=tell,
             should_stop=lambda: should_stop() or bool(member and member.turned_away),
+            cluster=cluster,
+            check_plan=check_plan,
             weights=member and member.weights(world),
         )
 
-    with logged(prepared, peer, session, device, member and member.doing) as trace, within_plan(plan, peer, device):
+    budget = heap.within(mine.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)
+    with logged(prepared, peer, session, device, member and member.doing) as trace, budget:
         if isinstance(through, Coordinator):
             return run_process(
                 program,

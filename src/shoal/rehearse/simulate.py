@@ -87,7 +87,9 @@ def rehearse(
                 tell(report)
 
         try:
-            outcome = await work(world, job, plan, folder=folder, resume=resume, tell=say, should_stop=should_stop)
+            outcome = await work(
+                world, job, plan, folder=folder, resume=resume, tell=say, should_stop=should_stop, cluster=cluster
+            )
             ended += 1
             return outcome
         except Exception as error:

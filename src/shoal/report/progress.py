@@ -57,6 +57,8 @@ class Progress:
     """Both of a pretrained model, before the first step."""
     prompt: str = ""
     started: float | None = None
+    waiting: str = ""
+    """Why this member of a pooled run does not train at the moment."""
     again: int = 0
     """Samples that were lost with a worker, and drawn again."""
     twice: int = 0
@@ -92,6 +94,11 @@ class Progress:
                 self.step, self.seconds = fields["step"], fields["seconds"]
             case "members":
                 self.peers, self.again, self.twice = tuple(fields["peers"]), fields["again"], fields["twice"]
+            case "plan":
+                self.started, self.waiting = self.started or self.clock(), ""
+                self.steps, self.step = fields["steps"], fields["step"]
+            case "waiting":
+                self.steps, self.waiting = fields["steps"], fields["text"]
             case "refused":
                 self.refused.setdefault(fields["source"], fields["by"])
             case "stopping" | "compression" | "drifting" | "untrained" | "note" | "unsaved":
@@ -100,6 +107,8 @@ class Progress:
     @property
     def activity(self) -> str:
         """What the workers are doing, as far as their reports tell."""
+        if self.waiting:
+            return self.waiting
         if self.started is None:
             return "starting the workers and loading the model"
         if self.step >= self.steps:
@@ -242,6 +251,13 @@ def _line(report: Report, p: Progress) -> str:
             return ""
         case "compression" | "drifting" | "untrained" | "note" | "unsaved" | "refused":
             return f"step {fields['step']}/{p.steps}  {fields['text']}"
+        case "waiting":
+            return fields["text"]
+        case "plan":
+            back = f", {fields['rolled_back']} steps are repeated" if fields["rolled_back"] else ""
+            held = [f"  {peer}  {layers}" for peer, layers in fields["layers"].items()]
+            held += [f"  {peer}  spare" for peer in fields["spares"]]
+            return "\n".join([f"step {fields['step']}/{p.steps}  plan {fields['epoch']}{back}", *held])
         case "checkpoint":
             return f"step {fields['step']}/{p.steps}  checkpoint {fields['path']}"
         case "stopping":

@@ -80,6 +80,40 @@ def step_folder(folder: Path, step: int) -> Path:
     return folder / f"step-{step:08d}"
 
 
+def shard_name(peer: Peer) -> str:
+    return f"{quote(peer, safe='')}.safetensors"
+
+
+class Copy:
+    """Another peer's shard, written piece by piece into `folder`. It gets its name when it is complete and verified."""
+
+    def __init__(self, folder: Path, info: ShardInfo) -> None:
+        self._file, self._info, self._digest, self._nbytes = folder / info.file, info, hashlib.sha256(), 0
+
+    def append(self, piece: Tensor) -> None:
+        """Raises:
+        OSError: it cannot be written.
+        DamagedError: the shard has another digest.
+        """
+        aside, raw = self._file.with_name(f".{self._file.name}.part"), piece.cpu().numpy().data
+        aside.parent.mkdir(parents=True, exist_ok=True)
+        with aside.open("ab" if self._nbytes else "wb") as content:
+            self._nbytes += content.write(raw)
+        self._digest.update(raw)
+        if self._nbytes >= self._info.nbytes:
+            if self._digest.hexdigest() != self._info.sha256:
+                raise DamagedError(f"shard {self._info.file} has another digest")
+            sync(aside)
+            aside.replace(self._file)
+
+
+def scalars_in(file: Path) -> dict[str, Scalar]:
+    """Those of a verified shard, without mapping its tensors."""
+    with file.open("rb") as content:
+        header = content.read(int.from_bytes(content.read(8), "little"))
+    return json.loads(json.loads(header)["__metadata__"]["scalars"])
+
+
 def write_shard(
     folder: Path,
     step: int,
@@ -101,7 +135,7 @@ def write_shard(
     path.mkdir(parents=True, exist_ok=True)
     sync(folder)
     (path / MANIFEST).unlink(missing_ok=True)
-    name = f"{quote(peer, safe='')}.safetensors"
+    name = shard_name(peer)
     texts = {"scalars": json.dumps(dict(scalars)), "meta": json.dumps(dict(meta)), "step": str(step), "peer": peer}
     with writing(path / name, durable=True) as aside:
         try:

@@ -55,7 +55,7 @@ def merged(
             unlike shapes of it.
     """
     shards = ((peer, checkpoint.read_shard(found, peer)) for peer in sorted(found.shards if peers is None else peers))
-    return _combined(found, shards, names, fields)
+    return _combined(str(found.path), shards, names, fields)
 
 
 def model_placeholders(found: Found, peers: Collection[Peer]) -> dict[str, nn.Parameter]:
@@ -67,7 +67,7 @@ def model_placeholders(found: Found, peers: Collection[Peer]) -> dict[str, nn.Pa
     stored: dict[str, dict[Peer, dict[str, Stored]]] = {}
     for peer in sorted(peers):
         for key, tensor in weight_files.index(checkpoint.shard_file(found, peer)).items():
-            if _wanted(key, None, (snapshot.MODEL,)):
+            if is_wanted(key, None, (snapshot.MODEL,)):
                 stored.setdefault(slices.whole(key), {}).setdefault(peer, {})[key] = tensor
 
     def combine(key: str, read: Callable[[Stored], Tensor]) -> Tensor | None:
@@ -75,7 +75,7 @@ def model_placeholders(found: Found, peers: Collection[Peer]) -> dict[str, nn.Pa
             (peer, Shard(tensors={name: read(tensor) for name, tensor in held.items()}, scalars={}, meta={}))
             for peer, held in stored[key].items()
         )
-        return _combined(found, shards, None, (snapshot.MODEL,))[0].get(key)
+        return _combined(str(found.path), shards, None, (snapshot.MODEL,))[0].get(key)
 
     result = {}
     for key, held in stored.items():
@@ -87,8 +87,19 @@ def model_placeholders(found: Found, peers: Collection[Peer]) -> dict[str, nn.Pa
     return result
 
 
+def combined(pieces: Iterable[Mapping[str, Tensor | Scalar]], names: Collection[str]) -> dict[str, Tensor | Scalar]:
+    """As `merged`, of what several shards have of `names`."""
+
+    def shard(piece: Mapping[str, Tensor | Scalar]) -> Shard:
+        tensors = {key: value.cpu() for key, value in piece.items() if isinstance(value, Tensor)}
+        return Shard(tensors=tensors, scalars={k: v for k, v in piece.items() if not isinstance(v, Tensor)}, meta={})
+
+    tensors, scalars = _combined(None, (("a member", shard(piece)) for piece in pieces), names, KEPT)
+    return {**tensors, **scalars}
+
+
 def _combined(
-    found: Found, shards: Iterable[tuple[Peer, Shard]], names: Collection[str] | None, fields: Collection[str]
+    where: str | None, shards: Iterable[tuple[Peer, Shard]], names: Collection[str] | None, fields: Collection[str]
 ) -> tuple[dict[str, Tensor], dict[str, Scalar]]:
     wanted = None if names is None else {*names, *map(slices.whole, names)}
     means: dict[str, Tensor] = {}
@@ -97,7 +108,7 @@ def _combined(
     scalars: dict[str, Scalar] = {}
     for peer, shard in shards:
         for key, tensor in shard.tensors.items():
-            if not _wanted(key, wanted, fields):
+            if not is_wanted(key, wanted, fields):
                 continue
             counts[key] += 1
             first = means.setdefault(key, tensor)
@@ -107,7 +118,7 @@ def _combined(
                 raise UserError(
                     f"checkpoint: {key.partition('/')[2]} is {tuple(tensor.shape)} at {peer} and {tuple(first.shape)} "
                     "at others: there is no mean of them",
-                    file=str(found.path),
+                    file=where,
                     mend="go on with the devices that wrote it",
                 )
             role = role_of(tensor)
@@ -116,7 +127,7 @@ def _combined(
             elif role is Role.LARGEST:
                 means[key] = torch.maximum(first, tensor)
         for key, number in shard.scalars.items():
-            if _wanted(key, wanted, fields):
+            if is_wanted(key, wanted, fields):
                 scalars[key] = max(number, scalars.get(key, number))
     for key, total in apart.items():
         means[key] = (_wide(means[key]) + total / counts[key]).to(means[key].dtype)
@@ -124,7 +135,7 @@ def _combined(
     for name in sorted(names or ()):
         if f"{snapshot.MODEL}/{name}" not in means:
             mend = "resume with the model that was saved"
-            raise UserError(f"checkpoint: nobody has written {name}", file=str(found.path), mend=mend)
+            raise UserError(f"checkpoint: nobody has written {name}", file=where, mend=mend)
     return means, scalars
 
 
@@ -159,6 +170,6 @@ def _wide(tensor: Tensor) -> Tensor:
     return tensor.to(torch.complex128 if tensor.is_complex() else torch.float64)
 
 
-def _wanted(key: str, names: Collection[str] | None, fields: Collection[str]) -> bool:
+def is_wanted(key: str, names: Collection[str] | None, fields: Collection[str]) -> bool:
     field, _, name = key.partition("/")
     return (names is None or slices.whole(name) in names) and field.partition(".")[0] in fields

@@ -152,8 +152,8 @@ def take(block: Block, state: State, common: Sequence[str], *, goes_on: bool) ->
 
 
 def take_buffers(model: nn.Module, state: State) -> None:
-    """The buffers of `model` become what `buffers` gave."""
-    mine = dict(model.named_buffers())
+    """The buffers of `model` become what `buffers` gave; so do frozen parameters that `state` has."""
+    mine = {**{name: p.detach() for name, p in model.named_parameters()}, **dict(model.named_buffers())}
     for key, value in state.items():
         name = key.partition("/")[2]
         if name not in mine or not isinstance(value, Tensor):

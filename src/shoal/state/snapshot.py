@@ -31,9 +31,7 @@ def capture(model: nn.Module, blocks: Sequence[Block]) -> tuple[dict[str, Tensor
     Raises:
         UserError: the model has extra state, or a kind of tensor, that a checkpoint cannot hold.
     """
-    tensors: dict[str, Tensor] = {
-        f"{MODEL}/{name}": tensor.detach() for name, tensor in _outside(model, blocks).items()
-    }
+    tensors: dict[str, Tensor] = {f"{MODEL}/{name}": tensor.detach() for name, tensor in outside(model, blocks).items()}
     scalars: dict[str, int | float] = {}
     for block in blocks:
         for name, fields in block.state().items():
@@ -54,11 +52,11 @@ def restore(
     Raises:
         UserError: it is of another model: the first name, shape or dtype that differs; or a key that nobody reads.
     """
-    outside = _outside(model, blocks)
+    others = outside(model, blocks)
     inside = {slice_key(piece) for block in blocks for piece in block.spec.slices}
     held = {name: kept[MODEL] for block in blocks for name, kept in block.state().items()}
     grown = {name: tensors[f"{MODEL}/{name}"] for name in _empty(model) if f"{MODEL}/{name}" in tensors}
-    mine = {**outside, **{name: value for name, value in held.items() if isinstance(value, Tensor)}}
+    mine = {**others, **{name: value for name, value in held.items() if isinstance(value, Tensor)}}
     _check_model({**mine, **grown}, tensors)
     fields: dict[str, dict[str, Value]] = {name: {} for name in inside}
     for key, value in (*tensors.items(), *scalars.items()):
@@ -68,7 +66,7 @@ def restore(
         elif field != MODEL:
             raise UserError("checkpoint: nobody reads this key", value=key, mend="resume with the job that was saved")
     with torch.no_grad():
-        for name, tensor in outside.items():
+        for name, tensor in others.items():
             if name not in grown:
                 fill(tensor, tensors[f"{MODEL}/{name}"])
         for name, value in grown.items():
@@ -88,7 +86,7 @@ def _empty(model: nn.Module) -> list[str]:
     ]
 
 
-def _outside(model: nn.Module, blocks: Sequence[Block]) -> dict[str, Tensor]:
+def outside(model: nn.Module, blocks: Sequence[Block]) -> dict[str, Tensor]:
     """Parameters in no block (frozen ones, but for given ones) and persistent buffers, each under its first name."""
     inside = {piece.name for block in blocks for piece in block.spec.slices}
     kept = model.state_dict(keep_vars=True)

@@ -74,6 +74,7 @@ class Epoch:
         world: its peers are those of `plan`; spares are not among them.
         begins: the first step that this worker computes; the others do the earlier ones without it.
         owes, owes_checkpoint: a failure interrupted the work after the last step, or a checkpoint.
+        saves_last: write the last checkpoint even if this worker has done no step.
         baseline: evaluate the pretrained model before the first step.
         note: told to the user when the epoch begins.
         fields: added to the report that announces the epoch.
@@ -86,5 +87,6 @@ class Epoch:
     owes: bool = False
     owes_checkpoint: bool = False
     baseline: bool = False
+    saves_last: bool = False
     note: str = ""
     fields: Mapping[str, Any] = field(default_factory=dict[str, Any])

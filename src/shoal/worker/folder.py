@@ -7,6 +7,7 @@ runs/NAME/1/
   spans/PEER.jsonl                      spans of each peer, merged into timeline.json at the end
   checkpoints/step-00000100/            one safetensors file per peer and a manifest, whole or absent
   timeline.json  summary.json
+  epochs/0001/  replicas/PEER/          of a pooled run: each epoch's plan and cluster; see `shoal.worker.replication`
 """
 
 from __future__ import annotations
@@ -36,6 +37,10 @@ class RunFolder:
     timeline = _inside("timeline.json")
     summary = _inside("summary.json")
     checkpoints = _inside("checkpoints")
+    epochs = _inside("epochs")
+
+    def replicas(self, peer: str) -> Path:
+        return self.root / "replicas" / peer
 
     def events(self, peer: str) -> Path:
         return self.root / "events" / f"{peer}.jsonl"

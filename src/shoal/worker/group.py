@@ -104,13 +104,9 @@ class Group:
         """Step `t`, or what follows on it, was broken off, and nothing of it runs. Returns how many steps are done."""
         if parts.mixing.traits.lags:
             return await cast(Lagging, parts.mixing).rewind(t)
-        decided = parts.gate.decided
-        counts = decided is not None and decided[0] == t
-        self._cut_short = counts and not parts.mixing.traits.replicas_equal
-        for block in parts.blocks:
-            finish = partial(_finish, block, decided[1]) if decided and counts else block.drop
-            await self._world.run(finish, Work("mend", touched_bytes=block.update_bytes, lane="update"))
-        return t + counts
+        done = await finish_step(self._world, parts, t)
+        self._cut_short = done > t and not parts.mixing.traits.replicas_equal
+        return done
 
     async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
         """The world has other members. Returns what I go on with, and the step that I begin with; those before it, from
@@ -466,6 +462,16 @@ def _traits(parts: Parts, block: Block, take: Take) -> Traits:
 
 def _touched(parts: Parts, takes: Sequence[Take]) -> float:
     return sum(parts.blocks[take.block].update_bytes for take in takes if take.block is not None)
+
+
+async def finish_step(world: World, parts: Parts, t: int) -> int:
+    """Complete the interrupted step `t` if the gate had decided on it, else discard it. Returns the steps done."""
+    decided = parts.gate.decided
+    counts = decided is not None and decided[0] == t
+    for block in parts.blocks:
+        finish = partial(_finish, block, decided[1]) if decided and counts else block.drop
+        await world.run(finish, Work("mend", touched_bytes=block.update_bytes, lane="update"))
+    return t + counts
 
 
 def _finish(block: Block, scale: float) -> None:

@@ -18,7 +18,6 @@ from shoal.job import Job
 from shoal.plan import Plan
 from shoal.worker.epoch import Epoch, History, Wishes
 from shoal.worker.expert_group import ExpertGroup
-from shoal.worker.flow_group import FlowGroup
 from shoal.worker.group import Group
 from shoal.worker.handshake import agree
 from shoal.worker.remaining import remaining
@@ -37,6 +36,9 @@ class Membership(ABC):
     Args:
         plan: that the run began with.
     """
+
+    reshards = False
+    """May a worker hold other parts of the model in the next epoch?"""
 
     def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes, history: History) -> None:
         self._world, self._job, self._plan, self._wishes, self._history = world, job, plan, wishes, history
@@ -82,6 +84,10 @@ class Membership(ABC):
 
     def _stops_all(self) -> bool:
         return self._wishes.should_stop()
+
+    def saves_on_change(self) -> bool:
+        """Does an epoch end with a checkpoint?"""
+        return False
 
     def stepping(self, t: int) -> None:  # noqa: B027 - optional
         """Step `t` begins."""
@@ -140,7 +146,7 @@ class Replicas(Membership):
 
     async def prepare(self) -> None:
         world, job, plan = self._world, self._job, self._plan
-        self._group = (FlowGroup if plan.flows else ExpertGroup if plan.experts else Group)(world, job, plan)
+        self._group = (ExpertGroup if plan.experts else Group)(world, job, plan)
         self._first = parts = assemble(world, job, remaining(plan, world.members))
         if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
             self._history.done = self._history.seen_to = found[0]

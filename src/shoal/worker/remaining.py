@@ -12,7 +12,6 @@ from dataclasses import replace
 from shoal.errors import PeerLost
 from shoal.plan import Plan, Route, split
 from shoal.worker.omnilearn import by_speed
-from shoal.worker.pools import reformed
 from shoal.world import Members, Peer
 
 
@@ -26,9 +25,6 @@ def remaining(plan: Plan, members: Members, speeds: Mapping[Peer, float] | None 
     Raises:
         PeerLost: the others cannot go on without one of them.
     """
-    if plan.flows:
-        ours, alone = members.peers == plan.peers, dict.fromkeys(members.peers, range(len(plan.routes[0].segments)))
-        return plan if ours else reformed(plan, members, alone)
     gone = [device for device in plan.peers if device not in members.peers]
     idle = sum(not route.share for route in plan.routes)  # the first ones hold parameters for the others
     if gone and (plan.pipelined or len(members.peers) <= idle):

@@ -14,6 +14,7 @@ from shoal.job import Job
 from shoal.plan import Plan
 from shoal.worker.epoch import Epoch, History, Wishes
 from shoal.worker.membership import Fixed, Replicas
+from shoal.worker.pooling import Pool, is_pooled
 from shoal.worker.setup import Parts
 from shoal.worker.stopping import Stopping
 from shoal.worker.telling import Outcome, Report
@@ -25,7 +26,7 @@ class Run:
     def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes) -> None:
         self._world, self._job, self._wishes = world, job, wishes
         self._history = History(reported_at=world.now())
-        kind = Replicas if world.open else Fixed
+        kind = Fixed if not world.open else Pool if is_pooled(job) else Replicas
         self._membership = kind(world, job, plan, wishes, self._history)
         self._training: Training | None = None
         self._stopping: Stopping | None = None
@@ -82,8 +83,10 @@ class Run:
 
     async def _enter(self) -> bool:
         """Begin the next epoch, if there is one for me."""
-        before, history = self._training, self._history
-        history.unsaved = before is not None and before.saver is not None and before.saver.broken_off
+        history = self._history
+        history.unsaved = self._training is not None and self._training.unsaved
+        if self._membership.reshards:
+            self._training = None  # so that its stages can be freed
         epoch = await self._membership.enter(self._parts)
         if epoch is None:
             return False
@@ -99,7 +102,7 @@ class Run:
         assert training is not None
         while history.done < self._job.run.steps:
             if await self._membership.regroup() != self._members:
-                await training.pause()
+                await training.pause(save=self._membership.saves_on_change())
                 await training.release()
                 await self._membership.leave(training.parts, over=False)
                 return False
@@ -148,7 +151,8 @@ class Run:
     async def _left(self) -> Outcome:
         """I am no member any more. I keep a checkpoint if I hold the whole model, or if nobody else is left."""
         training = self._training
-        if training is not None and self._world.open and (training.holds_all or not self._world.peers):
+        keeps = training is not None and (training.holds_all or not self._world.peers)
+        if training is not None and keeps and self._world.open and not self._membership.reshards:
             await training.save_alone()
         return await self._close()
 

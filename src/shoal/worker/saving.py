@@ -184,9 +184,18 @@ class Saver:
         return {"problem": f"{self._world.me} cannot write: {error.strerror or error}"}
 
     async def _confirm(self, step: int, mine: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
-        peers, committed = self._peers, False
         if before is not None:
             await before
+        result = await self._make_whole(step, mine, counted)
+        self._confirmed, self.problem = step, "" if isinstance(result, Path) else result
+        if isinstance(result, Path):
+            self._on_whole(step, result)
+        else:
+            self._on_problem(step, result)
+
+    async def _make_whole(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+        """Returns the checkpoint's folder, or why there is none."""
+        peers, committed = self._peers, False
 
         def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             nonlocal committed
@@ -200,27 +209,27 @@ class Saver:
             return {"shards": [asdict(shard) for shard in infos]}
 
         told = await settle(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
-        self._confirmed = step
-        self.problem = str(told.get("problem", ""))
-        if self.problem:
+        if problem := str(told.get("problem", "")):
             for gone in (step, *told.get("oldest", ())):
                 checkpoint.withdraw(self._folder, gone)
-            self._on_problem(step, self.problem)
-            return
+            return problem
         with suppress(OSError):  # on a disk of my own; the others have it
             if committed or self._commit(step, _shards(told, peers[0], step)):
                 prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
                 await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
-        self._on_whole(step, checkpoint.step_folder(self._folder, step))
+        return checkpoint.step_folder(self._folder, step)
 
     def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> bool:
         """Write the manifest; False if the leader has done so already, in the folder that we share."""
         if (checkpoint.step_folder(self._folder, step) / checkpoint.MANIFEST).exists():
             return False
-        meta = {"job": self._job.name, "trained_by": trained_by(self._job), "corpus": self._corpus}
-        meta |= {"frozen": self._frozen} if self._frozen else {}
-        checkpoint.commit(self._folder, step, infos, meta)
+        checkpoint.commit(self._folder, step, infos, manifest_meta(self._job, self._corpus, self._frozen))
         return True
+
+
+def manifest_meta(job: Job, corpus: str, frozen: Mapping[str, str]) -> dict[str, Any]:
+    """What a checkpoint says of itself. `corpus` and `frozen` are digests, as in `Parts` and `Ingredients`."""
+    return {"job": job.name, "trained_by": trained_by(job), "corpus": corpus} | ({"frozen": frozen} if frozen else {})
 
 
 def trained_by(job: Job) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -73,8 +73,7 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
     """Build this peer's part of the plan.
 
     Args:
-        before: goes on with its model and blocks, among the world's present peers; only for whole models, and for
-            whoever keeps its stages among pools.
+        before: goes on with its model and blocks, among the world's present peers; its stages stay the same.
         loaded: what `load` has given.
 
     Raises:
@@ -85,8 +84,8 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
     if before is None:
         keeping, ingredients, described, captured, blocks = loaded or load(world, job, plan)
     else:
-        ingredients, described, captured, blocks = before.ingredients, before.described, None, before.blocks
-        keeping = before.keeping
+        ingredients, described, blocks = before.ingredients, before.described, before.blocks
+        keeping, captured = before.keeping, before.trainer.pipeline.captured
         groups, specs = _owners(world, plan, plan.blocks), {spec.name: spec for spec in plan.blocks}
         for block in blocks:
             block.owners = groups[specs[block.spec.name].owners]
@@ -235,3 +234,13 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate)
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)
+
+
+def same_stages(parts: Parts, plan: Plan, me: Peer) -> bool:
+    """Can `parts` go on with their model and blocks under `plan`?"""
+    if me not in plan.peers or plan.splits:
+        return False
+    before, after = [stage.segment for stage in parts.trainer.pipeline.stages.values()], plan.segments_of(me)
+    kept = [[(s.name, s.ops, s.span, s.memory, s.blocks) for s in segments] for segments in (before, after)]
+    specs = {spec.name: replace(spec, owners=None) for spec in plan.blocks}
+    return kept[0] == kept[1] and all(replace(b.spec, owners=None) == specs.get(b.spec.name) for b in parts.blocks)

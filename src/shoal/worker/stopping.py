@@ -79,6 +79,10 @@ class Stopping:
         """A checkpoint was made, for whatever reason: the clock begins anew."""
         self._due, self._saving = self._world.now() + self._every, False
 
+    def save_in(self, seconds: float) -> None:
+        """The next checkpoint by the clock is due then."""
+        self._due = self._world.now() + seconds
+
     async def finish(self) -> None:
         """My part of the run is done. Returns when no agreement can come any more."""
         if not self._others:

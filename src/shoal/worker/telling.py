@@ -17,6 +17,8 @@ Kind = Literal[
     "refused",
     "stopping",
     "members",
+    "plan",
+    "waiting",
     "sample",
     "note",
     "done",
@@ -46,6 +48,8 @@ class Report:
     stopping      step (a peer was asked to stop; all stop after this step)
     members       step, peers, came, left, again (samples so far whose work was lost, and which were drawn again), twice
                   (samples that two halves of the run have both seen); only in an open run
+    plan          step, steps, epoch, layers {peer: text}, spares, rolled_back (steps); only in a pooled run
+    waiting       step, steps, text (why this member of a pooled run does not train yet)
     sample        step, prompt, text (the prompt and what the model wrote after it)
     note          step, text
     done          step, seconds, loss

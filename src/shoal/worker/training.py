@@ -78,9 +78,11 @@ class Training:
         self._history.done += 1
         await self._between(t + 1)
 
-    async def pause(self) -> None:
+    async def pause(self, *, save: bool = False) -> None:
         """The members change: leave nothing in flight."""
         await self.parts.mixing.leave()
+        if save:
+            await self._save(self._history.done)
         await self._flush()
 
     async def end(self) -> None:
@@ -94,7 +96,7 @@ class Training:
             self.tell(Report(kind="stopping", fields={"step": done}))
         elif self.parts.ingredients is not None:
             await self._evaluate(done)
-        if done > self._history.first:
+        if done > self._history.first or self._epoch.saves_last:
             await self._save(done)
         await self._flush()
         if self.saver is not None and self.saver.problem:
@@ -106,6 +108,11 @@ class Training:
         """Returns when no peer of this epoch needs me any more."""
         await self.parts.trainer.finish()
         await self.stopping.finish()
+
+    @property
+    def unsaved(self) -> bool:
+        """Was a checkpoint interrupted?"""
+        return self.saver is not None and self.saver.broken_off
 
     @property
     def holds_all(self) -> bool:

@@ -6,6 +6,9 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from shoal.errors import ShoalError
+from shoal.world import World
+
+PROGRESS_S, POLL_S = 3.0, 0.1
 
 
 class WeightsUnavailable(ShoalError):
@@ -47,3 +50,37 @@ class LocalWeights:
 
     def prefetch(self, parameters: Collection[str]) -> None:
         return None
+
+
+async def download(
+    world: World,
+    weights: Weights,
+    parameters: Collection[str],
+    progress: Callable[[int, int], None],
+    should_stop: Callable[[], bool],
+) -> str:
+    """Fetch `parameters`, with `progress` every `PROGRESS_S`. Returns why they are not all there, or nothing."""
+    told_at = world.now()
+    if not weights.missing_bytes(parameters):
+        return ""
+
+    def now_and_then(done: int, total: int) -> None:
+        nonlocal told_at
+        if world.now() >= told_at + PROGRESS_S:
+            told_at = world.now()
+            progress(done, total)
+
+    async def fetch() -> str:
+        try:
+            await weights.fetch(parameters, now_and_then)
+        except WeightsUnavailable as error:
+            return str(error)
+        return ""
+
+    task = world.spawn(fetch(), "download")
+    while not task.done():
+        if should_stop():
+            task.cancel()
+            return f"{world.me} is leaving"
+        await world.sleep(POLL_S)
+    return task.result()

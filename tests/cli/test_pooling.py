@@ -1,0 +1,100 @@
+"""Friends pool their memory for a model that none of them can hold: real processes, through the commands."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from cli.test_joining import JOB, Machine, anna, machines, started, until
+from forks import Program
+
+pytestmark = pytest.mark.system
+
+__all__ = ["anna", "machines", "started"]
+
+STEPS = 150
+SMALL = (
+    JOB.replace("width = 8, layers = 1", "width = 32, layers = 4").replace("1000000", str(STEPS))
+    + 'precision = "float64"\ncheckpoint_every = 10\nsample = 0\n'
+).replace("size = 8\nmicro = 4", "size = 4\nmicro = 2")
+
+
+def plan_of(program: Program, members: int) -> dict[str, Any]:
+    """The next plan for so many members, spares included."""
+    while True:
+        plan = until(program, "plan")
+        if len(plan["layers"]) + len(plan["spares"]) == members:
+            return plan
+
+
+def kill(program: Program) -> None:
+    program.kill()  # its worker dies with it
+
+
+def alone(machine: Machine) -> float:
+    """The held-out loss of one undisturbed process."""
+    return json.loads(machine.run("train", "job.toml", "--workers", 1, "--json").splitlines()[-1])["held_out_loss"]
+
+
+def test_friends_wait_for_memory_and_finish_without_the_first_host(
+    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    (anna.home / "job.toml").write_text(SMALL)
+    options = ("--memory", "1.6 MB", "--threads", 1, "--device", "cpu", "--json")
+    started.append(host := anna.start("host", "job.toml", "--name", "a", *options))
+    said = {}
+    while not {"waiting", "invitation"} <= said.keys():
+        said |= {(line := json.loads(host.stdout.readline()))["kind"]: line}
+    assert said["waiting"]["text"].endswith(", 1 member has 1.6 MB")
+
+    second = machines("b")
+    started.append(friend := second.start("join", said["invitation"]["invitation"], "--name", "b", *options))
+    assert len(plan_of(friend, 2)["layers"]) == 2
+    saved = until(friend, "checkpoint")["step"]
+    assert "layers" in second.run("peers")
+    invitation = json.loads(second.run("invite", "--json"))["invitation"]
+    kill(host)
+    assert "waiting for members" in until(friend, "waiting")["text"]
+
+    started.append(back := anna.start("join", "runs/tiny-open/1", "--json"))  # full fine-tuning: its shard, or the copy
+    assert plan_of(friend, 2)["step"] >= saved
+    third = machines("c")
+    started.append(late := third.start("join", invitation, "--name", "c", *options))
+    plan_of(late, 3)
+    kill(back)
+    assert until(late, "summary")["held_out_loss"] == pytest.approx(alone(anna), abs=1e-8)
+    assert late.communicate() and late.returncode == 0
+    third.run("export", "runs/tiny-open/1", "--out", "model")
+    assert (third.home / "model" / "model.safetensors").is_file()
+
+
+def test_gwtf_survives_a_killed_replica_of_a_stage(
+    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    (anna.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 120"))
+    started.append(host := anna.start("host", "job.toml", "--recipe", "gwtf", "--name", "a", "--json"))
+    invitation = until(host, "invitation")["invitation"]
+    friends = {name: machines(name).start("join", invitation, "--name", name, "--json") for name in "bc"}
+    started += friends.values()
+    layers = plan_of(host, 3)["layers"]
+    replica = next(peer for peer in sorted(layers, reverse=True) if [*layers.values()].count(layers[peer]) == 2)
+    until(host, "step")
+    kill(friends.pop(replica.partition("-")[0]))
+    assert plan_of(host, 2)["rolled_back"] == 0
+    assert until(host, "summary")["held_out_loss"] == pytest.approx(alone(anna), abs=1e-8)
+
+
+def test_train_goes_on_without_a_failed_stage(anna: Machine, started: list[Program]) -> None:
+    (anna.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 40"))
+    settings = ("--set", "plan.name=even", "--set", "run.on_failure=continue")
+    started.append(run := anna.start("train", "job.toml", "--workers", 3, *settings, "--json"))
+    until(run, "checkpoint")
+    with open(f"/proc/{run.pid}/task/{run.pid}/children") as file:
+        os.kill(int(file.read().split()[-1]), signal.SIGKILL)
+    plan_of(run, 2)
+    assert until(run, "summary")["held_out_loss"] == pytest.approx(alone(anna), abs=1e-8)
