@@ -40,7 +40,7 @@ compress.name = "none"
 steps = {steps}
 log_every = 1
 eval_batches = 2
-checkpoint_every = 2
+checkpoint_every = 4
 sample = 0
 threads = 1
 precision = "float32"
@@ -160,7 +160,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-360M-Instruct")
-    parser.add_argument("--steps", type=int, default=40)
+    parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--sequence", type=int, default=96)
     parser.add_argument("--kilobytes", type=int, default=976_562, help="ulimit -d of each process")
     parser.add_argument("--bandwidth", default="200 Mbps")

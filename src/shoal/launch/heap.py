@@ -22,9 +22,12 @@ GROWTH_BYTES = 12e6
 """Between two trims, so that a process whose tensors fill the budget does not trim all the time."""
 RESERVED_BYTES = 220e6
 """Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
+MEMBER_BYTES = 60e6
+"""What a member of an open run needs beyond a worker's planned memory: connections, downloads and the planner."""
 STACK_BYTES = 2 << 20
 POLL_S = 0.01
 _STATM = Path("/proc/self/statm")
+_ARENA_MAX = -8
 _MMAP_THRESHOLD, _MAPPED_BYTES = -3, 128 * 1024
 
 
@@ -75,6 +78,8 @@ def reserve_less() -> None:
     if os.name == "posix" and usable_bytes() < math.inf:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
         threading.stack_size(STACK_BYTES)
+        if (libc := _glibc()) is not None:
+            libc.mallopt(_ARENA_MAX, 1)  # each thread's own arena would keep its largest extent
 
 
 def usable_bytes() -> float:

@@ -10,6 +10,7 @@ import torch
 
 from shoal.cluster import Cluster
 from shoal.job import Job
+from shoal.launch.heap import MEMBER_BYTES
 
 SIZES = {"cpu": 512, "cuda": 4096}
 """Of the square matrices whose product is timed."""
@@ -32,6 +33,12 @@ class Resources:
         if self.threads is None:
             return job
         return job.model_copy(update={"run": job.run.model_copy(update={"threads": self.threads})})
+
+
+def less_overhead(cluster: Cluster) -> Cluster:
+    """`cluster` with the main memory that is left for the stages of a published model."""
+    left = {d.name: max(1.0, d.memory_bytes - MEMBER_BYTES * (d.kind == "cpu")) for d in cluster.devices}
+    return replace(cluster, devices=tuple(replace(d, memory_bytes=left[d.name]) for d in cluster.devices))
 
 
 def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) -> Cluster:

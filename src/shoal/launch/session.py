@@ -20,7 +20,7 @@ from shoal.launch import consent, heap
 from shoal.launch.held import Held
 from shoal.launch.logs import EventLog, span_file
 from shoal.launch.prepare import Prepared
-from shoal.launch.resources import with_speed
+from shoal.launch.resources import less_overhead, with_speed
 from shoal.plan import Plan
 from shoal.trace import Event, Trace
 from shoal.worker import Outcome, Report, work
@@ -66,6 +66,7 @@ def run_session(
     pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1)
+        cluster = less_overhead(cluster) if job.model.pretrained is not None else cluster
 
     def check_plan(theirs: Plan) -> None:
         consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
