@@ -98,3 +98,14 @@ def test_train_goes_on_without_a_failed_stage(anna: Machine, started: list[Progr
         os.kill(int(file.read().split()[-1]), signal.SIGKILL)
     plan_of(run, 2)
     assert until(run, "summary")["held_out_loss"] == pytest.approx(alone(anna), abs=1e-8)
+
+
+@pytest.mark.parametrize(
+    ("flag", "value", "said"),
+    [("--memory", "4", "--memory"), ("--memory", "0 GB", "--memory"), ("--device", "tpu", 'write "cpu"')],
+)
+def test_a_bad_offer_is_refused_in_one_line(anna: Machine, flag: str, value: str, said: str) -> None:
+    program = anna.start("host", "job.toml", flag, value, "--json")
+    _, err = program.communicate()
+    assert program.returncode == 2 and said in err and len(err.splitlines()) == 1
+    assert not (anna.home / "runs").exists()
