@@ -216,7 +216,7 @@ class Roster:
             self._sight.leavers |= set(note["leavers"])
             self._renewing |= bool(note.get("renew"))
             for other, why in note["torn"].items():
-                self._tear(other, f"{why} (says {peer!r})")
+                self._tear(NOBODY if other == self._me else other, f"{why} (says {peer!r})")  # I may have to ask
         if theirs is None and self._sight.is_member(peer):
             self._sight.anew.add(peer)
             self._tear(peer, "has begun anew")
