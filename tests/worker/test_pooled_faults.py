@@ -145,7 +145,7 @@ def storm(seed: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
     return faults + [Delay(0.003, seed)] * (random.random() < 0.3), leaves
 
 
-@pytest.mark.parametrize("seed", some(range(2000), 20))
+@pytest.mark.parametrize("seed", sorted({*some(range(2000), 20), 734}))
 def test_whatever_happens_every_sample_counts_once(
     make_job: Callable[..., Job],
     job: Job,

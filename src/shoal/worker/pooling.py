@@ -201,7 +201,8 @@ class Pool(Membership):
                 await self._save_live(said, state)
                 if state is not None:
                     history.done = state.step
-                if history.done >= self._job.run.steps or all(status.leaving for status in said.values()):
+                finished = history.done >= self._job.run.steps and entered != ""  # nobody waits only to evaluate
+                if finished or all(status.leaving for status in said.values()):
                     return None
                 self._wait(entered)
             if await self._stand_by():
