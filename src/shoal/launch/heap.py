@@ -22,7 +22,7 @@ GROWTH_BYTES = 12e6
 """Between two trims, so that a process whose tensors fill the budget does not trim all the time."""
 RESERVED_BYTES = 220e6
 """Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
-MEMBER_BYTES = 60e6
+MEMBER_BYTES = 110e6
 """What a member of an open run needs beyond a worker's planned memory: connections, downloads and the planner."""
 STACK_BYTES = 2 << 20
 POLL_S = 0.01

@@ -253,6 +253,8 @@ class Pool(Membership):
 
         machines, move_s = {p: status.machine for p, status in said.items()}, max(s.move_s for s in said.values())
         found = self._chooser.choose(machines, self._placement, steps=steps, move_s=move_s, missing=missing)
+        if self._job.model.pretrained:
+            gc.collect()  # the planner's skeleton of the model
         upcoming = found.upcoming and {p: tuple(parameters_of(found.upcoming, p)) for p in found.upcoming.peers}
         return Order(plan="" if found.plan is None else found.plan.to_json(), why=found.why, upcoming=upcoming)
 
