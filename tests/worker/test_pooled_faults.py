@@ -221,3 +221,10 @@ def test_mixings_that_cannot_be_reformed_roll_back(
     ran = train(job, tmp_path, Crash(B, step=5))
     assert [plan["step"] for plan in ran.fields(A, "plan")] in ([0, 2], [0, 4])
     assert ran.outcomes[A].eval_loss == pytest.approx(loss, abs=1e-9 if mixing == "zero" else 0.05)
+
+
+def test_checkpoints_by_the_clock_are_replicated(make_job: Callable[..., Job], loss: float, tmp_path: Path) -> None:
+    job = make_job(*RUN, "run.checkpoint_every=0", 'run.checkpoint_interval="0.01 s"')
+    ran = train(job, tmp_path, Crash(B, step=5))
+    check(ran, loss)
+    assert 0 < ran.fields(A, "plan")[1]["step"] < STEPS
