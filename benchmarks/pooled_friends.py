@@ -1,6 +1,6 @@
 """Friends with 1 GB each fine-tune SmolLM2-360M with LoRA while members fail, join and sleep.
 
-    python benchmarks/pooled_friends.py test.jsonl         about ten minutes on two cores; needs the lab
+    python benchmarks/pooled_friends.py test.jsonl         about twenty minutes on two cores; needs the lab
 
 Every member has its own folder, caches and home router, and meets the others through a relay; only the first host has
 the model. Each process runs under `ulimit -d`. The first host is killed, a fifth member joins, another one is suspended
@@ -26,6 +26,7 @@ from typing import Any
 
 from shoal import cluster as clusters
 from shoal import lab as labs
+from shoal.lab.nat import Kind
 from shoal.launch.logs import read_events
 
 JOB = """
@@ -176,7 +177,7 @@ def main() -> None:
         (root / "job.toml").write_text(JOB.format(**vars(options) | {"data": options.data.resolve()}))
         (root / "cluster.toml").write_text(CLUSTER % options.bandwidth)
         cluster = clusters.load(root / "cluster.toml")
-        routers = tuple((host, "home") for host in list(cluster.hosts)[1:])
+        routers: tuple[tuple[str, Kind], ...] = tuple((host, "home") for host in list(cluster.hosts)[1:])
         with labs.up(cluster, labs.Settings(routers=routers)) as lab, ExitStack() as members:
             fifth, pooled = scenario(lab, root, members, options)
         shoal = [sys.executable, "-m", "shoal"]
