@@ -10,7 +10,6 @@ import hashlib
 import math
 from collections.abc import Collection
 from enum import Enum, auto
-from functools import cache
 
 import torch
 from torch import Tensor, nn
@@ -27,6 +26,7 @@ COUNTERS = frozenset(
     {torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64}
     | {torch.uint16, torch.uint32, torch.uint64}
 )
+_SKETCH_PERIOD = 65521  # a prime, so that the signs do not repeat with the rows of a matrix
 ROUNDING = 2e-5
 """Share of a float32 tensor's norm by which initialisation may differ between processors."""
 
@@ -163,17 +163,18 @@ def sketch(tensor: Tensor) -> str:
     if role_of(tensor) is not Role.AVERAGED:
         return ""
     projection = square = 0.0
-    for chunk in real(once(tensor)).reshape(-1).split(len(_signs())):
+    values = real(once(tensor)).reshape(-1)
+    signs = _signs(min(max(len(values), 1), _SKETCH_PERIOD))
+    for chunk in values.split(_SKETCH_PERIOD):
         x = chunk.to("cpu", torch.float64).nan_to_num(0.0, 0.0, 0.0)
-        projection, square = projection + float(x @ _signs()[: len(x)]), square + float(x @ x)
+        projection, square = projection + float(x @ signs[: len(x)]), square + float(x @ x)
     tolerance = max(ROUNDING, torch.finfo(tensor.dtype).eps / 4) * math.sqrt(square)
     return f"~{projection:.9g}±{tolerance:.2g}" if math.isfinite(tolerance) else ""
 
 
-@cache
-def _signs() -> Tensor:
-    """Pseudo-random, and the same on every machine."""
-    raw = torch.frombuffer(bytearray(hashlib.shake_128(b"sketch").digest(65521)), dtype=torch.uint8)
+def _signs(count: int) -> Tensor:
+    """The first `count` of a pseudo-random sequence of ±1 that is the same on every machine."""
+    raw = torch.frombuffer(bytearray(hashlib.shake_128(b"sketch").digest(count)), dtype=torch.uint8)
     return (raw & 1).double() * 2 - 1
 
 
