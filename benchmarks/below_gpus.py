@@ -12,9 +12,9 @@ from pathlib import Path
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.analysis.predict.step import step_time
 from shoal.errors import UserError
 from shoal.planners import planning
-from shoal.predict.step import step_time
 
 MODELS = {
     "85 million": (12, 768, 12),

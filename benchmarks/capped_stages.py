@@ -41,12 +41,12 @@ def plain_losses(run: Path) -> list[float]:
     import torch
     import transformers
 
-    from shoal import ingredients
+    from shoal.core import loading
     from shoal.data import samples_of
     from shoal.job import load
 
     job = load(run / "job.toml")
-    ours = ingredients.skeleton(job)
+    ours = loading.skeleton(job)
     base: Any = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
     model = peft.get_peft_model(base, peft.LoraConfig(r=8, lora_alpha=16, target_modules="all-linear")).train()
     trained = {name: p for name, p in model.named_parameters() if p.requires_grad}

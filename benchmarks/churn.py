@@ -40,15 +40,15 @@ from typing import Any
 
 from shoal import cluster as clusters
 from shoal import job as jobs
-from shoal.launch.logs import read_events, read_spans
-from shoal.launch.network import Network
+from shoal.core.world import World
 from shoal.planners import planning
-from shoal.trace import Event, Span
-from shoal.worker import Outcome, work
-from shoal.world import World
-from shoal.worlds.faults import Arrive, Crash, Fault, Jitter
-from shoal.worlds.settings import WorldSettings
-from shoal.worlds.simulation import Simulation
+from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.logs import read_events, read_spans
+from shoal.runtime.worker import Outcome, work
+from shoal.runtime.worlds.settings import WorldSettings
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter
+from shoal.simulation.virtual.simulation import Simulation
+from shoal.utils.trace import Event, Span
 
 HERE = Path(__file__).parent
 sys.path.append(str(HERE.parent / "tests"))

@@ -17,9 +17,9 @@ from pathlib import Path
 import torch
 
 from shoal import cluster as clusters
-from shoal import lab as labs
-from shoal.lab import Lab
-from shoal.world import Tag, World, dense
+from shoal.core.world import Tag, World, dense
+from shoal.simulation import lab as labs
+from shoal.simulation.lab import Lab
 from transport import NAMES, measure, one_way, round_trip
 
 TESTS = str(Path(__file__).parents[1] / "tests")  # the peers that are measured are those of the tests
@@ -90,7 +90,7 @@ class _Peer:
         self._process.communicate()
 
 
-_BE = "import asyncio; from peering.at_home import main; asyncio.run(main(*sys.argv[1:]))"
+_BE = "import asyncio; from transport.peering.at_home import main; asyncio.run(main(*sys.argv[1:]))"
 
 
 def homes() -> None:

@@ -34,13 +34,13 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 from shoal import cluster as clusters
-from shoal import costs, ingredients
 from shoal import job as jobs
-from shoal import lab as labs
+from shoal.core import costs, loading
 from shoal.job import Job
-from shoal.launch.logs import last_session, read_events
 from shoal.planners import planning
-from shoal.rehearse import rehearse
+from shoal.runtime.launch.logs import last_session, read_events
+from shoal.simulation import lab as labs
+from shoal.simulation.runs import rehearse
 
 COMPUTE_S = 0.32
 STEPS, WARMUP, ROUNDS = 20, 3, 3
@@ -102,7 +102,7 @@ def load(mixing: str) -> Job:
 
 def speed() -> float:
     """FLOP/s of a device on which forward and backward of one worker's samples take `COMPUTE_S`."""
-    loaded = ingredients.load(load(MIXINGS["compute alone"]))
+    loaded = loading.load(load(MIXINGS["compute alone"]))
     batch = loaded.corpus.train.batch([0])
     found = costs.profile(loaded.model, loaded.loss, batch)
     return (found.forward_flops + found.backward_flops) * 2 / COMPUTE_S
@@ -118,7 +118,7 @@ def ddp(hook: str, slower: float) -> None:
     """One worker of the DDP script; prints its mean step time."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
-    loaded = ingredients.load(load(MIXINGS["all-reduce"]))
+    loaded = loading.load(load(MIXINGS["all-reduce"]))
     stretch = Stretch(loaded.model, COMPUTE_S * slower)
     model = DistributedDataParallel(loaded.model)
     if hook == "fp16":

@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Any
 
 from shoal import cluster as clusters
-from shoal import lab as labs
-from shoal.lab import Lab
-from shoal.launch.logs import read_events
+from shoal.runtime.launch.logs import read_events
+from shoal.simulation import lab as labs
+from shoal.simulation.lab import Lab
 
 CLUSTER = """
 [defaults.within_island]

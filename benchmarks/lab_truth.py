@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from shoal import cluster as clusters
-from shoal import lab as labs
+from shoal.simulation import lab as labs
 
 IP_UDP = 28
 PORT = 5000

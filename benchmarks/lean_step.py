@@ -49,7 +49,7 @@ def main() -> None:
 
     from huggingface_hub import snapshot_download
 
-    from shoal.launch.devices import cpu_has_bfloat16
+    from shoal.runtime.launch.devices import cpu_has_bfloat16
 
     folder = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "*.txt"], ignore_patterns=["*/*"])
     sides = ["peft", "shoal", *["trl"] * (importlib.util.find_spec("trl") is not None)]
@@ -103,9 +103,10 @@ def with_peft(s: Setting) -> None:
     import peft
     import torch
 
-    from shoal import ingredients, job
+    from shoal import job
+    from shoal.core import loading
 
-    windows = ingredients.load_corpus(job.load("job.toml")).train
+    windows = loading.load_corpus(job.load("job.toml")).train
     model = peft.get_peft_model(load(s), peft.LoraConfig(**LORA)).train()
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad])
     for step, window in enumerate(torch.randperm(len(windows), generator=torch.manual_seed(0))[: s.steps].tolist()):

@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from shoal import cluster as clusters
-from shoal import lab as labs
-from shoal.network import NETWORKS, Network
+from shoal.core.network import NETWORKS, Network
+from shoal.simulation import lab as labs
 
 PORT = 5000
 SEGMENT = 1448  # bytes of payload in a packet of 1500

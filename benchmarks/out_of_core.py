@@ -30,13 +30,13 @@ import torch
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.core.plan import Plan
+from shoal.core.world import World
 from shoal.job import Job
-from shoal.plan import Plan
 from shoal.planners import planning
-from shoal.trace import Span, Trace
-from shoal.worker.setup import assemble
-from shoal.world import World
-from shoal.worlds.process import run_process
+from shoal.runtime.worker.setup import assemble
+from shoal.runtime.worlds.process import run_process
+from shoal.utils.trace import Span, Trace
 
 JOB = """
 model.args = { layers = 9, width = 256, heads = 4 }
@@ -66,7 +66,7 @@ SMALL = {
 """With them passes keep little on the device."""
 
 processes = multiprocessing.get_context("forkserver")
-processes.set_forkserver_preload(["torch._dynamo", "shoal.worker.setup", "shoal.worlds.process"])
+processes.set_forkserver_preload(["torch._dynamo", "shoal.runtime.worker.setup", "shoal.runtime.worlds.process"])
 
 
 def planned(folder: str, settings: Sequence[str], micro: int) -> tuple[Job, str]:

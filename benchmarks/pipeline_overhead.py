@@ -33,14 +33,14 @@ from torch import Tensor, nn
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
 from shoal import cluster as clusters
-from shoal import ingredients
 from shoal import job as jobs
+from shoal.core import loading
+from shoal.core.world import World
 from shoal.models.gpt import Block, rotations
 from shoal.planners import planning
-from shoal.worker.setup import assemble
-from shoal.world import World
-from shoal.worlds.process import run_process
-from shoal.worlds.rendezvous import Coordinator, keep_store
+from shoal.runtime.worker.setup import assemble
+from shoal.runtime.worlds.process import run_process
+from shoal.runtime.worlds.rendezvous import Coordinator, keep_store
 
 WIDTH, HEADS, LAYERS, VOCAB, SEQUENCE = 256, 4, 4, 256, 64
 BATCH, MICRO, PAIRS, WARMUP = 16, 4, 100, 3
@@ -107,7 +107,7 @@ def be_torch(rank: int, port: int, turn: Connection) -> None:
     stage = PipelineStage(part, rank, 2, torch.device("cpu"))
     schedule = Schedule1F1B(stage, BATCH // MICRO, loss_fn=lambda y, t: F.cross_entropy(y.flatten(0, 1), t.flatten()))
     optimizer = torch.optim.AdamW(part.parameters(), lr=1e-3)
-    corpus = ingredients.load_corpus(jobs.load(JOB, (f"data.sequence={SEQUENCE}",)))
+    corpus = loading.load_corpus(jobs.load(JOB, (f"data.sequence={SEQUENCE}",)))
     t = 0
     while turn.recv():
         inputs, targets = corpus.train.batch([(t * BATCH + k) % len(corpus.train) for k in range(BATCH)])

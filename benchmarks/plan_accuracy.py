@@ -26,8 +26,8 @@ from statistics import median
 import _memory
 
 from shoal import cluster as clusters
-from shoal.plan import Plan
-from shoal.text import aligned
+from shoal.core.plan import Plan
+from shoal.utils.text import aligned
 
 SHOAL = (sys.executable, "-m", "shoal")
 SMALL, MEDIUM = "HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"

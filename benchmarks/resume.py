@@ -24,10 +24,10 @@ from pathlib import Path
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.core.state.checkpoint import step_folder
 from shoal.planners import planning
-from shoal.rehearse import rehearse
-from shoal.state.checkpoint import step_folder
-from shoal.worker import Report, RunFolder
+from shoal.runtime.worker import Report, RunFolder
+from shoal.simulation.runs import rehearse
 
 JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
 SETTINGS = (

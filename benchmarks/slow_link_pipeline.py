@@ -37,10 +37,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from shoal import cluster as clusters
-from shoal import ingredients
 from shoal import job as jobs
-from shoal import lab as labs
+from shoal.core import loading
 from shoal.data import step_samples
+from shoal.simulation import lab as labs
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 THROUGHPUT = {"steps": 3, "batch": 16, "sequence": 128}
@@ -140,7 +140,7 @@ def torch_stage(job_file: str) -> None:
 
     torch.set_num_threads(1)
     job, rank = jobs.load(job_file), int(os.environ["RANK"])
-    corpus, half = ingredients.load_corpus(job).train, Half(str(job.model.pretrained), rank)
+    corpus, half = loading.load_corpus(job).train, Half(str(job.model.pretrained), rank)
     dist.init_process_group("gloo")
 
     def loss(logits: Tensor, targets: Tensor) -> Tensor:

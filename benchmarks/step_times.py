@@ -29,13 +29,13 @@ from pathlib import Path
 
 import torch
 
-from shoal import ingredients
 from shoal import job as jobs
 from shoal.cli.main import main as shoal_here
-from shoal.durations import seconds_of
-from shoal.graph.loss import total_and_weight
-from shoal.launch.logs import last_session, read_events
+from shoal.core import loading
+from shoal.core.durations import seconds_of
+from shoal.core.graph.loss import total_and_weight
 from shoal.planners._profile import read as read_profile
+from shoal.runtime.launch.logs import last_session, read_events
 
 STEPS, WARMUP = 11, 3
 VOID = 0.02
@@ -106,8 +106,8 @@ SHAPES = [
 """Models, lengths of sequences, and samples of a micro-batch."""
 CLOCK = """
 import os, time, timeit
-from shoal.launch import logs
-from shoal.trace import Span, Trace
+from shoal.runtime.launch import logs
+from shoal.utils.trace import Span, Trace
 
 write, spent, first, known = logs.write_spans, [], [], [0]
 
@@ -245,8 +245,8 @@ def passes(folder: Path) -> None:
     for args, length, micro in SHAPES:
         settings = [*ALWAYS, f"model.args={args}", f"data.sequence={length}", f"batch.micro={micro}"]
         job = jobs.load(JOB, settings)
-        loaded = ingredients.load(job)
-        captured = ingredients.capture(job, loaded)
+        loaded = loading.load(job)
+        captured = loading.capture(job, loaded)
         layers = [seconds_of(captured, layer, curves, micro) for layer in captured.graph.layers]
         predicted, times = sum(each.forward_s + each.backward_s for each in layers), []
         batch = loaded.corpus.train.batch(list(range(micro)))

@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any
 
 from shoal import cluster as clusters
-from shoal.files import Source
 from shoal.job.job import from_source
-from shoal.launch.defaults import open_defaults
 from shoal.planners import planning
-from shoal.rehearse import rehearse
-from shoal.worker import Report
-from shoal.worlds.speed import Seconds
+from shoal.runtime.launch.defaults import open_defaults
+from shoal.runtime.worker import Report
+from shoal.simulation.runs import rehearse
+from shoal.simulation.virtual.speed import Seconds
+from shoal.utils.files import Source
 
 CLUSTER = """
 defaults.within_island = {{ latency = "20 ms", bandwidth = "50 Mbps" }}

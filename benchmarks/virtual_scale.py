@@ -24,14 +24,14 @@ from pathlib import Path
 import torch
 
 from shoal import cluster as clusters
-from shoal import ingredients
 from shoal import job as jobs
 from shoal.cluster import Cluster
+from shoal.core import loading
 from shoal.data import step_samples
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.worker import work
-from shoal.worlds.simulation import Simulation
+from shoal.runtime.worker import work
+from shoal.simulation.virtual.simulation import Simulation
 
 CLUSTER = """
 [defaults.between_islands]
@@ -100,7 +100,7 @@ def bare(workers: int, steps: int, samples: int) -> dict[str, float]:
     torch.set_num_threads(1)
     job, _ = make(workers, steps, "gossip", samples)
     began = time.perf_counter()
-    loaded = [ingredients.load(job) for _ in range(workers)]
+    loaded = [loading.load(job) for _ in range(workers)]
     optimizers = [torch.optim.AdamW(one.model.parameters(), lr=1e-3, fused=True) for one in loaded]
     for t in range(steps):
         ids = step_samples(0, t, samples=len(loaded[0].corpus.train), size=workers * samples)

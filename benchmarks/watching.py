@@ -23,8 +23,8 @@ import urllib.request
 from itertools import pairwise
 from pathlib import Path
 
-from shoal.launch.logs import read_events
-from shoal.report.measured import run_folder
+from shoal.analysis.report.measured import run_folder
+from shoal.runtime.launch.logs import read_events
 
 JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
 SETTINGS = ("model.args={layers=2, width=64, heads=4}", "data.sequence=64", "batch.size=16", "run.eval_every=0")

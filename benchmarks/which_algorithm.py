@@ -41,8 +41,8 @@ from shoal.cluster import Cluster
 from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.rehearse import rehearse
-from shoal.worker import Report
+from shoal.runtime.worker import Report
+from shoal.simulation.runs import rehearse
 
 JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
 EVALUATIONS = 12

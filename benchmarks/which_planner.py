@@ -28,14 +28,14 @@ from random import Random
 
 from shoal import cluster as clusters
 from shoal import job as jobs
-from shoal import registry
+from shoal.analysis.predict.planners import candidates
 from shoal.cluster import Cluster
+from shoal.core.graph import OpGraph
 from shoal.errors import UserError
-from shoal.graph import OpGraph
 from shoal.planners import Draft, Estimator, Problem
 from shoal.planners._placing import Placing
 from shoal.planners._units import units
-from shoal.predict.planners import candidates
+from shoal.utils import registry
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 from planners.graphs import random_chain, random_cluster, transformer, with_regions  # pyright: ignore[reportMissingImports]

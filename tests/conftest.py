@@ -22,8 +22,8 @@ import pytest
 import torch
 from hypothesis import settings
 
-from shoal import ingredients
-from shoal.worlds.process_addresses import ask_again_soon
+from shoal.core import loading
+from shoal.runtime.worlds.process_addresses import ask_again_soon
 
 ask_again_soon()
 gc.set_threshold(50_000)
@@ -98,7 +98,7 @@ def _one_thread() -> None:
 @pytest.fixture(scope="module", autouse=True)
 def _graphs_of_this_file() -> dict[str, Any]:
     """Graphs that earlier tests of the file have captured. Every file starts with an empty cache."""
-    ingredients._captured.clear()
+    loading._captured.clear()
     return {}
 
 
@@ -107,9 +107,9 @@ def _graph_cache(request: pytest.FixtureRequest, _graphs_of_this_file: dict[str,
     """Preload the product's graph cache, which then evicts as usual. A test that patches code, which the cache's key
     cannot see, neither gets graphs nor leaves any."""
     shared = {} if "monkeypatch" in request.fixturenames else _graphs_of_this_file
-    _graphs_of_this_file.update(ingredients._captured)  # from fixtures with a wider scope
-    ingredients._captured.clear()
-    ingredients._captured.update(shared)
+    _graphs_of_this_file.update(loading._captured)  # from fixtures with a wider scope
+    loading._captured.clear()
+    loading._captured.update(shared)
     yield
-    shared.update(ingredients._captured)
-    ingredients._captured.clear()
+    shared.update(loading._captured)
+    loading._captured.clear()

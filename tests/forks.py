@@ -22,10 +22,10 @@ from collections.abc import Mapping, Sequence
 from multiprocessing.context import ForkServerContext, SpawnContext
 from pathlib import Path
 
-from shoal.imports import run_module
-from shoal.launch import forkserver, kernel
-from shoal.launch.forkserver import ForkServer
-from shoal.launch.signals import FROM_SYSTEM
+from shoal.runtime.launch import forkserver, kernel
+from shoal.runtime.launch.forkserver import ForkServer
+from shoal.runtime.launch.signals import FROM_SYSTEM
+from shoal.utils.imports import run_module
 
 # torch imports _dynamo when the first optimizer is made, and _trace when the first model is captured; both take as long
 # as torch itself
@@ -34,7 +34,7 @@ READY = [
     "torch._dynamo",
     "torch.export._trace",
     "shoal.dropin",
-    "shoal.worlds.process",
+    "shoal.runtime.worlds.process",
     "shoal.cli.running",
     __name__,
 ]

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from shoal.peering.door import Doorkeeper, Part
-from shoal.peering.invitation import Charter
-from shoal.peering.keys import peer_name, public_key
-from shoal.peering.lobby import Lobby, unheard
-from shoal.peering.memory import Cables
-from shoal.peering.parcels import Shelf
+from shoal.transport.peering.admission import Doorkeeper, Part
+from shoal.transport.peering.downloads import Shelf
+from shoal.transport.peering.invitation import Charter
+from shoal.transport.peering.keys import peer_name, public_key
+from shoal.transport.peering.lobby import Lobby, unheard
+from shoal.transport.peering.memory import Cables
 
 CHARTER = Charter(bytes(range(32)))
 

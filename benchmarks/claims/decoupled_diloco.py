@@ -18,12 +18,12 @@ from pathlib import Path
 from rows import Row, at_once, cluster_of, job_of
 
 from shoal import cluster as clusters
+from shoal.core.world import World
 from shoal.planners import planning
-from shoal.worker import Outcome, work
-from shoal.world import World
-from shoal.worlds.faults import Freeze, Jitter
-from shoal.worlds.settings import WorldSettings
-from shoal.worlds.simulation import Simulation
+from shoal.runtime.worker import Outcome, work
+from shoal.runtime.worlds.settings import WorldSettings
+from shoal.simulation.virtual.faults import Freeze, Jitter
+from shoal.simulation.virtual.simulation import Simulation
 
 STEPS, PERIOD, STEP_S = 240, 24, 0.05
 SLOW, SLEEPY = "a-7", "a-3"

@@ -23,9 +23,9 @@ from step_times import VOID, read, shoal
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.analysis.predict import settle, step_time
+from shoal.analysis.predict.buckets import USUAL, with_bucket
 from shoal.planners import planning
-from shoal.predict import settle, step_time
-from shoal.predict.buckets import USUAL, with_bucket
 
 STEPS, ROUNDS = 14, 3
 EVEN = [2**k for k in range(14, 25)]

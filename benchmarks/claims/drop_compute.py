@@ -29,9 +29,9 @@ import torch
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
-from shoal.rehearse import rehearse
-from shoal.worker import Report
-from shoal.worker.drop_compute import select_threshold
+from shoal.runtime.worker import Report
+from shoal.runtime.worker.drop_compute import select_threshold
+from shoal.simulation.runs import rehearse
 
 JOB = Path(__file__).parent.parent.parent / "examples" / "first-light" / "job.toml"
 MEAN, DEVIATION, MICRO, COMMUNICATION = 0.45, 0.15, 12, 0.3

@@ -17,11 +17,11 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from shoal import cluster as clusters
-from shoal import ingredients
 from shoal import job as jobs
 from shoal.cluster import Cluster
+from shoal.core import loading
 from shoal.planners import planning
-from shoal.rehearse import judge
+from shoal.simulation.runs import judge
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 WIDTHS = 64, 64, 0, 128, 128, 0, 256, 256, 256, 0, 512, 512, 512, 0, 512, 512, 512, 0
@@ -90,7 +90,7 @@ def main() -> None:
             cells = []
             for speeds in CHAINS.values():
                 job, cluster = jobs.load(job_file, [*settings, *COMMON, chosen]), chain(speeds)
-                loaded = loaded or ingredients.load(job)
+                loaded = loaded or loading.load(job)
                 plan = planning.plan(job, cluster, loaded=loaded, judge=judge)
                 assert plan.prediction is not None
                 flops = plan.costs.forward_flops + plan.costs.backward_flops

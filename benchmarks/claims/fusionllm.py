@@ -24,13 +24,13 @@ from pathlib import Path
 from statistics import median
 
 from shoal import cluster as clusters
-from shoal import ingredients
 from shoal import job as jobs
 from shoal.cluster import Cluster
+from shoal.core import loading
 from shoal.errors import UserError
 from shoal.planners import planning
-from shoal.rehearse import judge, rehearse
-from shoal.worker import Report
+from shoal.runtime.worker import Report
+from shoal.simulation.runs import judge, rehearse
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parent.parent / "examples"
@@ -76,7 +76,7 @@ def table() -> None:
                 cells = []
                 for codec, extra in CODECS.items():
                     job = jobs.load(job_file, [*COMMON, *settings, chosen, *extra])
-                    loaded = loaded or ingredients.load(job)
+                    loaded = loaded or loading.load(job)
                     try:
                         plan = planning.plan(job, cluster, loaded=loaded, judge=judge)
                     except UserError as error:

@@ -30,16 +30,16 @@ from torch import Tensor, nn
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
 from shoal import cluster as clusters
-from shoal import ingredients
 from shoal import job as jobs
-from shoal import lab as labs
 from shoal.cluster import Cluster
 from shoal.compress.top_k import Options, TopK
+from shoal.core import loading
 from shoal.job import Job
-from shoal.launch.logs import last_session, read_events
 from shoal.models.gpt import GPT, rotations
 from shoal.planners import planning
-from shoal.rehearse import judge
+from shoal.runtime.launch.logs import last_session, read_events
+from shoal.simulation import lab as labs
+from shoal.simulation.runs import judge
 
 HERE = Path(__file__).parent
 CLUSTER = HERE / "three-regions.toml"
@@ -99,7 +99,7 @@ def torch_worker(forward_s: float, backward_s: float) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     rank, size = dist.get_rank(), dist.get_world_size()
-    loaded = ingredients.load(jobs.load(JOB, SETTINGS))
+    loaded = loading.load(jobs.load(JOB, SETTINGS))
     assert isinstance(loaded.model, GPT)
     part = Part(loaded.model, rank)
     stage = PipelineStage(part, rank, size, torch.device("cpu"))
@@ -142,7 +142,7 @@ def stretch(stage: Any, name: str, seconds: float) -> None:
 def stage_seconds(cluster: Cluster, order: Sequence[str]) -> list[tuple[float, float]]:
     """(forward, backward) of a micro-batch on each rank, from the captured graph's costs and the cluster file."""
     job = jobs.load(JOB, SETTINGS)
-    layers = ingredients.capture(job, ingredients.load(job)).graph.layers
+    layers = loading.capture(job, loading.load(job)).graph.layers
     firsts = [n for n, layer in enumerate(layers) if layer.name.startswith("blocks.")]
     bounds = [0, *firsts[1:], len(layers)]
     out = []

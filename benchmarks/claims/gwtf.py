@@ -29,19 +29,19 @@ from rows import EXAMPLES
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.world import Payload, Peer, Tag, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
-from shoal.plan import Plan
 from shoal.planners import planning
-from shoal.worker.compute import micro_batches
-from shoal.worker.flow_book import Book
-from shoal.worker.flow_step import FlowStep
-from shoal.worker.flow_trainer import FlowTrainer
-from shoal.worker.pools import Ways, crossing, pools
-from shoal.worker.setup import assemble
-from shoal.world import Payload, Peer, Tag, Work, World
-from shoal.worlds.faults import Crash
-from shoal.worlds.simulation import Simulation
+from shoal.runtime.worker.compute import micro_batches
+from shoal.runtime.worker.flow_log import Book
+from shoal.runtime.worker.flow_step import FlowStep
+from shoal.runtime.worker.flow_trainer import FlowTrainer
+from shoal.runtime.worker.pools import Ways, crossing, pools
+from shoal.runtime.worker.setup import assemble
+from shoal.simulation.virtual.faults import Crash
+from shoal.simulation.virtual.simulation import Simulation
 
 PLACES = {
     "australia": (-33.9, 151.2),

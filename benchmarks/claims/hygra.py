@@ -16,9 +16,9 @@ from pathlib import Path
 
 from shoal import cluster as clusters
 from shoal import job as jobs
-from shoal.network import NETWORKS
+from shoal.core.network import NETWORKS
 from shoal.planners import planning
-from shoal.rehearse import rehearse
+from shoal.simulation.runs import rehearse
 
 CLUSTER = """
 [defaults.within_island]

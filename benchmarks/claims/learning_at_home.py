@@ -22,9 +22,9 @@ from rows import GPT, JOB, SETTINGS, Row, at_once, cluster_of
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
-from shoal.rehearse import rehearse
-from shoal.worker import Report
-from shoal.worlds.faults import Freeze
+from shoal.runtime.worker import Report
+from shoal.simulation.runs import rehearse
+from shoal.simulation.virtual.faults import Freeze
 
 WORKERS, STEPS, TIMED = 8, 150, 40
 AWAY_S = 5.0

@@ -28,14 +28,14 @@ from rows import Row, at_once, cluster_of, job_of
 from torch import Tensor
 
 from shoal import cluster as clusters
+from shoal.core.world import Payload, Tag, World
 from shoal.errors import ShoalError
 from shoal.mixing import diloco, local_sgd, sparse_loco
 from shoal.mixing._guard import Guard
 from shoal.planners import planning
-from shoal.worker import Outcome, work
-from shoal.world import Payload, Tag, World
-from shoal.worlds.settings import WorldSettings
-from shoal.worlds.simulation import Simulation
+from shoal.runtime.worker import Outcome, work
+from shoal.runtime.worlds.settings import WorldSettings
+from shoal.simulation.virtual.simulation import Simulation
 
 TESTS = str(Path(__file__).parent.parent.parent / "tests")
 MEANS = "plain", "centred-clipping", "trimmed-mean/0.2"

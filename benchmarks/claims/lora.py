@@ -25,8 +25,8 @@ from rows import ADAMW, EXAMPLES, Row, cluster_of, job_of, run, run_all, tune
 
 from shoal import cluster as clusters
 from shoal import job as jobs
-from shoal import lab as labs
-from shoal.launch.logs import last_session, read_events
+from shoal.runtime.launch.logs import last_session, read_events
+from shoal.simulation import lab as labs
 
 HERE = EXAMPLES / "adapt"
 MADE = Path(tempfile.gettempdir()) / "shoal-lora"

@@ -24,9 +24,9 @@ from sklearn.gaussian_process.kernels import ConstantKernel, Matern, WhiteKernel
 
 from shoal.errors import UserError
 from shoal.planners import Estimator, tried
+from shoal.planners._candidates import best_of
 from shoal.planners._cases import Case
 from shoal.planners._experience import FILE, Kernel, case_of, logs, simulated
-from shoal.planners._tried import best_of
 
 LEARNED, HELD_OUT = range(240), range(3000, 3060)
 NAMES = tried(2)[0]

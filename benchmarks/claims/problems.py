@@ -9,7 +9,7 @@ from random import Random
 
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
-from shoal.graph.opgraph import LinearMap, OpGraph
+from shoal.core.graph.opgraph import LinearMap, OpGraph
 from shoal.planners import Problem
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tests"))

@@ -28,10 +28,10 @@ from pathlib import Path
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.analysis.predict.choices import Choice, Wanted
+from shoal.analysis.predict.forecast import forecasts_of
 from shoal.cluster import Cluster
-from shoal.plan import BlockSpec, Costs, ParamSlice, Plan, Route, Segment, split
-from shoal.predict.choices import Choice, Wanted
-from shoal.predict.forecast import forecasts_of
+from shoal.core.plan import BlockSpec, Costs, ParamSlice, Plan, Route, Segment, split
 
 JOB = Path(__file__).parent.parent.parent / "examples" / "first-light" / "job.toml"
 BATCH = 1024  # samples of about 25 tokens

@@ -23,8 +23,8 @@ from shoal import job as jobs
 from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.rehearse import Rehearsal, rehearse
-from shoal.worker import Report, RunFolder
+from shoal.runtime.worker import Report, RunFolder
+from shoal.simulation.runs import Rehearsal, rehearse
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 JOB = EXAMPLES / "first-light" / "job.toml"

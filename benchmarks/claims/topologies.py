@@ -28,7 +28,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.cluster import Cluster, Device, Host, Island, Links, Rule
-from shoal.network import underlay_of
+from shoal.core.network import underlay_of
 from shoal.topology import make, matrix, settle, traffic
 
 SITES, EACH, NBYTES, GOAL = 4, 4, 100e6, 1e-3

@@ -15,8 +15,8 @@ from pathlib import Path
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
-from shoal.rehearse import rehearse
-from shoal.worker import Report
+from shoal.runtime.worker import Report
+from shoal.simulation.runs import rehearse
 
 JOB = Path(__file__).parent.parent.parent / "examples" / "first-light" / "job.toml"
 CLUSTER = """

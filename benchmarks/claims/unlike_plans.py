@@ -20,9 +20,9 @@ from pathlib import Path
 
 from shoal import cluster as clusters
 from shoal import job as jobs
-from shoal.launch.logs import last_session, read_events
 from shoal.planners import planning
-from shoal.rehearse import judge
+from shoal.runtime.launch.logs import last_session, read_events
+from shoal.simulation.runs import judge
 
 HERE = Path(__file__).parent
 CLUSTER = HERE / "campus.toml"

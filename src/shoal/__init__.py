@@ -8,8 +8,12 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
+from shoal.utils import compat
+
 if TYPE_CHECKING:
     from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
+
+compat.install()
 
 __version__ = "0.2.0"
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from cli.test_joining import JOB, members, started, until
 from forks import Program
-from lab.conftest import own_labs
-from lab.hosts import make
-from shoal import lab as labs
+from shoal.simulation import lab as labs
+from simulation.lab.conftest import own_labs
+from simulation.lab.hosts import make
 
 __all__ = ["own_labs", "started"]
 

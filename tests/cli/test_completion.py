@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from shoal.cli.completion import complete_key, complete_run, complete_seam, complete_toml
-from shoal.registry import names
+from shoal.utils.registry import names
 
 
 def test_seams() -> None:

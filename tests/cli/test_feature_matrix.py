@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from shoal import registry
+from shoal.utils import registry
 
 PAGE = Path(__file__).parents[2] / "docs" / "choose.md"
 FEATURES = {
@@ -46,9 +46,9 @@ def refusal(shoal: Callable[..., Any], tiny_job: Path, tmp_path: Path, monkeypat
         launched.append(prepared)
         return 0
 
-    monkeypatch.setattr("shoal.launch.forkserver.ForkServer.start", lambda *_: None)
+    monkeypatch.setattr("shoal.runtime.launch.forkserver.ForkServer.start", lambda *_: None)
     monkeypatch.setattr("shoal.cli.running.in_processes", launch)
-    monkeypatch.setattr("shoal.cli.opening.in_open_run", launch)
+    monkeypatch.setattr("shoal.cli.elastic.in_open_run", launch)
     for name in ("CONFIG", "CACHE", "STATE"):
         monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name.lower()))
 

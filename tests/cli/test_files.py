@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from shoal import cgroups, cluster, job
-from shoal.launch import seats
-from shoal.launch.prepare import prepare
+from shoal import cluster, job
+from shoal.runtime.launch import slots
+from shoal.runtime.launch.prepare import prepare
+from shoal.utils import cgroups
 
 Shoal = Callable[..., Any]
 
@@ -57,7 +58,7 @@ def test_the_files_of_init_belong_together_and_to_this_machine(
     shoal: Shoal, tiny_job: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With its cluster file or without, a job is the same run here."""
-    monkeypatch.setattr(seats, "gpus", tuple)
+    monkeypatch.setattr(slots, "gpus", tuple)
     shoal("init", "here")
     assert job.load("here/job.toml").cluster is None
     plain, named = prepare(tiny_job), prepare(tiny_job, cluster_file=Path("here/cluster.toml"))
@@ -68,7 +69,7 @@ def test_the_files_of_init_belong_together_and_to_this_machine(
         assert replace(device, memory_bytes=assumed.memory_bytes, below_bytes=assumed.below_bytes) == assumed
     assert plain.plan.digest() == named.plan.digest()
 
-    monkeypatch.setattr(seats, "gpus", lambda: (seats.Card("a", 24e9), seats.Card("b", 24e9), seats.Card("c", 24e9)))
+    monkeypatch.setattr(slots, "gpus", lambda: (slots.Card("a", 24e9), slots.Card("b", 24e9), slots.Card("c", 24e9)))
     shoal("init", "there")
     assert [d.kind for d in cluster.load("there/cluster.toml").devices] == ["cuda"] * 3
 

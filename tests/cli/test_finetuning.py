@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal import ingredients
+from shoal.core import loading
 from shoal.data import samples_of
-from shoal.launch.prepare import read
-from shoal.worker import RunFolder
+from shoal.runtime.launch.prepare import read
+from shoal.runtime.worker import RunFolder
 
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "finetune"
 CAP_KIB = 10**9 // 1024
@@ -36,7 +36,7 @@ def plain_losses(run: Path, steps: int) -> list[float]:
     import transformers
 
     job = read(RunFolder(run)).job
-    ours = ingredients.skeleton(job)
+    ours = loading.skeleton(job)
     base = transformers.AutoModelForCausalLM.from_pretrained(job.model.pretrained, dtype=torch.float32)
     model = peft.get_peft_model(base, peft.LoraConfig(r=8, lora_alpha=16, target_modules="all-linear")).train()
     trained = {name: p for name, p in model.named_parameters() if p.requires_grad}

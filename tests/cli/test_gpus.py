@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from shoal.cli.running import _decided
-from shoal.launch import seats
-from shoal.launch.prepare import prepare
+from shoal.runtime.launch import slots
+from shoal.runtime.launch.prepare import prepare
 
 
 @pytest.mark.parametrize(
@@ -24,5 +24,5 @@ from shoal.launch.prepare import prepare
 def test_a_run_says_which_gpus_it_uses(
     tiny_job: Path, monkeypatch: pytest.MonkeyPatch, gpus: int, workers: int | None, said: str
 ) -> None:
-    monkeypatch.setattr(seats, "gpus", lambda: tuple(seats.Card(f"GPU-{n}", 16e9) for n in range(gpus)))
+    monkeypatch.setattr(slots, "gpus", lambda: tuple(slots.Card(f"GPU-{n}", 16e9) for n in range(gpus)))
     assert _decided(prepare(tiny_job, workers=workers)).endswith(said)

@@ -13,7 +13,7 @@ from cli.test_joining import INSIDE, JOB, Machine, anna, machines, started, unti
 from forks import Program
 from offline import CLONE_NEWNET
 from shoal.data.tokenizer import save_bytes
-from shoal.launch.logs import read_events
+from shoal.runtime.launch.logs import read_events
 
 pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures

@@ -19,8 +19,8 @@ import pytest
 from forks import Program
 from offline import CLONE_NEWNET, offline, unavailable
 from shoal.cli.joining import _pasted
-from shoal.cli.who import invitation_text
-from shoal.peering.invitation import Charter
+from shoal.cli.members import invitation_text
+from shoal.transport.peering.invitation import Charter
 
 Shoal = Callable[..., Any]
 INSIDE = """

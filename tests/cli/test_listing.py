@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shoal.registry import SEAMS, names
+from shoal.utils.registry import SEAMS, names
 
 Shoal = Callable[..., Any]
 

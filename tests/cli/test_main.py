@@ -284,7 +284,7 @@ def _make_listing_raise(monkeypatch: pytest.MonkeyPatch, error: BaseException) -
     def fail(seam: str) -> None:
         raise error
 
-    monkeypatch.setattr("shoal.registry.entries", fail)
+    monkeypatch.setattr("shoal.utils.registry.entries", fail)
 
 
 @pytest.mark.system
@@ -300,9 +300,9 @@ def test_a_transport_that_is_gone_is_one_line(tmp_path: Path) -> None:
 @pytest.mark.system
 def test_a_terminal_without_a_character_goes_without_it() -> None:
     program = """
-import shoal.registry
+import shoal.utils.registry
 from shoal.cli.main import main
-shoal.registry.entries = lambda seam: print("10 – 20 s") or []
+shoal.utils.registry.entries = lambda seam: print("10 – 20 s") or []
 main(["list", "topology"])
 """
     where = {**os.environ, "PYTHONIOENCODING": "ascii"}

@@ -7,12 +7,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from shoal.cli.opening import _Company
+from shoal.cli.elastic import _Company
 from shoal.cli.running import Shown
-from shoal.launch.network import Network, View
-from shoal.peering.address import Address
-from shoal.peering.invitation import Charter, Invitation
-from shoal.peering.keys import peer_name
+from shoal.runtime.launch.credentials import Network, View
+from shoal.transport.peering.address import Address
+from shoal.transport.peering.invitation import Charter, Invitation
+from shoal.transport.peering.keys import peer_name
 
 KEY = bytes(32)
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from cli.conftest import Ran
-from shoal import recipes, toml
-from shoal.explain.recorded import recorded
-from shoal.job import load
-from shoal.plan import Plan
+from shoal.analysis.explain.recorded import recorded
+from shoal.core.plan import Plan
+from shoal.job import load, recipes
 from shoal.planners import tried
-from shoal.worker import RunFolder
+from shoal.runtime.worker import RunFolder
+from shoal.utils import toml
 
 pytestmark = pytest.mark.system
 

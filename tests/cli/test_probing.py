@@ -14,11 +14,11 @@ import typer
 from typer.testing import CliRunner
 
 import forks
-from probe.virtual import made_survey
+from analysis.probe.virtual import made_survey
 from shoal import cluster as clusters
+from shoal.analysis.probe import Progress, Survey
 from shoal.cli import probing
 from shoal.errors import UserError
-from shoal.probe import Progress, Survey
 
 pytestmark = pytest.mark.system
 
@@ -62,7 +62,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, object]]:
         tell(Progress(done=1, total=1, text="all"))
         return made_survey({"a0": 1, "a1": 1, "x": 1}, SPEEDS)
 
-    monkeypatch.setattr("shoal.probe.measure", measure)
+    monkeypatch.setattr("shoal.analysis.probe.measure", measure)
     return calls
 
 

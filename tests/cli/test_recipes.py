@@ -11,10 +11,9 @@ import pytest
 
 import miniature
 from cli.conftest import Ran
-from shoal import recipes
+from shoal.core.plan import Plan
 from shoal.errors import Notice
-from shoal.job import load
-from shoal.plan import Plan
+from shoal.job import load, recipes
 
 Shoal = Callable[..., Ran]
 OWN_MODEL = ["learning-at-home", "mapl", "protocol-models"]

@@ -15,8 +15,8 @@ import pytest
 from cli.test_joining import INSIDE, Machine, anna, machines, started, until  # noqa: F401 - fixtures
 from forks import Program
 from offline import CLONE_NEWNET
-from shoal.report.summary import Summary
-from shoal.worker import RunFolder
+from shoal.analysis.report.summary import Summary
+from shoal.runtime.worker import RunFolder
 
 pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures

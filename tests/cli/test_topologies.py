@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from shoal import cluster as clusters
+from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import load
-from shoal.plan import Plan
 from shoal.planners import sync
 
 Shoal = Callable[..., Any]

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from shoal import cluster, schema
+from shoal import cluster
 from shoal.cluster import Cluster
 from shoal.cluster.file import ClusterFile, DeviceTable
 from shoal.errors import UserError
+from shoal.utils import schema
 
 PAGE = Path(__file__).parent.parent.parent / "docs" / "job.md"
 

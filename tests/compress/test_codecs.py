@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Generator, Tensor
 
-from shoal import registry
 from shoal.compress import Codec, Packet, parse
 from shoal.compress.fp16 import Fp16
 from shoal.compress.int4 import Int4
@@ -22,6 +21,7 @@ from shoal.compress.rotated import Rotated
 from shoal.compress.sign import Sign
 from shoal.compress.top_k import TopK
 from shoal.compress.top_signs import TopSigns
+from shoal.utils import registry
 
 CLASSES: list[type[Codec]] = [Fp16, Int4, Int8, LowRank, Dense, RandomK, Rotated, Sign, TopK, TopSigns]
 NAMES = [

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from shoal import registry
 from shoal.compress import adaptive_top_k, parse
+from shoal.utils import registry
 
 DOC = (Path(__file__).parents[2] / "docs" / "compress.md").read_text(encoding="utf-8")
 NAMES = ["none", "fp16", "int8/256", "int4/256", "top-k/0.1", "top-k/0.1/fp16", "top-k/0.1/int8", "top-k/0.01"]

@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from shoal import registry
 from shoal.compress import parse
 from shoal.compress.int8 import Int8
 from shoal.compress.none import Dense
 from shoal.compress.top_k import Options, TopK
 from shoal.errors import UserError
+from shoal.utils import registry
 
 
 @given(ratio=st.floats(1e-300, 1), values=st.sampled_from(["same", "fp16", "int8"]), block=st.integers(1, 10**30))

@@ -7,9 +7,9 @@ from itertools import islice
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoal.core.plan import split
 from shoal.data import Drawn, Leases, samples_at, samples_of
 from shoal.data.leases import Span
-from shoal.plan import split
 
 
 class Many:

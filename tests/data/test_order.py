@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shoal.core.plan import split
 from shoal.data import order, share, step_samples
-from shoal.plan import split
 
 
 def reference_permutation(seed: int, epoch: int, samples: int) -> list[int]:

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from shoal import ingredients
+from shoal.core import loading
 from shoal.data import packing
 from shoal.data.packing import IGNORE, MARKS, Marking, Packed, fit
 from shoal.data.tokenizer import Bytes, Part
@@ -129,4 +129,4 @@ def test_records_leave_nothing_to_mask(pack: bool, tmp_path: Path) -> None:
         {"folder": str(tmp_path), "data": data, "model": {"loss": "shoal.models.losses:masked_token"}}
     )
     with pytest.raises(UserError, match=r"model.loss: masked tokens are of windows full of text"):
-        ingredients.load(job)
+        loading.load(job)

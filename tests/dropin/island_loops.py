@@ -12,9 +12,10 @@ from torch.distributed.fsdp import fully_shard
 
 from dropin.loops import WAITS
 from dropin.user_loops import Place, adamw, net
-from shoal import DecentralizedDataParallel, registry
+from shoal import DecentralizedDataParallel
 from shoal.errors import UserError
 from shoal.topology import matrix
+from shoal.utils import registry
 
 Values = dict[str, Tensor]
 Mixing = tuple[str, dict[str, Any]]

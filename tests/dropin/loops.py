@@ -21,7 +21,7 @@ from typing import Any
 from torch import distributed
 
 import forks
-from shoal.worlds.rendezvous import keep_store
+from shoal.runtime.worlds.rendezvous import keep_store
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "drop-in"
 PATIENCE = 60.0

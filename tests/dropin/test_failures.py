@@ -11,7 +11,7 @@ import pytest
 import forks
 from dropin import wrapper_loops as loops_of
 from dropin.loops import Loops
-from shoal.worlds.rendezvous import keep_store
+from shoal.runtime.worlds.rendezvous import keep_store
 
 
 @pytest.mark.parametrize("mixing", ["gossip", "all-reduce"])

@@ -1,6 +1,6 @@
 """Users' loops under the wrapper equal what they say: gossip to the bit, all-reduce one process on the joined batch.
 
-Of the published implementation's defects (see tests/worker/test_defects.py) the loops cover those of a wrapper:
+Of the published implementation's defects (see tests/runtime/worker/test_defects.py) the loops cover those of a wrapper:
 2 weights that vary, 4 and 14 `contrastive` (forwards do not count), 5 all `accumulation`s, 6 `plain` and `zero_after`,
 7 clipping in `plain` under three block sizes, 11 and 13 `odd`, 16 `gan`, 17 `scaled`.
 """

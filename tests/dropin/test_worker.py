@@ -13,16 +13,16 @@ import torch
 from dropin.loops import WAITS, Loops
 from shoal import DecentralizedDataParallel, optim
 from shoal import cluster as clusters
-from shoal import ingredients as loading
 from shoal.cluster import Cluster
+from shoal.core import loading
+from shoal.core.plan import Plan
+from shoal.core.state import plan_blocks
+from shoal.core.world import World
 from shoal.data import share, step_samples
 from shoal.job import load
-from shoal.plan import Plan
 from shoal.planners import planning
-from shoal.state import plan_blocks
-from shoal.worker import Outcome, work
-from shoal.world import World
-from shoal.worlds.simulation import Simulation
+from shoal.runtime.worker import Outcome, work
+from shoal.simulation.virtual.simulation import Simulation
 
 JOB = """
 [model]

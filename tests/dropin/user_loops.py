@@ -18,8 +18,9 @@ import torch.utils.checkpoint
 from torch import Tensor, nn
 
 from dropin.loops import WAITS
-from shoal import DecentralizedDataParallel, registry
+from shoal import DecentralizedDataParallel
 from shoal.topology import matrix
+from shoal.utils import registry
 
 Step = tuple[int, Callable[[], Any]]
 

@@ -13,7 +13,7 @@ import torch
 
 import dropin.loops
 from dropin.loops import Loops
-from worker.conftest import job_file
+from runtime.worker.conftest import job_file
 
 __all__ = ["job_file"]
 

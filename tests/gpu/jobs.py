@@ -8,9 +8,9 @@ from pathlib import Path
 import torch
 
 from dropin.loops import Loops
-from shoal.worker import Outcome
-from shoal.worlds.process import run_process
-from worker.programs import Train
+from runtime.worker.programs import Train
+from shoal.runtime.worker import Outcome
+from shoal.runtime.worlds.process import run_process
 
 PATIENT = {"peer_deadline": 60.0, "wait_deadline": 120.0, "start_deadline": 120.0}
 """A GPU takes its time when it is first used, and the longer the more processes share it."""

@@ -93,7 +93,7 @@ class WatchedEvent:
 
 
 class WatchedGpu:
-    """The face of `shoal.gpu.Gpu`."""
+    """The face of `shoal.utils.gpu.Gpu`."""
 
     device = CARD
     card = "watched"

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from shoal import DecentralizedDataParallel
 from shoal.errors import UserError
-from shoal.worker.twin import twin
+from shoal.runtime.worker.evaluation_copy import twin
 
 
 def capture(module: nn.Linear) -> None:

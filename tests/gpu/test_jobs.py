@@ -8,7 +8,7 @@ import pytest
 
 from dropin.loops import Loops
 from gpu.jobs import loss, train
-from worker.networks import NET
+from runtime.worker.networks import NET
 
 pytestmark = pytest.mark.gpu
 

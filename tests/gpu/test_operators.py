@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from shoal.probe.operators import profile_operators
+from shoal.analysis.probe.operators import profile_operators
 
 pytestmark = pytest.mark.gpu
 

@@ -12,12 +12,12 @@ from torch import nn
 from dropin.loops import WAITS, Loops
 from gpu.places import CARD
 from gpu.races import WatchedGpu, watched
+from runtime.worker.programs import Train
 from shoal import DecentralizedDataParallel
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
-from shoal.worlds.process import run_process
-from worker.programs import Train
+from shoal.runtime.worlds.process import run_process
 
 
 def train(rank: int, job: Path, overrides: tuple[str, ...]) -> list[str]:

@@ -20,7 +20,7 @@ PAGES = {
 
 def test_every_strategy_is_on_the_page_of_its_seam() -> None:
     """A feature without its row is not finished."""
-    from shoal import registry
+    from shoal.utils import registry
 
     assert {*PAGES} == {*registry.SEAMS}
     for seam, name in PAGES.items():
@@ -31,7 +31,7 @@ def test_every_strategy_is_on_the_page_of_its_seam() -> None:
 
 
 def test_every_published_system_has_its_row() -> None:
-    from shoal import recipes
+    from shoal.job import recipes
 
     rows = (ROOT / "docs" / "systems.md").read_text(encoding="utf-8")
     assert [name for name in recipes.names() if not re.search(rf"^\| .*`(--recipe )?{name}`", rows, re.MULTILINE)] == []

@@ -13,10 +13,10 @@ from torch import Tensor, distributed, nn
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 from dropin.loops import WAITS
-from shoal import registry
 from shoal.errors import UserError
 from shoal.integrations.hugging_face import decentralized, prepare
 from shoal.topology import matrix
+from shoal.utils import registry
 
 transformers.logging.set_verbosity_error()
 STEPS, PARTS, RATE, NORM = 6, 2, 1e-2, 0.5

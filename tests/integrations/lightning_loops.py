@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader
 
 from dropin.loops import WAITS
 from dropin.user_loops import net
-from shoal import registry
 from shoal.integrations.lightning import ShoalStrategy
 from shoal.topology import matrix
+from shoal.utils import registry
 
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
 logging.getLogger("lightning.fabric").setLevel(logging.ERROR)

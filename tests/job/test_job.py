@@ -12,9 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal import job, schema
+from shoal import job
 from shoal.errors import Replaced, UserError
 from shoal.job import Batch, Data, Job, Mix, Optim, Run, Simulate
+from shoal.utils import schema
 
 PAGE = Path(__file__).parent.parent.parent / "docs" / "job.md"
 

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, Field
 
-from shoal import job, registry
+from shoal import job
 from shoal.errors import UserError
 from shoal.job import Job, Mix, validate_options
-from shoal.units import Seconds
+from shoal.utils import registry
+from shoal.utils.units import Seconds
 
 
 class Options(BaseModel):

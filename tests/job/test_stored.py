@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from shoal import job as jobs
-from shoal import schema
 from shoal.job import Job
 from shoal.job.stored import KEPT, load_stored, resumed
+from shoal.utils import schema
 
 LORA = 'model.adapt.name="lora"'
 CHOSEN = (LORA, "model.adapt.frozen=nf4", "batch.micro=2", "plan.recompute=true", "run.precision=bfloat16")

@@ -14,8 +14,8 @@ import torch
 
 from mixing.harness import SHAPES, Array, Problem, Setting, Trained, owners_of, topology_of, train
 from shoal.compress import parse
+from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import matrix
-from shoal.worlds.faults import Delay, Jitter
 
 BLOCK = 8
 """Elements of a block in these tests: each parameter is a block (bucket_bytes = 1), filled up to 64 bytes."""

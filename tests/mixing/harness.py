@@ -19,17 +19,17 @@ from numpy.typing import NDArray
 from pydantic import BaseModel
 from torch import Tensor, nn
 
+from core.state.building import specs_of
+from runtime.worlds.clusters import flat
+from shoal.core.state import Block, Gate, Watch, make_blocks
+from shoal.core.state.snapshot import capture, restore
+from shoal.core.world import Members, Owners, Payload, Tag, Work, World, dense
 from shoal.mixing import Context, Mixing
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.gossip import Gossip
-from shoal.registry import NoOptions, strategy
-from shoal.state import Block, Gate, Watch, make_blocks
-from shoal.state.snapshot import capture, restore
+from shoal.simulation.virtual.simulation import Simulation
 from shoal.topology import Topology
-from shoal.world import Members, Owners, Payload, Tag, Work, World, dense
-from shoal.worlds.simulation import Simulation
-from state.building import specs_of
-from worlds.clusters import flat
+from shoal.utils.registry import NoOptions, strategy
 
 Array = NDArray[np.float64]
 SHAPES = {"a": (3, 2), "b": (4,), "c": (2, 1, 2)}

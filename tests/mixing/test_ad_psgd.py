@@ -14,12 +14,12 @@ from mixing.harness import Array, Problem, Setting, Trained, adamw, lied_to, tra
 from mixing.test_gossip import assert_close, assert_same_bits
 from mixing.test_hop import storm
 from mixing.test_local import LR
+from shoal.core.world import Payload, Tag, dense
 from shoal.errors import BadMessage, Diverged, PeerLost
 from shoal.mixing import ad_psgd
 from shoal.mixing.ad_psgd import ASK, AdPsgd
-from shoal.world import Payload, Tag, dense
-from shoal.worlds.faults import Crash, Jitter
-from shoal.worlds.simulation import recorded_takes
+from shoal.simulation.virtual.faults import Crash, Jitter
+from shoal.simulation.virtual.simulation import recorded_takes
 from soak import some
 
 ORDERS = ["fixed", "random"]

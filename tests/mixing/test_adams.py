@@ -19,7 +19,7 @@ from mixing.test_timing import time_only
 from shoal.errors import UserError
 from shoal.mixing import one_bit_adam, zero_one_adam
 from shoal.mixing.zero_one_adam import Steps, sync_steps, variance_steps
-from shoal.worlds.faults import Delay, Jitter
+from shoal.simulation.virtual.faults import Delay, Jitter
 from soak import some
 
 LR, DECAY, B1, B2, EPS = 0.05, 0.1, 0.9, 0.999, 1e-8

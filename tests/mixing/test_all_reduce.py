@@ -12,18 +12,18 @@ import torch
 from torch import Tensor, nn
 
 import reference
+from core.state.building import specs_of
 from mixing.harness import Array, Problem, Setting, adamw, sgd, train
+from runtime.worlds.clusters import flat
+from shoal.core.state import Block, Gate, Watch, make_blocks
+from shoal.core.world import Owners, Work, World
 from shoal.errors import Diverged
 from shoal.mixing import Context
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.none import Alone
-from shoal.registry import NoOptions
-from shoal.state import Block, Gate, Watch, make_blocks
-from shoal.world import Owners, Work, World
-from shoal.worlds.faults import Delay, Jitter
-from shoal.worlds.simulation import Simulation
-from state.building import specs_of
-from worlds.clusters import flat
+from shoal.simulation.virtual.faults import Delay, Jitter
+from shoal.simulation.virtual.simulation import Simulation
+from shoal.utils.registry import NoOptions
 
 SETTING = Setting(mixing=AllReduce, topology=None)
 

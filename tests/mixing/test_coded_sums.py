@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from mixing.compressed import DoubleSqueeze, assert_close, assert_same_bits, grads, lossy, state_of, weights_of_step
 from mixing.harness import Problem, Setting, adamw, train
 from shoal.mixing import _two_hops, all_reduce, deep_squeeze, gossip
-from shoal.worlds.faults import Delay, Jitter
+from shoal.simulation.virtual.faults import Delay, Jitter
 
 LR = 0.1
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]

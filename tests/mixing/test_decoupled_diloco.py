@@ -18,6 +18,7 @@ from mixing.test_gossip import assert_close, assert_same_bits
 from mixing.test_hop import storm
 from mixing.test_local import numpy_adamw
 from mixing.test_timing import spans, time_only
+from shoal.core.world import Key, Payload, Tag
 from shoal.errors import BadMessage
 from shoal.mixing import decoupled_diloco as decoupled
 from shoal.mixing import diloco
@@ -25,8 +26,7 @@ from shoal.mixing._merge import rda, weighted_mean
 from shoal.mixing._rounds import HIDDEN, Front, grace
 from shoal.mixing.fit import Setting as FitTo
 from shoal.mixing.fit import traits_of, unfit
-from shoal.world import Key, Payload, Tag
-from shoal.worlds.faults import Freeze, Jitter
+from shoal.simulation.virtual.faults import Freeze, Jitter
 from soak import some
 
 NEAR = {"latency": 1e-4, "bandwidth": 1e9}

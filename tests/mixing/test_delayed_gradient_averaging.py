@@ -14,10 +14,10 @@ import pytest
 import reference
 from mixing.compressed import assert_close, assert_same_bits, assert_same_however_it_runs
 from mixing.harness import FLOPS, Array, Problem, Setting, adamw, sgd, train
+from shoal.core.state import Block
 from shoal.mixing import far_all_reduce
 from shoal.mixing.delayed_gradient_averaging import DelayedGradientAveraging, Options
 from shoal.mixing.none import Alone
-from shoal.state import Block
 
 SETTING = Setting(mixing=DelayedGradientAveraging, topology=None, steps=8)
 OPTIMIZERS = [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]

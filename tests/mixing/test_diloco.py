@@ -23,7 +23,7 @@ from shoal.mixing._protocol import Outer
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.fit import Setting as FitTo
 from shoal.mixing.fit import spread, traits_of, unfit
-from shoal.worlds.faults import Freeze
+from shoal.simulation.virtual.faults import Freeze
 
 
 def columns() -> list[slice]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal import registry
+from shoal.utils import registry
 
 pytestmark = pytest.mark.quick
 

@@ -13,13 +13,13 @@ from torch import nn
 from mixing.harness import Array, Problem, Setting, Spread, adamw, sgd, train
 from mixing.test_gossip import assert_close, assert_same_bits
 from mixing.test_local import LR
-from shoal import registry
 from shoal.errors import BadMessage, Diverged
 from shoal.mixing import dposg
 from shoal.mixing.dposg import DPOSG
 from shoal.models.games import adversarial, frozen
 from shoal.topology import Topology, graph, matrix
 from shoal.topology.graph import Graph
+from shoal.utils import registry
 
 TOPOLOGIES = [("ring", 5), ("complete", 3), ("one-peer-exponential", 4), ("random-matching", 6)]
 
@@ -165,14 +165,14 @@ class Bilinear(nn.Module):
 
 def test_optimism_ends_a_chase_that_plain_steps_only_widen() -> None:
     """With the blocks of a worker, on several workers that begin at different places."""
+    from core.state.building import specs_of
     from mixing.harness import owners_of, topology_of
+    from runtime.worlds.clusters import flat
+    from shoal.core.state import Gate, Watch, make_blocks
+    from shoal.core.world import Work, World
     from shoal.mixing import Context
     from shoal.mixing.gossip import Gossip
-    from shoal.state import Gate, Watch, make_blocks
-    from shoal.world import Work, World
-    from shoal.worlds.simulation import Simulation
-    from state.building import specs_of
-    from worlds.clusters import flat
+    from shoal.simulation.virtual.simulation import Simulation
 
     def radius(kind: Any, options: Any) -> float:
         async def play(world: World) -> float:

@@ -17,9 +17,9 @@ from shoal.errors import Diverged, UserError
 from shoal.mixing import Context, choco, dcd, ecd
 from shoal.mixing.gossip import Gossip
 from shoal.mixing.none import Alone
+from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import graph
 from shoal.topology.graph import Graph
-from shoal.worlds.faults import Delay, Jitter
 
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]
 LR = 0.1

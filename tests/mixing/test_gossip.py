@@ -15,15 +15,15 @@ from torch import Tensor
 
 import reference
 from mixing.harness import Array, Problem, Setting, Spread, adamw, lied_to, owners_of, topology_of, train
+from shoal.core.state import Block
+from shoal.core.world import Payload, Tag, Work, dense
 from shoal.errors import BadMessage, Diverged, UserError
 from shoal.mixing import Context
 from shoal.mixing.gossip import Gossip, Options
-from shoal.registry import NoOptions
-from shoal.state import Block
+from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import make, matrix, separate
 from shoal.topology.fmmd import design
-from shoal.world import Payload, Tag, Work, dense
-from shoal.worlds.faults import Delay, Jitter
+from shoal.utils.registry import NoOptions
 from soak import some
 
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]

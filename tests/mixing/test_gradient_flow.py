@@ -16,7 +16,7 @@ from mixing.compressed import SLICES, assert_close, assert_same_bits, grads, sta
 from mixing.harness import SHAPES, Array, Problem, Setting, adamw, train
 from mixing.test_timing import spans, time_only
 from shoal.mixing import gradient_flow
-from shoal.worlds.faults import Delay, Jitter
+from shoal.simulation.virtual.faults import Delay, Jitter
 
 LR, MOMENTUM = 0.1, 0.9
 

@@ -13,8 +13,8 @@ from mixing.harness import D, Problem, Setting, train
 from mixing.test_timing import spans, time_only
 from shoal.errors import UserError
 from shoal.mixing import Context, Groups, Mixing
-from shoal.registry import NoOptions, load, split
-from shoal.registry import options as options_of
+from shoal.utils.registry import NoOptions, load, split
+from shoal.utils.registry import options as options_of
 
 EMBEDDING = slice(0, 6)
 """Where the first parameter's elements are. A gradient's elements depend on no others of the problem's."""

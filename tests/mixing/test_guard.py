@@ -13,11 +13,11 @@ from torch import Tensor
 from mixing import oracles
 from mixing.compressed import assert_close
 from mixing.harness import Problem, Setting, Trained, lied_to, topology_of, train
+from shoal.core.world import Payload, Tag
 from shoal.mixing import ad_psgd, all_reduce, direct_all_reduce, gossip, local_sgd, sparse_loco
 from shoal.mixing.gossip import Gossip
 from shoal.topology import Topology
-from shoal.units import WrongValueError
-from shoal.world import Payload, Tag
+from shoal.utils.units import WrongValueError
 
 LIAR = "p0001"
 LIES = {

@@ -14,12 +14,12 @@ import reference
 from mixing import oracles
 from mixing.harness import Array, Problem, Setting, adamw, owners_of, sgd, topology_of, train
 from mixing.test_gossip import assert_close, assert_same_bits
-from shoal import registry
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.gossip import Gossip
 from shoal.mixing.hierarchical import Hierarchical, Options
+from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import heads, matrix
-from shoal.worlds.faults import Delay, Jitter
+from shoal.utils import registry
 
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]
 

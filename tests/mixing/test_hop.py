@@ -10,21 +10,21 @@ from typing import Any
 import numpy as np
 import pytest
 
+from core.state.building import specs_of
 from mixing.harness import FLOPS, Array, Model, Problem, Setting, Trained, adamw, lied_to, owners_of, sgd, train
 from mixing.hop_reference import Rules, begins, bounds, distances, rerun
 from mixing.test_gossip import Custom, assert_close, assert_same_bits
 from mixing.test_local import LR
 from mixing.test_timing import spans, time_only
+from runtime.worlds.clusters import flat
+from shoal.core.state import Block, Gate
+from shoal.core.world import Message, Payload, Tag, Work, World, dense
 from shoal.errors import BadMessage, Diverged, PeerLost, UserError
 from shoal.mixing import Context, hop
 from shoal.mixing.hop import TOKEN, UPDATE, Hop
-from shoal.state import Block, Gate
-from shoal.world import Message, Payload, Tag, Work, World, dense
-from shoal.worlds.faults import Crash, Delay, Jitter
-from shoal.worlds.simulation import Simulation, recorded_takes
+from shoal.simulation.virtual.faults import Crash, Delay, Jitter
+from shoal.simulation.virtual.simulation import Simulation, recorded_takes
 from soak import some
-from state.building import specs_of
-from worlds.clusters import flat
 
 RULES = {
     "plain": Rules(),

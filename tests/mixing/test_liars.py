@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from mixing.harness import Array, D, Lying, Problem, Setting, train
+from shoal.core.world import Payload, Tag, World
 from shoal.mixing import diloco, local_sgd, sparse_loco
 from shoal.mixing._protocol import Context, Mixing
-from shoal.world import Payload, Tag, World
 from soak import some
 
 GOAL = np.linspace(-2.0, 2.0, D)

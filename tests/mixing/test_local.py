@@ -18,8 +18,8 @@ from mixing.test_gossip import TOPOLOGIES, Custom, assert_close, assert_same_bit
 from mixing.test_timing import spans, time_only
 from shoal.mixing import diloco, dmsgd, gossip, local_sgd, oldsgd, stochastic_gradient_push
 from shoal.mixing.all_reduce import AllReduce
+from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import matrix
-from shoal.worlds.faults import Delay, Jitter
 
 LR = 0.1  # of the harness's sgd
 PLAIN = {"outer_lr": 1.0, "outer_momentum": 0.0}  # an outer step of DiLoCo that only averages

@@ -12,8 +12,8 @@ import pytest
 from mixing.compressed import BLOCK, SLICES, assert_close, assert_same_bits, state_of, weights_of_step
 from mixing.harness import Array, Problem, Setting, Trained, adamw, train
 from shoal.mixing import traits_of
-from shoal.registry import NoOptions, load
-from shoal.worlds.faults import Leave
+from shoal.simulation.virtual.faults import Leave
+from shoal.utils.registry import NoOptions, load
 
 N, GONE, AT, LR = 5, 1, 3, 0.1
 STAY = [i for i in range(N) if i != GONE]

@@ -8,17 +8,17 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from core.state.building import specs_of
 from mixing.harness import number, owned_by
+from runtime.worlds.clusters import flat
+from shoal.core.state import Block, Gate, make_blocks
+from shoal.core.world import Peer, World
 from shoal.errors import PeerLost
 from shoal.mixing import Context
-from shoal.mixing._memories import WAITS
-from shoal.registry import load
-from shoal.state import Block, Gate, make_blocks
-from shoal.world import Peer, World
-from shoal.worlds.faults import Crash
-from shoal.worlds.simulation import Simulation
-from state.building import specs_of
-from worlds.clusters import flat
+from shoal.mixing._residuals import WAITS
+from shoal.simulation.virtual.faults import Crash
+from shoal.simulation.virtual.simulation import Simulation
+from shoal.utils.registry import load
 
 SIZE, STEPS, STEP_S, LATENCY_S, LR = 16, 12, 0.01, 0.002, 0.1
 LOST = "p0002"

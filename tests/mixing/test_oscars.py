@@ -16,7 +16,7 @@ from mixing.test_timing import spans, time_only
 from shoal.errors import UserError
 from shoal.mixing import local_sgd, oscars
 from shoal.mixing.all_reduce import AllReduce
-from shoal.worlds.faults import Jitter
+from shoal.simulation.virtual.faults import Jitter
 
 STEP_S = 0.030
 

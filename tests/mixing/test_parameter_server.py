@@ -13,11 +13,11 @@ from mixing.harness import SHAPES, Array, D, Problem, Setting, Trained, adamw, s
 from mixing.test_gossip import assert_close, assert_same_bits
 from mixing.test_local import LR
 from mixing.test_timing import spans, time_only
+from shoal.core.world import Payload
 from shoal.errors import BadMessage, UserError
 from shoal.mixing import parameter_server
 from shoal.mixing.parameter_server import ParameterServer, push_tag
-from shoal.world import Payload
-from shoal.worlds.faults import Delay, Jitter
+from shoal.simulation.virtual.faults import Delay, Jitter
 
 Staleness = int | Literal["unbounded"]
 

@@ -15,11 +15,11 @@ from torch import Tensor
 from mixing import harness
 from mixing.compressed import assert_close, assert_same_bits, grads
 from mixing.harness import Array, Problem, Setting, adamw, train
+from shoal.core.state import Block
 from shoal.mixing import power_sgd
 from shoal.mixing.all_reduce import AllReduce
-from shoal.state import Block
-from shoal.worlds.faults import Delay, Jitter
-from shoal.worlds.seeds import generator
+from shoal.runtime.worlds.seeds import generator
+from shoal.simulation.virtual.faults import Delay, Jitter
 
 LR = 0.1
 SHAPES = {"a": (5, 7), "b": (9,), "c": (8, 3, 2), "d": (2, 2)}

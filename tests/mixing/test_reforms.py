@@ -6,14 +6,14 @@ from typing import Any, cast
 
 import pytest
 
-from shoal import registry
+from runtime.worlds.clusters import flat
+from shoal.core.plan import BlockSpec, ParamSlice
+from shoal.core.state import Block, Gate
+from shoal.core.world import Owners
 from shoal.mixing import Context, Setting, traits_of, unfit
-from shoal.plan import BlockSpec, ParamSlice
-from shoal.state import Block, Gate
+from shoal.simulation.virtual.simulation import Simulation
 from shoal.topology import make
-from shoal.world import Owners
-from shoal.worlds.simulation import Simulation
-from worlds.clusters import flat
+from shoal.utils import registry
 
 ABLE = {"all-reduce", "diloco", "gossip"}
 

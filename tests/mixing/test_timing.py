@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 from torch import nn
 
+from core.state.building import specs_of
 from mixing.harness import CLUSTER, FLOPS, Model, Problem, Setting, adamw, owners_of, topology_of, train
+from runtime.worlds.clusters import flat
+from shoal.core.state import Block, Gate
+from shoal.core.world import Work, World
 from shoal.mixing import Context, Mixing
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.dposg import DPOSG
 from shoal.mixing.gossip import Gossip
 from shoal.mixing.hierarchical import Hierarchical, Options
 from shoal.mixing.none import Alone
-from shoal.registry import entries, load
-from shoal.state import Block, Gate
-from shoal.world import Work, World
-from shoal.worlds.simulation import Simulation
-from state.building import specs_of
-from worlds.clusters import flat
+from shoal.simulation.virtual.simulation import Simulation
+from shoal.utils.registry import entries, load
 
 N = 4
 

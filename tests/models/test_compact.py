@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from miniatures import BATCH, adapted, loss_and_gradients, saved_by
-from shoal import placeholders
-from shoal.graph.capture import capture
+from shoal.core.graph.capture import capture
 from shoal.models import quantize, stored
 from shoal.models.compact import BLOCK, Kind, Matrix, compact
 from shoal.models.losses import next_token
-from shoal.tensors import give
+from shoal.utils import placeholders
+from shoal.utils.tensors import give
 
 HALF_A_STEP = {"bfloat16": 2.0**-9, "int8": 1 / 254, "nf4": (1 - 0.6961928009986877) / 2}
 """Of the largest magnitude in a block: the most that one element can be off, but for the scale's own rounding."""

@@ -12,15 +12,16 @@ import pytest
 import torch
 
 from hubs import FIRST, SECOND, Server, serving
-from shoal import hub, ingredients
+from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import load
-from shoal.launch import trained
-from shoal.launch.prepare import prepare, read
 from shoal.models import hugging_face
-from shoal.rehearse import rehearse
-from shoal.worker.export import export, newest
+from shoal.runtime.launch import published_files
+from shoal.runtime.launch.prepare import prepare, read
+from shoal.runtime.worker.export import export, newest
+from shoal.simulation.runs import rehearse
+from shoal.utils import hub
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 library = pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
@@ -57,12 +58,12 @@ def job_file(folder: Path, name: str = "owner/model") -> Path:
 @pytest.mark.system
 def test_planning_downloads_no_weights_and_loading_only_one_set(server: Server, tmp_path: Path) -> None:
     job = load(job_file(tmp_path))
-    planned = ingredients.look(job, lambda seen: ingredients.model_digest(seen.model))
+    planned = loading.look(job, lambda seen: loading.model_digest(seen.model))
     assert {*server.downloaded} == {"config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"}
     server.downloaded.clear()
-    model: Any = ingredients.load(job).model
+    model: Any = loading.load(job).model
     assert sorted(server.downloaded) == sorted(path.name for path in server.commits[FIRST].glob("model*.safetensors*"))
-    assert len(server.downloaded) > 2 and ingredients.model_digest(model) == planned
+    assert len(server.downloaded) > 2 and loading.model_digest(model) == planned
     expected = transformers.GPT2LMHeadModel.from_pretrained(server.commits[FIRST])
     assert torch.equal(model.get_input_embeddings().weight, expected.get_input_embeddings().weight)
 
@@ -80,7 +81,7 @@ def test_a_run_keeps_its_commit_when_the_branch_moves(server: Server, tmp_path: 
     export(run.job, found, tmp_path / "out", layout="huggingface")
     about = json.loads((tmp_path / "out" / "adapter_config.json").read_bytes())
     assert (about["base_model_name_or_path"], about["revision"]) == ("owner/model", FIRST)
-    assert {path.parent.name for path in trained.weights_of(run.job, tmp_path).values()} == {FIRST}
+    assert {path.parent.name for path in published_files.weights_of(run.job, tmp_path).values()} == {FIRST}
     assert server.requests == 0
     assert prepare(file, workers=1, runs=runs).job.model.revision == SECOND
 
@@ -88,14 +89,14 @@ def test_a_run_keeps_its_commit_when_the_branch_moves(server: Server, tmp_path: 
 def test_a_local_folder_wins(server: Server, tmp_path: Path) -> None:
     (tmp_path / "owner").mkdir()
     (tmp_path / "owner" / "model").symlink_to(server.commits[SECOND])
-    ingredients.load(load(job_file(tmp_path)))
+    loading.load(load(job_file(tmp_path)))
     assert server.requests == 0
 
 
 def test_a_tokenizer_by_name(server: Server, tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text('data = { source = "files", files = ["t"], tokenizer = "owner/model" }')
     (tmp_path / "t").write_text("fish " * 2000)
-    assert ingredients.load_corpus(load(tmp_path / "job.toml")).encode("fish") == list(b"fish")
+    assert loading.load_corpus(load(tmp_path / "job.toml")).encode("fish") == list(b"fish")
     assert sorted(server.downloaded) == ["tokenizer.json", "tokenizer_config.json"]
 
 

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature, saved_by
-from shoal import costs
-from shoal.graph import weightless
-from shoal.graph.capture import capture
-from shoal.graph.recomputing import recomputing
+from shoal.core import costs
+from shoal.core.graph import fake_tensors
+from shoal.core.graph.capture import capture
+from shoal.core.graph.recomputing import recomputing
 from shoal.models import lean, stored
 from shoal.models.compact import compact
 from shoal.models.lean import attention, causal, head
@@ -203,7 +203,7 @@ def test_a_pass_without_values_costs_what_a_real_one_does(monkeypatch: pytest.Mo
     monkeypatch.setattr(causal, "_QUERIES", 12)  # torch's formula counts masked scores too
     model, batch = leaner(compact(adapted("llama", torch.bfloat16), "published")), (BATCH[0], BATCH[0])
     real, plain = costs.profile(model, next_token, batch), costs.profile(adapted("llama"), next_token, batch)
-    weightless.strip(model)
+    fake_tensors.strip(model)
     planned = costs.profile(model, next_token, batch)
     assert planned.forward_flops + planned.backward_flops == real.forward_flops + real.backward_flops
     assert real.forward_flops + real.backward_flops == plain.forward_flops + plain.backward_flops

@@ -11,10 +11,10 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from shoal import ingredients
+from shoal.core import loading
+from shoal.core.graph import fake_tensors
 from shoal.data.tokenizer import END_OF_TEXT, Bytes, load_tokenizer, save_bytes
 from shoal.errors import UserError
-from shoal.graph import weightless
 from shoal.job import Job, load
 from shoal.models import load_into
 from shoal.models.gpt import GPT
@@ -117,13 +117,13 @@ def test_a_folder_of_hugging_face(tmp_path: Path, kind: str, shard: str) -> None
     save_bytes(tmp_path / "trained")
     job = job_of(tmp_path, model={"pretrained": "trained"})
     assert job.data.tokenizer == "trained"
-    loaded = ingredients.load(job)
+    loaded = loading.load(job)
     assert loaded.corpus.encode("é!") == list("é!".encode())
     theirs = dict(model.named_parameters())
     mine = dict(loaded.model.named_parameters())
     assert mine.keys() == theirs.keys()
     assert all(torch.equal(mine[name], theirs[name]) for name in mine)
-    assert ingredients.look(job, lambda found: ingredients.model_digest(found.model)) == ingredients.model_digest(model)
+    assert loading.look(job, lambda found: loading.model_digest(found.model)) == loading.model_digest(model)
 
 
 @pytest.mark.system
@@ -141,8 +141,8 @@ def test_a_folder_that_does_not_fit(tmp_path: Path) -> None:
         ({"pretrained": "trained", "args": {"layers": 2}}, bytes_, "gpt2 has no such key"),
     ):
         with pytest.raises(UserError, match=problem):
-            ingredients.load(job_of(tmp_path, model=model, data=data))
-    loaded = ingredients.load(
+            loading.load(job_of(tmp_path, model=model, data=data))
+    loaded = loading.load(
         job_of(tmp_path, model={"pretrained": "trained", "args": {"n_layer": 2}, "fresh": ["*.h.1.*"]}, data=bytes_)
     )
     assert len(loaded.model.get_submodule("transformer.h")) == 2  # type: ignore[arg-type]
@@ -164,7 +164,7 @@ def test_weights_and_folder_in_a_job_file(tmp_path: Path) -> None:
     safetensors.torch.save_file(GPT(layers=1, width=16, heads=2).state_dict(), tmp_path / "w.safetensors")
     file = tmp_path / "job.toml"
     file.write_text('[model]\nweights = "w.safetensors"\nargs = { layers = 1, width = 16, heads = 2 }\n')
-    found = ingredients.load(load(file)).model.state_dict()["embed.weight"]
+    found = loading.load(load(file)).model.state_dict()["embed.weight"]
     assert torch.equal(found, safetensors.torch.load_file(tmp_path / "w.safetensors")["embed.weight"])
     file.write_text('[model]\nweights = "a"\npretrained = "b"\n')
     with pytest.raises(UserError, match="the folder has weights already"):
@@ -186,8 +186,8 @@ def test_a_folder_runs_nothing_but_the_library(tmp_path: Path) -> None:
     }
     file.write_text(json.dumps(json.loads(file.read_text()) | evil))
     job = job_of(tmp_path, model={"pretrained": "trained"}, data={"tokenizer": "bytes"})
-    model = ingredients.load(job).model
+    model = loading.load(job).model
     assert type(model) is transformers.LlamaForCausalLM
     assert {p.dtype for p in model.parameters()} == {torch.float32}
-    with weightless.mode():
-        assert ingredients.model_digest(ingredients.load(job).model) == ingredients.model_digest(model)
+    with fake_tensors.mode():
+        assert loading.model_digest(loading.load(job).model) == loading.model_digest(model)

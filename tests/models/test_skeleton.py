@@ -11,13 +11,14 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from shoal import hub, ingredients, placeholders
+from shoal.core import loading
+from shoal.core.graph import fake_tensors
+from shoal.core.graph.slicing import sliced
 from shoal.errors import UserError
-from shoal.graph import weightless
-from shoal.graph.slicing import sliced
 from shoal.job import Job
 from shoal.models import hugging_face, weight_files
 from shoal.models.deferred import Deferred
+from shoal.utils import hub, placeholders
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
@@ -101,7 +102,7 @@ def test_a_skeleton_becomes_the_model_that_transformers_loads(
         assert dtype == read().dtype == torch.bfloat16 and torch.equal(read().float(), expected)
     placeholders.materialize(mine)
     assert outline(mine) == outline(theirs)
-    assert ingredients.describe(mine) == ingredients.describe(theirs)
+    assert loading.describe(mine) == loading.describe(theirs)
     for file in hub.weight_files(folder):
         file.unlink()
     (folder / "model.safetensors.index.json").unlink(missing_ok=True)
@@ -135,7 +136,7 @@ def test_adapters_and_fresh_parameters_are_drawn_as_with_peft(tmp_path: Path, fr
     peft, folder = pytest.importorskip("peft"), saved(tmp_path)
     adapt = {"name": "lora", "frozen": frozen}
     job = job_of(tmp_path, adapt=adapt, args={"num_hidden_layers": 3}, fresh=["*.layers.2.*"])
-    mine = dict(ingredients.load(job).model.named_parameters())
+    mine = dict(loading.load(job).model.named_parameters())
     torch.manual_seed(job.run.seed)
     base = transformers.LlamaForCausalLM.from_pretrained(folder, dtype=torch.float32, num_hidden_layers=3)
     theirs = peft.get_peft_model(base, peft.LoraConfig(target_modules="all-linear"))
@@ -159,27 +160,27 @@ def test_planning_reads_no_weights_even_when_it_fails(
     tmp_path: Path, reads: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved(tmp_path)
-    monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
+    monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     job = job_of(tmp_path, adapt={"name": "lora"})
-    assert ingredients.look(job, lambda seen: outline(seen.model)) == outline(ingredients.skeleton(job).model)
+    assert loading.look(job, lambda seen: outline(seen.model)) == outline(loading.skeleton(job).model)
     with pytest.raises(ZeroDivisionError):
-        ingredients.look(job, lambda seen: 1 / 0)
+        loading.look(job, lambda seen: 1 / 0)
     assert not reads
 
 
 @pytest.mark.system
 def test_building_a_model_to_plan_it_is_announced_or_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     saved(tmp_path)
-    monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
+    monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
 
-    def first_value(seen: ingredients.Ingredients) -> float:
+    def first_value(seen: loading.Ingredients) -> float:
         return next(seen.model.parameters()).sum().item()
 
     with pytest.warns(UserWarning, match="shapes alone.*all of it is built"):
-        assert ingredients.look(job_of(tmp_path), first_value) == first_value(ingredients.load(job_of(tmp_path)))
-    monkeypatch.setattr(ingredients.cgroups, "memory_bytes", lambda: 1000.0)
+        assert loading.look(job_of(tmp_path), first_value) == first_value(loading.load(job_of(tmp_path)))
+    monkeypatch.setattr(loading.cgroups, "memory_bytes", lambda: 1000.0)
     with pytest.raises(UserError, match="do not fit here"):
-        ingredients.look(job_of(tmp_path), first_value)
+        loading.look(job_of(tmp_path), first_value)
 
 
 def test_a_checkpoint_has_one_digest_in_every_format(tmp_path: Path) -> None:

@@ -14,9 +14,9 @@ from pydantic import BaseModel
 from torch import nn
 
 import reference
-from shoal import registry
 from shoal.errors import UserError
 from shoal.optim import build
+from shoal.utils import registry
 
 OURS = ["accum-adam", "accum-adamw", "adam", "adamw", "muon", "sgd"]
 

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor, nn
 
 from shoal import optim
+from shoal.core.state import make_blocks
+from shoal.core.state.layout import plan_blocks
+from shoal.core.state.matrices import hidden_matrices
+from shoal.core.world import Owners
 from shoal.optim.muon import orthogonal
-from shoal.state import make_blocks
-from shoal.state.layout import plan_blocks
-from shoal.state.matrices import hidden_matrices
-from shoal.world import Owners
 
 LR, DECAY = 0.01, 0.1
 

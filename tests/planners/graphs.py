@@ -7,8 +7,8 @@ from dataclasses import fields, replace
 from random import Random
 
 from shoal.cluster import Cluster, Device, Host, Island, Links, Rule
-from shoal.graph import Op, OpGraph, Region, Value
-from shoal.graph.opgraph import Cost, group
+from shoal.core.graph import Op, OpGraph, Region, Value
+from shoal.core.graph.opgraph import Cost, group
 from shoal.planners import Draft, Stage
 
 FAST = 1e18

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from planners.graphs import chain, cluster, random_chain, random_cluster
-from shoal import registry
 from shoal.planners import Draft, Estimator, Problem, Stage
 from shoal.planners._exchange import holders
 from shoal.planners.asa import Table
+from shoal.utils import registry
 from soak import some
 
 MEMBERS = np.array([[1.0, 1.0, 1.0], [1.0, 1.0, 0.0], [1.0, 0.0, 0.0], [0.0, 0.0, 1.0]])

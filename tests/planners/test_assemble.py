@@ -8,7 +8,7 @@ from dataclasses import asdict
 import pytest
 
 from planners.graphs import chain, cluster, draft, transformer
-from shoal.plan import Edge
+from shoal.core.plan import Edge
 from shoal.planners import Draft, Estimator, Problem, Stage, routes_of
 
 pytestmark = pytest.mark.quick

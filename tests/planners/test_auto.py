@@ -6,11 +6,11 @@ import pytest
 
 from planners.graphs import chain, cluster
 from planners.test_hexiscale import boxes, problem
-from shoal import registry
 from shoal.errors import UserError
 from shoal.planners import Estimator, Problem, tried
 from shoal.planners.auto import auto
-from shoal.registry import NoOptions
+from shoal.utils import registry
+from shoal.utils.registry import NoOptions
 
 
 @pytest.mark.parametrize("between", ["100 Gbps", "100 Mbps"])

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from planners.graphs import chain, cluster, random_chain, random_cluster
-from shoal import registry
 from shoal.errors import UserError
 from shoal.planners import Draft, Estimator, Problem
 from shoal.planners.equal_compute import equal_compute
 from shoal.planners.even import even
 from shoal.planners.manual import Options, manual
-from shoal.registry import NoOptions
+from shoal.utils import registry
+from shoal.utils.registry import NoOptions
 
 pytestmark = pytest.mark.quick
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from shoal import registry
 from shoal.job import Job, load
 from shoal.planners._bytes import state_bytes_per_element, vectors_after_a_step
+from shoal.utils import registry
 
 JOB = """
 [model]

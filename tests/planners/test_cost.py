@@ -9,12 +9,12 @@ import pytest
 
 from planners.graphs import chain, cluster
 from shoal import compress
+from shoal.analysis.report.planning import plan_lines
 from shoal.cluster import Cluster
-from shoal.plan import Costs, Edge, Plan, Route, Segment, Work
+from shoal.core.plan import Costs, Edge, Plan, Route, Segment, Work
 from shoal.planners import Draft, Estimator, Problem, Stage, routes_of
 from shoal.planners._partition import StageCosts
-from shoal.report.planning import plan_lines
-from shoal.worker.stage import segment_work
+from shoal.runtime.worker.stage import segment_work
 
 pytestmark = pytest.mark.quick
 

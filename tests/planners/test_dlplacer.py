@@ -10,9 +10,9 @@ import pytest
 
 from planners.graphs import chain, cluster, random_chain, random_cluster
 from planners.test_op_fence import all_pipelines, instance
+from shoal.core.graph import OpGraph
+from shoal.core.graph.opgraph import group
 from shoal.errors import UserError
-from shoal.graph import OpGraph
-from shoal.graph.opgraph import group
 from shoal.planners import Draft, Estimator, Problem, check
 from shoal.planners._chain import Chain
 from shoal.planners._placing import Placing

@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 
 from planners.graphs import chain, cluster, draft, random_chain, random_cluster
 from planners.pipeline import play
-from shoal import registry
 from shoal.cluster import Cluster, Rule
 from shoal.planners import Draft, Problem, Stage, estimate
 from shoal.planners._protocol import Coded
 from shoal.schedule import replay
+from shoal.utils import registry
 from soak import some
 
 

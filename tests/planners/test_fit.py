@@ -10,15 +10,15 @@ import pytest
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.analysis.predict.step import step_time
+from shoal.analysis.report.planning import plan_lines
 from shoal.cluster import Cluster, Device
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.memory import Part
 from shoal.planners import planning
 from shoal.planners._fit import Hold, cheapest
-from shoal.predict.step import step_time
-from shoal.rehearse import judge
-from shoal.report.planning import plan_lines
+from shoal.simulation.runs import judge
 
 SMALL = ("model.args={layers=4, width=128, heads=4}", "data.sequence=64", "batch={size=8, micro=4}",
          'mixing={name="all-reduce", bucket="300 kB"}')  # fmt: skip

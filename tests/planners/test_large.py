@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from planners.graphs import cluster
-from shoal import ingredients
 from shoal import job as jobs
+from shoal.core import loading
+from shoal.core.graph import fake_tensors
 from shoal.errors import UserError
-from shoal.graph import weightless
 from shoal.job import Job
 from shoal.planners import planning
 
@@ -59,7 +59,7 @@ def written(folder: Path, *overrides: str, **model: Any) -> Job:
 
 def told(job: Job) -> dict[str, Any]:
     """The plan; what was measured of memory may differ."""
-    ingredients._captured.clear()
+    loading._captured.clear()
     found = json.loads(planning.plan(job, cluster([1e9, 2e9])).to_json())
     del found["costs"]["memory_bytes"]
     return found
@@ -71,28 +71,28 @@ def test_a_model_without_memory_has_the_same_plan(
 ) -> None:
     job = written(folder, f"plan.name={planner}", f"run.precision={precision}", layers=2, width=8, heads=2)
     whole = told(job)
-    monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
-    assert ingredients.look(job, lambda loaded: weightless.is_weightless(loaded.model))
+    monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
+    assert loading.look(job, lambda loaded: fake_tensors.is_weightless(loaded.model))
     assert told(job) == whole
 
 
 def test_a_long_pass_is_not_computed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = written(folder, layers=1, width=8, heads=2)
     whole = told(job)
-    monkeypatch.setattr(weightless, "LARGE_FLOPS", 10.0)
+    monkeypatch.setattr(fake_tensors, "LARGE_FLOPS", 10.0)
     assert told(job) == whole
 
 
 def test_a_model_that_looks_at_values_gets_them(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = written(folder, factory=f"{__name__}:{LooksAtValues.__name__}")
     whole = told(job)
-    monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
+    monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     with pytest.warns(UserWarning, match="all of it is built"):
         assert told(job) == whole
 
 
 def test_what_a_model_refuses_is_refused(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(weightless, "LARGE_BYTES", 0)
+    monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     with pytest.raises(UserError, match="no such size"):
         told(written(folder, factory=f"{__name__}:{Refuses.__name__}"))
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from runtime.worlds.clusters import flat
 from shoal import job as jobs
-from shoal import registry
+from shoal.analysis.predict import step_time
 from shoal.cluster import Cluster
+from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job, validate_options
-from shoal.plan import Plan
 from shoal.planners import planning
-from shoal.predict import step_time
-from worlds.clusters import flat
+from shoal.utils import registry
 
 N, FLOPS = 4, 1e9
 

@@ -10,14 +10,14 @@ import pytest
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.analysis.predict.step import step_time
 from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.state.layout import block_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.launch.prepare import prepare
-from shoal.plan import Plan
 from shoal.planners import _overhead, planning
-from shoal.predict.step import step_time
-from shoal.state.layout import block_bytes
+from shoal.runtime.launch.prepare import prepare
 
 SMALL = ("model.args={layers=8, width=128, heads=4}", "data.sequence=64", "batch.size=8", 'mixing.bucket="300 kB"')
 LARGE = ("model.args={layers=2, width=1024, heads=4}", "data.sequence=16", "batch={size=2, micro=1}")
@@ -149,8 +149,7 @@ def test_a_run_records_what_was_chosen_and_resumes_with_it(folder: Path) -> None
     job_of(folder)
     file, settings = folder / "cluster.toml", (*SMALL, "plan.name=op-fence")
     file.write_text(devices("20 MB", "20 MB", kind="cpu"))
-    # an open run can be resumed before it has a checkpoint
-    prepared = partial(prepare, folder / "job.toml", overrides=settings, cluster_file=file, runs=folder, world="open")
+    prepared = partial(prepare, folder / "job.toml", overrides=settings, cluster_file=file, runs=folder)
     with pytest.warns(Notice, match=r"chosen to fit into memory: batch\.micro = \d"):
         first = prepared()
     assert jobs.load(first.folder.job).batch.micro == first.plan.micro < 8

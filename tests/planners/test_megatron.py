@@ -10,14 +10,15 @@ import torch
 from torch import Tensor, nn
 
 from planners.graphs import chain, transformer, with_regions
-from shoal import cluster, registry
+from shoal import cluster
 from shoal.cluster import Cluster
+from shoal.core.graph import OpGraph
+from shoal.core.graph.capture import capture
 from shoal.errors import UserError
-from shoal.graph import OpGraph
-from shoal.graph.capture import capture
 from shoal.planners import Draft, Estimator, Problem, Stage
 from shoal.planners.megatron import Options, megatron, repeated
 from shoal.schedule import replay
+from shoal.utils import registry
 
 
 def boxes(*sizes: int, between: str = "1 Gbps", memory: str = "24 GiB", speed: str = "10 TFLOP/s") -> Cluster:

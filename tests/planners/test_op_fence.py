@@ -27,7 +27,7 @@ from shoal.planners._fences import Fences
 from shoal.planners.equal_compute import equal_compute
 from shoal.planners.even import even
 from shoal.planners.op_fence import Options, op_fence
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 from soak import some
 
 

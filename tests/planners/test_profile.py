@@ -14,14 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from planners.graphs import cluster
-from shoal import ingredients
 from shoal import job as jobs
 from shoal.cluster import Cluster
+from shoal.core import loading
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.planners._profile import Timing, choose, nearest, read, shapes_of
-from shoal.rehearse.judge import judge
+from shoal.simulation.runs.evaluator import judge
 
 SPEED = 1e9
 JOB = """
@@ -71,7 +71,7 @@ def make(folder: Path) -> Callable[..., Job]:
 
 def measured(job: Job, shares: Mapping[str, float], **other: Any) -> list[Timing]:
     """As if each layer of the job's model had reached this share (1 by default) of `SPEED`, bytes for nothing."""
-    captured = ingredients.capture(job, ingredients.load(job))
+    captured = loading.capture(job, loading.load(job))
     samples, found = other.get("samples", job.batch.micro), []
     for layer in captured.graph.layers:
         possible = samples * layer.flops / SPEED
@@ -198,7 +198,7 @@ def test_devices_of_no_measured_kind(make: Callable[..., Job], folder: Path, pla
 
 def busiest(job: Job, shares: Mapping[str, float]) -> list[int]:
     """How many layers each of two equal devices gets, by trying every cut."""
-    layers = ingredients.capture(job, ingredients.load(job)).graph.layers
+    layers = loading.capture(job, loading.load(job)).graph.layers
 
     def slowest(cut: int) -> float:
         spans = pairwise((0, cut, len(layers)))

@@ -12,21 +12,22 @@ import pytest
 import torch
 
 from shoal import cluster as clusters
-from shoal import costs, ingredients, placeholders
 from shoal import job as jobs
+from shoal.analysis.predict.step import step_time
+from shoal.analysis.probe import blocks, retime
+from shoal.analysis.probe.host_facts import host_name
+from shoal.analysis.probe.profile import profile, save
+from shoal.core import costs, loading
+from shoal.core.graph import OpGraph, boundaries, fake_tensors
+from shoal.core.graph.deep import traced_quickly
+from shoal.core.graph.layers import repeated
+from shoal.core.graph.modules import module_graph
+from shoal.core.plan import Plan
 from shoal.data.tokenizer import save_bytes
-from shoal.graph import OpGraph, boundaries, weightless
-from shoal.graph.deep import traced_quickly
-from shoal.graph.layers import repeated
-from shoal.graph.modules import module_graph
 from shoal.job import Job
-from shoal.plan import Plan
 from shoal.planners import planning
 from shoal.planners._profile import Profile
-from shoal.predict.step import step_time
-from shoal.probe import blocks, retime
-from shoal.probe.here import host_name
-from shoal.probe.profile import profile, save
+from shoal.utils import placeholders
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
@@ -83,8 +84,8 @@ def test_a_stage_that_checkpoints_holds_one_block_and_does_not_repeat_the_head(l
     ("settings", "how"), [((LORA,), {}), ((LORA,), {"recompute": True}), ((), {}), ((), {"saved_below": True})]
 )
 def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...], how: dict[str, bool]) -> None:
-    def both(loaded: ingredients.Ingredients) -> list[costs.Profile]:
-        assert weightless.is_weightless(loaded.model)
+    def both(loaded: loading.Ingredients) -> list[costs.Profile]:
+        assert fake_tensors.is_weightless(loaded.model)
         calls = list[int]()
         last = next(m for name, m in loaded.model.named_modules() if name.endswith(f"layers.{LAYERS - 1}"))
         last.register_forward_pre_hook(lambda *_: calls.append(1))
@@ -93,14 +94,14 @@ def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...]
         assert len(calls) == 1
         return found
 
-    short, whole = ingredients.look(load(*settings), both)
+    short, whole = loading.look(load(*settings), both)
     assert short.pass_bytes == pytest.approx(whole.pass_bytes, rel=0.01)
     assert replace(short, pass_bytes=0.0) == replace(whole, pass_bytes=0.0)
 
 
 @pytest.mark.parametrize("settings", [(LORA,), ()])
 def test_three_blocks_tell_the_graph_of_all(load: Load, settings: tuple[str, ...]) -> None:
-    def both(loaded: ingredients.Ingredients) -> list[OpGraph]:
+    def both(loaded: loading.Ingredients) -> list[OpGraph]:
         lengths = list[int]()
 
         def trace() -> boundaries.Traced:
@@ -111,7 +112,7 @@ def test_three_blocks_tell_the_graph_of_all(load: Load, settings: tuple[str, ...
         assert lengths == [3, LAYERS]
         return found
 
-    short, whole = ingredients.look(load(*settings), both)
+    short, whole = loading.look(load(*settings), both)
     assert (short.ops, short.cuts) == (whole.ops, whole.cuts)
 
 
@@ -162,7 +163,7 @@ def test_the_head_costs_what_its_labelled_positions_do(
     (load().base / "records.jsonl").write_text("\n".join(records))
     data = 'data={source="records", files=["records.jsonl"], sequence=48, template="plain"}'
     job = load(data, "plan.name=even", *settings)
-    windows = ingredients.load_corpus(job).train
+    windows = loading.load_corpus(job).train
     labelled = int((windows.batch([0])[1] >= 0).sum())
     assert 0 < labelled < 48 / 2
     head = planning.problem_of(job, pair()).graph.layers[-1]

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from planners.graphs import chain, cluster, random_chain, random_cluster
-from shoal.graph.opgraph import LinearMap
+from shoal.core.graph.opgraph import LinearMap
 from shoal.planners import Draft, Estimator, Problem, Stage
 from shoal.planners._factors import with_factors, worth
 from shoal.planners._tree import explore

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from planners.graphs import FAST, chain, cluster, with_regions
-from shoal.graph import OpGraph
-from shoal.graph.opgraph import group
-from shoal.plan import Costs, Plan
+from shoal.analysis.report.planning import plan_lines
+from shoal.core.graph import OpGraph
+from shoal.core.graph.opgraph import group
+from shoal.core.plan import Costs, Plan
 from shoal.planners import Draft, Estimator, Problem, Stage, as_run, planning, routes_of
 from shoal.planners._split import over
-from shoal.report.planning import plan_lines
 
 LAYERS = tuple(range(4))
 

@@ -11,13 +11,13 @@ from itertools import pairwise
 from typing import Any
 
 import typer
+from shoal.lab.script import ScriptFile
 
 import shoal
 from shoal import registry, schema
 from shoal.cli.main import app
 from shoal.cluster.file import ClusterFile
 from shoal.job import Job
-from shoal.lab.script import ScriptFile
 
 DOCUMENTED = (
     "shoal:DecentralizedDataParallel",

@@ -17,6 +17,10 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
+from shoal.trace import Trace
+from shoal.worker import Outcome, work
+from shoal.world import World
+from shoal.worlds.simulation import Simulation, recorded_takes
 from torch import Tensor, nn
 
 from released import tiny
@@ -24,10 +28,6 @@ from released.cases import Case
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
-from shoal.trace import Trace
-from shoal.worker import Outcome, work
-from shoal.world import World
-from shoal.worlds.simulation import Simulation, recorded_takes
 
 HERE = Path(__file__).parent
 Facts = dict[str, Any]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 import torch
-from torch import nn
-
-from shoal.errors import UserError
 from shoal.plan import BlockSpec, ParamSlice
 from shoal.predict import Forecast
 from shoal.predict.choices import Choice
 from shoal.state import LentBlock, ShardBlock
 from shoal.world import Owners
+from torch import nn
+
+from shoal.errors import UserError
 
 
 @pytest.mark.parametrize("sparse", [False, True])

@@ -9,11 +9,11 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from shoal.launch import luggage
 
 from offline import offline
 from released import projects
 from shoal.errors import UserError
-from shoal.launch import luggage
 
 RECORDED = json.loads((projects.PROJECT / "went_on.json").read_text())
 QUICK = ("cp1252", "bom", "decoded", "nf4")

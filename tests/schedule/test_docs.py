@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from shoal import registry
 from shoal.schedule import Action, draw, from_torch_csv, replay, to_torch_csv
+from shoal.utils import registry
 
 DOC = (Path(__file__).parents[2] / "docs" / "schedules.md").read_text(encoding="utf-8")
 NAMES = ["gpipe", "1f1b", "interleaved", "ministages", "zero-bubble"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from shoal import registry
-from shoal.plan import Page, Segment
-from shoal.streaming import Passes
+from shoal.core.plan import Page, Segment
+from shoal.core.streaming import Passes
+from shoal.utils import registry
 
 STAGES, LAYERS = 4, 3
 

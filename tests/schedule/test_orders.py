@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.schedule import Action, Replay, replay
+from shoal.utils import registry
 
 NAMES = ["1f1b", "gpipe", "interleaved", "ministages", "zero-bubble"]
 UNITS = {"F": 1.0, "B": 2.0, "I": 1.0, "W": 1.0}

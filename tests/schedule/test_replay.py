@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.schedule import Action, Replay, draw, replay
+from shoal.utils import registry
 
 Seconds = Callable[[Action], float]
 

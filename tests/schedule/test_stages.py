@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 import pytest
 
 from schedule.test_orders import NAMES, UNITS, written
-from shoal import registry
 from shoal.schedule import Action, Replay, Stages, replay
 from shoal.schedule._stages import After, waits
+from shoal.utils import registry
 
 TOWERS: After = ((1, 2, 3), (3,), (3,), ())
 """A stage that three others read, two towers side by side, and the one that joins them."""

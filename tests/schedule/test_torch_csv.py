@@ -14,9 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.distributed.pipelining import schedules as torch_schedules
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.schedule import Action, from_torch_csv, replay, to_torch_csv
+from shoal.utils import registry
 
 
 def unit(_: Action) -> float:

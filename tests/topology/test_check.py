@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 import reference
-from shoal import registry
 from shoal.errors import UserError
 from shoal.topology import check, matrix, spectral
+from shoal.utils import registry
 
 PEERS = ("a", "b", "c", "d")
 ISLAND: dict[str, int] = {}

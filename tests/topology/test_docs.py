@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from shoal import registry
 from shoal.topology import spectral
+from shoal.utils import registry
 
 DOC = Path(__file__).parents[2] / "docs" / "topologies.md"
 COLUMNS = [

@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import reference
-from shoal import registry
 from shoal.topology import Topology, check, matrix, spectral
 from shoal.topology.alternating_exponential_ring import AlternatingExponentialRing
 from shoal.topology.complete import Complete
 from shoal.topology.one_peer_exponential import OnePeerExponential
 from shoal.topology.ring import Ring
+from shoal.utils import registry
 
 NAMES = ["alternating-exponential-ring", "complete", "one-peer-exponential", "ring"]
 CLASSES: list[type[Topology]] = [AlternatingExponentialRing, Complete, OnePeerExponential, Ring]  # pyright checks them

@@ -8,10 +8,10 @@ from functools import partial
 
 from torch import Tensor
 
+from shoal.core.world import Peer
 from shoal.transport._protocol import Meeting, OnFrame, OnLost
 from shoal.transport.frame import LIMITS, PREFIX, Frame, Limits, blank, flat_bytes, pack
 from shoal.transport.outbox import Outbox
-from shoal.world import Peer
 
 Packed = tuple[bytes, list[Tensor]]
 

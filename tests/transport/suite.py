@@ -24,12 +24,12 @@ from typing import Any, ClassVar, TypeVar
 import pytest
 import torch
 
-from shoal import registry
+from shoal.core.world import Payload, Peer, Tag, dense
 from shoal.errors import PeerLost
+from shoal.runtime.worlds.rendezvous import Rendezvous
 from shoal.transport import Frame, Limits, Transport
 from shoal.transport.engines import HashStore
-from shoal.world import Payload, Peer, Tag, dense
-from shoal.worlds.rendezvous import Rendezvous
+from shoal.utils import registry
 
 T = TypeVar("T")
 NAMES = ["a", "b", "c"]

@@ -10,8 +10,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoal.core.world import Payload, Tag, dense
 from shoal.transport.frame import MAGIC, PREFIX, Frame, Limits, Malformed, blank, check, flat_bytes, lengths, pack
-from shoal.world import Payload, Tag, dense
 
 HEADER: dict[str, Any] = {"p": "message", "t": ["x", 0, []], "c": "dense", "n": 8, "x": [["float32", [2]]]}
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
+from shoal.core.world import Payload, Tag
 from shoal.transport import Frame, Limits, Malformed
 from shoal.transport.frame import PREFIX, flat_bytes, pack
 from shoal.transport.reader import Reader
-from shoal.world import Payload, Tag
 from soak import some
 
 LIMITS = Limits(header_bytes=4096, payload_bytes=1 << 16, tensors=8)

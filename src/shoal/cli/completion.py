@@ -8,14 +8,14 @@ from pathlib import Path
 
 def complete_seam(incomplete: str) -> list[str]:
     """Seams that begin so."""
-    from shoal.registry import SEAMS
+    from shoal.utils.registry import SEAMS
 
     return sorted(name for name in SEAMS if name.startswith(incomplete))
 
 
 def complete_topology(incomplete: str) -> list[str]:
     """Topologies that begin so."""
-    from shoal.registry import names
+    from shoal.utils.registry import names
 
     return [name for name in names("topology") if name.startswith(incomplete)]
 
@@ -46,20 +46,20 @@ def complete_key(incomplete: str) -> list[str]:
 
 def complete_recipe(incomplete: str) -> list[str]:
     """Recipes that begin so."""
-    from shoal.recipes import names
+    from shoal.job.recipes import names
 
     return [name for name in names() if name.startswith(incomplete)]
 
 
 def complete_lab(incomplete: str) -> list[str]:
     """Names of labs that are up."""
-    from shoal.lab import running
+    from shoal.simulation.lab import running
 
     return [found.name for found in running() if found.name.startswith(incomplete)]
 
 
 def _strategies(key: str) -> list[str]:
-    from shoal.registry import names
+    from shoal.utils.registry import names
 
     seam = {
         "mixing.name": "mixing",

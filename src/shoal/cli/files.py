@@ -14,7 +14,7 @@ from shoal.cli.commands import Group
 from shoal.cli.completion import complete_run
 from shoal.cli.options import ClusterArgument
 from shoal.errors import UserError
-from shoal.text import aligned
+from shoal.utils.text import aligned
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
@@ -36,7 +36,7 @@ def init(
 ) -> None:
     """Write a commented job.toml to start from, and a cluster.toml that is this machine."""
     from shoal import cluster, job
-    from shoal.launch.seats import cluster_for, on_this_machine
+    from shoal.runtime.launch.slots import cluster_for, on_this_machine
 
     here = cluster_for(on_this_machine())
     texts = {folder / "job.toml": job.template(), folder / "cluster.toml": cluster.template(here)}
@@ -69,7 +69,7 @@ def show(
 
 
 def _devices(cluster: Cluster) -> list[str]:
-    from shoal.units import show_bytes, show_flops
+    from shoal.utils.units import show_bytes, show_flops
 
     rows = [("device", "host", "island", "kind", "speed", "memory")]
     for d in cluster.devices:
@@ -79,7 +79,7 @@ def _devices(cluster: Cluster) -> list[str]:
 
 
 def _hosts(cluster: Cluster) -> list[str]:
-    from shoal.units import show_bandwidth
+    from shoal.utils.units import show_bandwidth
 
     rows = [("host", "up", "down", "price per hour")]
     for h in cluster.hosts.values():
@@ -90,7 +90,7 @@ def _hosts(cluster: Cluster) -> list[str]:
 
 def _matrix(cluster: Cluster) -> list[str]:
     """Latency (one way) and bandwidth from the host of the row to the host of the column."""
-    from shoal.units import show_bandwidth, show_seconds
+    from shoal.utils.units import show_bandwidth, show_seconds
 
     def cell(a: str, b: str) -> str:
         link = cluster.links.get((a, b))

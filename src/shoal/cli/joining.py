@@ -20,11 +20,11 @@ from shoal.cli.options import JobFile, Overrides, all_overrides, read
 from shoal.cli.training import AsJson, Recipe, Runs, Steps
 from shoal.cli.waiting import PLANNING, starting, waiting
 from shoal.errors import UserError
-from shoal.units import byte_count, seconds
+from shoal.utils.units import byte_count, seconds
 
 if TYPE_CHECKING:
-    from shoal.launch.resources import Resources
-    from shoal.peering.invitation import Invitation
+    from shoal.runtime.launch.resources import Resources
+    from shoal.transport.peering.invitation import Invitation
 
 HOST_EXAMPLES = """\
 \b
@@ -137,14 +137,14 @@ def host(
     lasting = read("--invite-for", invite_for, seconds)
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
     _use_only(device)
-    from shoal.launch.forkserver import ForkServer, modules_for
+    from shoal.runtime.launch.forkserver import ForkServer, modules_for
 
     server = ForkServer.start(starting(silent=as_json), modules_for(job, overrides))
     with starting(silent=as_json):
-        from shoal.cli import opening, running
-    from shoal.launch.hosting import begin
-    from shoal.launch.reach import Reach
-    from shoal.peering.invitation import Invitation
+        from shoal.cli import elastic, running
+    from shoal.runtime.launch.hosting import begin
+    from shoal.runtime.launch.reachability import Reach
+    from shoal.transport.peering.invitation import Invitation
 
     with waiting(PLANNING, silent=as_json) as tell:
         words = [word for word in relays or () if not word.startswith("https://")]
@@ -165,7 +165,7 @@ def host(
     typed = ["shoal", "host", str(job), *(word for text in overrides or () for word in ("--set", text))]
     typed += ["--recipe", str(recipe)] * (recipe is not None) + ["--runs", str(runs)] * (runs != Path("runs"))
     shown = running.Shown(world="open", command=shlex.join(typed), steps=steps, as_json=as_json)
-    raise typer.Exit(opening.in_open_run(prepared, shown, invite_for=lasting, server=server))
+    raise typer.Exit(elastic.in_open_run(prepared, shown, invite_for=lasting, server=server))
 
 
 def join(
@@ -192,8 +192,8 @@ def join(
     Ctrl-C leaves, as does closing the lid: the others go on. To come back, name the run's folder: this machine then
     joins whoever is there, or goes on from its last checkpoint until somebody appears.
     """
-    from shoal.launch.forkserver import ForkServer
-    from shoal.peering.invitation import Invitation
+    from shoal.runtime.launch.forkserver import ForkServer
+    from shoal.transport.peering.invitation import Invitation
 
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
     _use_only(device)
@@ -204,10 +204,10 @@ def join(
 
     server = ForkServer.start(starting(silent=as_json))
     with starting(silent=as_json):
-        from shoal.cli import opening, running
-    from shoal.launch.joining import bring, come_back, go_on_alone, move_in, this_machine
-    from shoal.launch.reach import Reach
-    from shoal.worker import RunFolder
+        from shoal.cli import elastic, running
+    from shoal.runtime.launch.joining import bring, come_back, go_on_alone, move_in, this_machine
+    from shoal.runtime.launch.reachability import Reach
+    from shoal.runtime.worker import RunFolder
 
     reach, home, allowed = Reach(port=port, address=address), Path.cwd(), allow or ()
     resources = _resources(memory_bytes, threads, device)
@@ -235,7 +235,7 @@ def join(
             )
             prepared = move_in(brought, label=label, workers=workers, runs=runs, reach=reach, resources=resources)
     shown = running.Shown(world="joined", command="shoal join", as_json=as_json)
-    raise typer.Exit(opening.in_open_run(prepared, shown, server=server))
+    raise typer.Exit(elastic.in_open_run(prepared, shown, server=server))
 
 
 def _use_only(device: str | None) -> None:
@@ -252,8 +252,8 @@ def _use_only(device: str | None) -> None:
 
 
 def _resources(memory_bytes: float | None, threads: int | None, device: str | None) -> Resources:
-    from shoal.launch.devices import gpus
-    from shoal.launch.resources import Resources
+    from shoal.runtime.launch.devices import gpus
+    from shoal.runtime.launch.resources import Resources
 
     if device not in (None, "cpu") and not gpus():
         raise UserError("this machine has no such GPU", key="--device", value=device, mend='write "cpu"')
@@ -268,7 +268,7 @@ def leave(run: OpenRun = None) -> None:
     import signal
     import time
 
-    from shoal.launch.network import find, is_going_on
+    from shoal.runtime.launch.credentials import find, is_going_on
 
     there = find(run)
     os.kill(there.process, signal.SIGTERM)
@@ -280,8 +280,8 @@ def leave(run: OpenRun = None) -> None:
 
 def peers(run: OpenRun = None, as_json: Json = False) -> None:
     """Show who is in the open run that goes on here."""
-    from shoal.cli.who import peer_lines
-    from shoal.launch.network import Network, find
+    from shoal.cli.members import peer_lines
+    from shoal.runtime.launch.credentials import Network, find
 
     there = find(run)
     views = Network(there.folder).views()
@@ -310,8 +310,8 @@ def invite(
     """
     import time
 
-    from shoal.cli.who import invitation_text, told
-    from shoal.launch.network import Network, find
+    from shoal.cli.members import invitation_text, told
+    from shoal.runtime.launch.credentials import Network, find
 
     there = find(run)
     network = Network(there.folder)
@@ -341,9 +341,9 @@ def expel(
     All members hear of it within about a second, and go on without it. It is told so, and stops. Nobody lets its key in
     again, and the invitation with which it has come lets nobody in any more.
     """
-    from shoal.cli.who import peer_called
-    from shoal.launch.network import Network, find
-    from shoal.peering.keys import key_part
+    from shoal.cli.members import peer_called
+    from shoal.runtime.launch.credentials import Network, find
+    from shoal.transport.peering.keys import key_part
 
     network = Network(find(run).folder)
     views = network.views()
@@ -375,11 +375,11 @@ def relay(
 
     It trains nothing, and cannot read what it forwards. Ctrl-C ends it.
     """
-    from shoal import units
-    from shoal.launch.joining import this_machine
-    from shoal.launch.reach import Reach
-    from shoal.launch.relaying import serve
-    from shoal.peering.invitation import Invitation
+    from shoal.runtime.launch.joining import this_machine
+    from shoal.runtime.launch.reachability import Reach
+    from shoal.runtime.launch.relaying import serve
+    from shoal.transport.peering.invitation import Invitation
+    from shoal.utils import units
 
     found = Invitation.find(" ".join(invitation)) if invitation else None
 
@@ -399,7 +399,7 @@ def relay(
 
 def _pasted() -> Invitation:
     """The invitation in whatever is pasted now. At a terminal, two empty lines in a row end the input."""
-    from shoal.peering.invitation import Invitation
+    from shoal.transport.peering.invitation import Invitation
 
     if sys.stdin.isatty():
         typer.echo("paste the invitation, and press Enter:", err=True)
@@ -416,7 +416,7 @@ def _pasted() -> Invitation:
 
 def _name_of(word: str) -> str:
     """The name of an invitation, of which somebody may have the whole line."""
-    from shoal.peering.invitation import MARKER, Invitation
+    from shoal.transport.peering.invitation import MARKER, Invitation
 
     if MARKER in word.lower():
         return Invitation.find(word).admits.name
@@ -434,6 +434,6 @@ def _until(end: int, *, revoked: bool) -> str:
 
 
 def _coming(done: int, of: int, what: str) -> str:
-    from shoal.text import size
+    from shoal.utils.text import size
 
     return f"{what}: {size(done)} of {size(of)}" if of else what

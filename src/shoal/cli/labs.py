@@ -17,7 +17,7 @@ from shoal.cli.options import AsJson, ClusterArgument, read
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.lab import Lab
+    from shoal.simulation.lab import Lab
 
 EPILOG = """\
 \b
@@ -43,7 +43,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 def _complete_host(incomplete: str) -> list[str]:
-    from shoal.lab import running
+    from shoal.simulation.lab import running
 
     return [host for found in running() for host in found.hosts if host.startswith(incomplete)]
 
@@ -80,9 +80,9 @@ def up(
 ) -> None:
     """Bring a lab up; it stays until `shoal lab down`, or until this machine does."""
     from shoal import cluster as clusters
-    from shoal import units
-    from shoal.lab import Settings, start
-    from shoal.lab.nat import routers
+    from shoal.simulation.lab import Settings, start
+    from shoal.simulation.lab.nat import routers
+    from shoal.utils import units
 
     described = clusters.load(cluster)
     settings = Settings(
@@ -114,7 +114,7 @@ def run(
     which: Which = None,
 ) -> None:
     """Run a command on a host of a lab. Hosts find one another by name."""
-    from shoal.lab import find
+    from shoal.simulation.lab import find
 
     program = find(which).command(host, command)
     os.execv(sys.executable, program)
@@ -125,7 +125,7 @@ def status(
     which: Which = None, as_json: Annotated[bool, typer.Option("--json", help="One JSON object per lab.")] = False
 ) -> None:
     """Show the labs that are up: hosts, links, packets, and whether this machine keeps up."""
-    from shoal.lab import find, running
+    from shoal.simulation.lab import find, running
 
     labs = [find(which)] if which is not None else running()
     if not labs and not as_json:
@@ -152,8 +152,8 @@ def set_link(
     which: Which = None,
 ) -> None:
     """Change a link while the lab runs."""
-    from shoal import units
-    from shoal.lab import Change
+    from shoal.simulation.lab import Change
+    from shoal.utils import units
 
     def figure(flag: str, text: str | None, parse: Callable[[object], float]) -> float | None:
         return None if text is None else read(flag, text, parse)
@@ -176,7 +176,7 @@ def _links(do: Literal["cut", "heal"], meaning: str) -> None:
     """Add a command that does this to a link, or to all of a host."""
 
     def change(host: Host, other: Other = None, one_way: OneWay = False, which: Which = None) -> None:
-        from shoal.lab import Change
+        from shoal.simulation.lab import Change
 
         if other is None:
             _change(Change(do=do, host=host), which)
@@ -190,7 +190,7 @@ def _host(do: Literal["pause", "resume", "kill"], meaning: str) -> None:
     """Add a command that does this to a host."""
 
     def change(host: Host, which: Which = None) -> None:
-        from shoal.lab import Change
+        from shoal.simulation.lab import Change
 
         _change(Change(do=do, host=host), which)
 
@@ -216,7 +216,7 @@ def play(
     which: Which = None,
 ) -> None:
     """Let happen what a script says, counted from now. With a command this lasts as long as the script does."""
-    from shoal.lab import find, load_script
+    from shoal.simulation.lab import find, load_script
 
     found = find(which)
     changes = load_script(script, found.hosts)
@@ -233,7 +233,7 @@ def down(
     everything: Annotated[bool, typer.Option("--all", help="Every lab, and what lost ones have left behind.")] = False,
 ) -> None:
     """End a lab and everything that runs on its hosts."""
-    from shoal.lab import find, running
+    from shoal.simulation.lab import find, running
 
     known = {found.name: found for found in running()}
     for found in known.values() if everything else [known[name] if name in known else find(name)]:
@@ -242,7 +242,7 @@ def down(
 
 
 def _change(change: Any, which: str | None) -> None:
-    from shoal.lab import find
+    from shoal.simulation.lab import find
 
     if found := change.problem():
         key, problem, mend = found
@@ -258,7 +258,7 @@ def _sysctl(text: str) -> tuple[str, str]:
 
 
 def _show(found: Lab) -> None:
-    from shoal.units import show_bandwidth, show_bytes, show_seconds
+    from shoal.utils.units import show_bandwidth, show_bytes, show_seconds
 
     told = found.status()
     typer.echo(f"lab {found.name!r}: up for {told['seconds']:.0f} s, {found.priority} priority")

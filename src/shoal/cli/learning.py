@@ -45,9 +45,9 @@ def learn(
     The planner "metainf" chooses by it, and `shoal plan --compare` shows what it expects. A run has its own cluster and
     settings; the options are for jobs.
     """
-    from shoal.launch.prepare import load
+    from shoal.analysis.probe.profile import save
     from shoal.planners._profile import Profile, read
-    from shoal.probe.profile import save
+    from shoal.runtime.launch.prepare import load
 
     check_target(out)
     if out.exists():
@@ -69,10 +69,10 @@ def learn(
 
 
 def _of_run(path: Path) -> Case:
-    from shoal.explain.recorded import recorded
+    from shoal.analysis.explain.recorded import recorded
+    from shoal.analysis.report.measured import run_folder
     from shoal.planners import planning
     from shoal.planners._experience import case_of
-    from shoal.report.measured import run_folder
 
     run = recorded(run_folder(path))
     job, cluster, plan = run.prepared.job, run.prepared.cluster, run.prepared.plan
@@ -81,9 +81,9 @@ def _of_run(path: Path) -> Case:
 
 
 def _of_job(job: Job, cluster: Cluster, tell: Tell) -> Case:
+    from shoal.analysis.predict.planners import candidates
     from shoal.planners import planning
     from shoal.planners._experience import case_of
-    from shoal.predict.planners import candidates
 
     job = settled(job, cluster, tell=tell)
     found = candidates(job, cluster, progress=tell)

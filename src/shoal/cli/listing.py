@@ -11,7 +11,7 @@ from shoal.cli.completion import complete_seam
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.recipes import Recipe
+    from shoal.job.recipes import Recipe
 
 
 RECIPES = "recipes"
@@ -39,7 +39,7 @@ def list_strategies(
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object per strategy.")] = False,
 ) -> None:
     """List every strategy that a job can name, with one line each; or the published systems, `recipes`."""
-    from shoal.registry import SEAMS, entries
+    from shoal.utils.registry import SEAMS, entries
 
     if seam == RECIPES:
         list_recipes(as_json)
@@ -64,7 +64,7 @@ def list_recipes(
     """List the published systems that can be run by name, with their papers and claims."""
     from dataclasses import asdict
 
-    from shoal import recipes
+    from shoal.job import recipes
 
     for name in recipes.names():
         recipe = recipes.load(name)

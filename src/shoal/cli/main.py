@@ -21,8 +21,8 @@ from typing import Annotated, Any
 import typer
 
 from shoal.cli import (
-    doctoring,
-    explaining,
+    doctor,
+    explain,
     files,
     joining,
     labs,
@@ -40,9 +40,9 @@ from shoal.cli import (
 )
 from shoal.cli.commands import Shoal
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
-from shoal.imports import own_lines
-from shoal.launch.heap import reserve_less
-from shoal.launch.place import place
+from shoal.runtime.launch.heap import reserve_less
+from shoal.runtime.launch.ranks import place
+from shoal.utils.imports import own_lines
 
 app = typer.Typer(
     name="shoal",
@@ -61,13 +61,13 @@ speeds.add_to(app)
 learning.add_to(app)
 watching.add_to(app)
 runs.add_to(app)
-explaining.add_to(app)
+explain.add_to(app)
 topologies.add_to(app)
 listing.add_to(app)
 files.add_to(app)
 labs.add_to(app)
 probing.add_to(app)
-doctoring.add_to(app)
+doctor.add_to(app)
 
 
 @app.callback()

@@ -55,13 +55,13 @@ def graph(
 
     FLOPs and bytes are per sample. "crosses" is what would travel if the model were cut after this layer.
     """
-    from shoal import ingredients
     from shoal import job as jobs
-    from shoal.files import write_whole
-    from shoal.report.graphs import as_dot, layer_lines, op_lines
+    from shoal.analysis.report.graphs import as_dot, layer_lines, op_lines
+    from shoal.core import loading
+    from shoal.utils.files import write_whole
 
     loaded = jobs.load(job, overrides or [])
-    found = ingredients.look(loaded, partial(ingredients.capture, loaded)).graph
+    found = loading.look(loaded, partial(loading.capture, loaded)).graph
     if dot is not None:
         write_whole(dot, as_dot(found))
     if as_json:
@@ -90,11 +90,11 @@ def profile(
     one file: kinds, dtypes and sizes of micro-batches stand side by side in it.
     """
     from shoal import job as jobs
-    from shoal.launch.prepare import cluster_of, with_threads
-    from shoal.launch.seats import on_this_machine
+    from shoal.analysis.probe.profile import SECONDS, save
+    from shoal.analysis.probe.profile import profile as measure
     from shoal.planners._profile import Profile, read
-    from shoal.probe.profile import SECONDS, save
-    from shoal.probe.profile import profile as measure
+    from shoal.runtime.launch.prepare import cluster_of, with_threads
+    from shoal.runtime.launch.slots import on_this_machine
 
     loaded = jobs.load(job, overrides or [])
     if loaded.model.pretrained is not None:  # its times count as they are, so with the threads of its workers
@@ -123,7 +123,7 @@ def profile(
 
 def named_device(said: str | None) -> torch.device:
 
-    from shoal.probe.here import find_device
+    from shoal.analysis.probe.host_facts import find_device
 
     kind, colon, number = (said or "").partition(":")
     if colon and not number.isdecimal():
@@ -136,7 +136,7 @@ def named_device(said: str | None) -> torch.device:
 
 def _table(timings: Sequence[Timing]) -> list[str]:
     """A row for each layer, and one for all."""
-    from shoal import text
+    from shoal.utils import text
 
     first = timings[0]
     speed = f"{text.count(first.flops_per_s)}FLOP/s, {text.size(first.bytes_per_s)}/s of memory bandwidth"

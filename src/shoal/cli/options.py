@@ -40,8 +40,8 @@ def all_overrides(
     Raises:
         UserError: there is no such recipe, or it would replace the job's model.
     """
-    from shoal import recipes
     from shoal.cli.recipe_check import check_model_is_kept
+    from shoal.job import recipes
 
     if recipe:
         check_model_is_kept(job, recipes.load(recipe), overrides or ())
@@ -58,7 +58,7 @@ def read(flag: str, text: str, parse: Callable[[str], T]) -> T:
     Raises:
         UserError: `parse` refuses it; names the flag.
     """
-    from shoal.units import WrongValueError
+    from shoal.utils.units import WrongValueError
 
     try:
         return parse(text)

@@ -18,8 +18,8 @@ from shoal.errors import UserError
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
+    from shoal.core.plan import Plan
     from shoal.job import Job
-    from shoal.plan import Plan
 
 EXAMPLES = """\
 \b
@@ -73,15 +73,15 @@ def plan(
 
     Nothing is trained. Times come from the cluster file, and from `shoal plan --measure` where it has measured.
     """
-    from shoal.launch.forkserver import import_libraries, modules_for
+    from shoal.runtime.launch.forkserver import import_libraries, modules_for
 
     silence = Silence()
     with starting(silent=as_json, silence=silence):
         import_libraries(modules_for(job, overrides))
-    from shoal.files import write_whole
-    from shoal.launch.prepare import load
-    from shoal.report.planning import bucket_line, constants, plan_json, plan_lines
-    from shoal.report.predicting import remarks
+    from shoal.analysis.report.planning import bucket_line, constants, plan_json, plan_lines
+    from shoal.analysis.report.predicting import remarks
+    from shoal.runtime.launch.prepare import load
+    from shoal.utils.files import write_whole
 
     settings = all_overrides(job, overrides, recipe=recipe)
     with waiting("planning", silent=as_json, silence=silence) as tell:
@@ -135,8 +135,8 @@ class _Made:
 
 def _timed_here(made: _Made, tell: Tell) -> _Made | None:
     """`made` with a prediction by the measured speed of the model's blocks, if it has devices on this machine."""
-    from shoal.predict.step import step_time
-    from shoal.probe.retime import devices_to_time, retimed
+    from shoal.analysis.predict.step import step_time
+    from shoal.analysis.probe.retime import devices_to_time, retimed
 
     if not (devices := devices_to_time(made.job, made.cluster, made.plan)):
         return None
@@ -149,10 +149,10 @@ def _timed_here(made: _Made, tell: Tell) -> _Made | None:
 
 
 def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made:
+    from shoal.analysis.predict.buckets import USUAL, with_bucket
+    from shoal.analysis.predict.planners import fitted, predicted
     from shoal.job import AUTO
-    from shoal.launch.prepare import located
-    from shoal.predict.buckets import USUAL, with_bucket
-    from shoal.predict.planners import fitted, predicted
+    from shoal.runtime.launch.prepare import located
 
     def planned(job: Job) -> Plan:
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))

@@ -17,9 +17,9 @@ from shoal.cli.waiting import settled, waiting
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
+    from shoal.analysis.predict import forecast
     from shoal.cluster import Cluster
     from shoal.job import Job
-    from shoal.predict import forecast
 
 EXAMPLES = """\
 \b
@@ -41,7 +41,7 @@ class Objective(enum.StrEnum):
 
 
 def _names() -> list[str]:
-    from shoal import registry
+    from shoal.utils import registry
 
     return registry.names("mixing")
 
@@ -52,7 +52,8 @@ def _check_names(
     """Raises:
     UserError: there is none of a name; says which flag gave it.
     """
-    from shoal import compress, registry
+    from shoal import compress
+    from shoal.utils import registry
 
     for flag, seam, names in (
         ("--mixing", "mixing", mixings),
@@ -128,12 +129,12 @@ def predict(
     Nothing is trained. Each line says whether its step time is rehearsed or by formula. Ctrl-C ends the search, and
     shows what has been found.
     """
-    from shoal.launch.prepare import load, located
+    from shoal.analysis.predict import LIGHTER, Wanted, crossover, forecasts_of
+    from shoal.analysis.predict.choices import Choice
+    from shoal.analysis.report.predicting import crossover_lines, forecast_lines
     from shoal.planners import planning
-    from shoal.predict import LIGHTER, Wanted, crossover, forecasts_of
-    from shoal.predict.choices import Choice
-    from shoal.report.predicting import crossover_lines, forecast_lines
-    from shoal.text import to_json
+    from shoal.runtime.launch.prepare import load, located
+    from shoal.utils.text import to_json
 
     _check_names(mixings or (), topologies or (), codecs or (), planners or ())
     wanted = Wanted(
@@ -176,9 +177,9 @@ def predict(
 def _by_planner(
     job: Job, cluster: Cluster, names: Sequence[str], least: forecast.Objective, *, rehearse: bool, as_json: bool
 ) -> None:
-    from shoal.predict.planners import candidates
-    from shoal.report.planners import candidate_lines
-    from shoal.text import to_json
+    from shoal.analysis.predict.planners import candidates
+    from shoal.analysis.report.planners import candidate_lines
+    from shoal.utils.text import to_json
 
     with waiting("planning", silent=as_json) as tell:
         job = settled(job, cluster, tell=tell)

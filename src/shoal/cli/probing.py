@@ -16,10 +16,10 @@ from shoal.cli.options import check_target, read
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
+    from shoal.analysis.probe import Change, Progress, Settings, Survey
     from shoal.cluster import Cluster
-    from shoal.launch.forkserver import ForkServer
-    from shoal.launch.place import Place
-    from shoal.probe import Change, Progress, Settings, Survey
+    from shoal.runtime.launch.forkserver import ForkServer
+    from shoal.runtime.launch.ranks import Place
 
 EXAMPLES = """\
 \b
@@ -74,8 +74,8 @@ def probe(
     Alone it measures this machine. Under torchrun (or whatever sets RANK and WORLD_SIZE) it measures all machines that
     take part and the links between them; the first process writes the file.
     """
-    from shoal.launch.forkserver import ForkServer
-    from shoal.launch.place import place
+    from shoal.runtime.launch.forkserver import ForkServer
+    from shoal.runtime.launch.ranks import place
 
     here = place()
     server = ForkServer.start() if here is None else None
@@ -84,8 +84,8 @@ def probe(
         if here is not None:
             problem, mend = "RANK and WORLD_SIZE are set: the machines are there already", "leave it out"
         raise UserError(problem, key="--lab", mend=mend)
-    from shoal.probe import Settings
-    from shoal.units import byte_count
+    from shoal.analysis.probe import Settings
+    from shoal.utils.units import byte_count
 
     target, old, named = _check(out, update, cluster, workers, here, precision=precision, force=force)
     settings = Settings(seconds=seconds, nbytes=float(read("--bytes", nbytes, byte_count)))
@@ -111,7 +111,7 @@ def _check(
     """Where to write, the cluster to update and the one with the names, if what was asked for is possible: nothing is
     measured in vain."""
     from shoal import cluster as clusters
-    from shoal.probe.figures import PRECISIONS
+    from shoal.analysis.probe.figures import PRECISIONS
 
     if precision not in PRECISIONS:
         raise UserError("no such precision", key="--precision", value=precision, mend="write float32 or bfloat16")
@@ -155,14 +155,14 @@ def _measure(
     """
     import os
 
+    from shoal.analysis.probe import measure
+    from shoal.analysis.probe.host_facts import gpus
+    from shoal.analysis.probe.measure import Spec
+    from shoal.analysis.probe.one_peer import take_part
     from shoal.cluster import local
-    from shoal.launch.gather import gathered
-    from shoal.launch.seats import Seat, threads_each
-    from shoal.probe import measure
-    from shoal.probe.here import gpus
-    from shoal.probe.measure import Spec
-    from shoal.probe.one_peer import take_part
-    from shoal.worlds.slurm import as_torchrun
+    from shoal.runtime.launch.gather import gathered
+    from shoal.runtime.launch.slots import Seat, threads_each
+    from shoal.runtime.worlds.slurm import as_torchrun
 
     # A later `shoal train` under the same launcher gives rank n the n-th device in the order of names: so the devices
     # are called after their ranks, not after their hosts.
@@ -198,8 +198,8 @@ def _measure_lab(
     settings: Settings, cluster: Cluster, tell: Callable[[Progress], None], server: ForkServer | None
 ) -> Survey:
     """The survey of a lab: its links, and devices that compute as fast as the cluster file says."""
-    from shoal import lab as labs
-    from shoal.probe import measure
+    from shoal.analysis.probe import measure
+    from shoal.simulation import lab as labs
 
     peers = list(cluster.peers)
     with labs.up(cluster) as lab:
@@ -262,9 +262,9 @@ def _finish(survey: Survey, out: Path, old: Cluster | None, precision: str, as_j
     """Write the file whole, and show what is in it."""
     from datetime import datetime
 
+    from shoal.analysis.probe import as_text, merge, to_cluster
     from shoal.cluster import matrix_text
-    from shoal.files import write_whole
-    from shoal.probe import as_text, merge, to_cluster
+    from shoal.utils.files import write_whole
 
     changes: list[Change] = []
     if old is None:

@@ -9,10 +9,10 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from shoal.errors import Notice
-from shoal.files import Source
 from shoal.job.model import Model
-from shoal.recipes import Recipe
-from shoal.units import FILE
+from shoal.job.recipes import Recipe
+from shoal.utils.files import Source
+from shoal.utils.units import FILE
 
 
 def check_model_is_kept(job: Path, recipe: Recipe, overrides: Sequence[str]) -> None:

@@ -13,28 +13,28 @@ from typing import Any
 
 from rich.console import Console
 
-from shoal import lab as labs
-from shoal import registry
+from shoal.analysis.report import Metrics, Progress, display, summarize, write_timeline
+from shoal.analysis.report.measured import pace_debts
+from shoal.analysis.report.planning import codec_lines
+from shoal.analysis.report.progress import UNPRINTED, Live, json_line
+from shoal.analysis.report.summary import World
 from shoal.cli.waiting import Heartbeat
+from shoal.core.state.checkpoint import latest
 from shoal.errors import PeerLost, ShoalError, UserError
-from shoal.lab import Change
-from shoal.launch.forkserver import ForkServer
-from shoal.launch.logs import EventLog, last_session, read_events, write_spans
-from shoal.launch.messages import Failure, failure
-from shoal.launch.place import Place
-from shoal.launch.prepare import Prepared
-from shoal.launch.processes import Ending, child_command, launch
-from shoal.launch.signals import StopSignals
-from shoal.launch.torchrun import Make, assemble
-from shoal.rehearse import Rehearsal, planned, rehearse
-from shoal.report import Metrics, Progress, display, summarize, write_timeline
-from shoal.report.measured import pace_debts
-from shoal.report.planning import codec_lines
-from shoal.report.progress import UNPRINTED, Live, json_line
-from shoal.report.summary import World
-from shoal.state.checkpoint import latest
-from shoal.worker import Outcome, Report
-from shoal.worlds.rendezvous import Coordinator
+from shoal.runtime.launch.forkserver import ForkServer
+from shoal.runtime.launch.logs import EventLog, last_session, read_events, write_spans
+from shoal.runtime.launch.messages import Failure, failure
+from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.processes import Ending, child_command, launch
+from shoal.runtime.launch.ranks import Place
+from shoal.runtime.launch.signals import StopSignals
+from shoal.runtime.launch.torchrun import Make, assemble
+from shoal.runtime.worker import Outcome, Report
+from shoal.runtime.worlds.rendezvous import Coordinator
+from shoal.simulation import lab as labs
+from shoal.simulation.lab import Change
+from shoal.simulation.runs import Rehearsal, planned, rehearse
+from shoal.utils import registry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

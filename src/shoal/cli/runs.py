@@ -16,8 +16,8 @@ from shoal.cli.waiting import waiting
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.rehearse import Recording
-    from shoal.worker import RunFolder
+    from shoal.runtime.worker import RunFolder
+    from shoal.simulation.runs import Recording
 
 REPLAY_EXAMPLES = "\b\nExample:\n  shoal replay runs/job/1"
 EXPORT_EXAMPLES = """\
@@ -62,14 +62,14 @@ def replay(
     """
     from rich.console import Console
 
-    from shoal.launch.logs import last_session, read_events
-    from shoal.launch.messages import failure
-    from shoal.launch.prepare import read
-    from shoal.launch.signals import StopSignals
-    from shoal.rehearse import Recording
-    from shoal.rehearse import replay as run_again
-    from shoal.report import Live, Progress
-    from shoal.worker import RunFolder
+    from shoal.analysis.report import Live, Progress
+    from shoal.runtime.launch.logs import last_session, read_events
+    from shoal.runtime.launch.messages import failure
+    from shoal.runtime.launch.prepare import read
+    from shoal.runtime.launch.signals import StopSignals
+    from shoal.runtime.worker import RunFolder
+    from shoal.simulation.runs import Recording
+    from shoal.simulation.runs import replay as run_again
 
     prepared = read(RunFolder(run))
     logs = {peer: read_events(prepared.folder.events(peer)) for peer in prepared.plan.peers}
@@ -136,10 +136,10 @@ def export(
     safetensors.torch.load_file; ``huggingface`` is a folder for from_pretrained, with the tokenizer. Neither needs
     Shoal. Of an adapted model the latter is the adapter alone, as peft reads it; --merge writes the whole model.
     """
-    from shoal.launch.prepare import read
-    from shoal.report.measured import run_folder
-    from shoal.worker.export import ADAPTER, FILE, LAYOUTS, newest
-    from shoal.worker.export import export as write
+    from shoal.analysis.report.measured import run_folder
+    from shoal.runtime.launch.prepare import read
+    from shoal.runtime.worker.export import ADAPTER, FILE, LAYOUTS, newest
+    from shoal.runtime.worker.export import export as write
 
     if layout is not None and layout not in LAYOUTS:
         raise UserError("no such layout", key="--layout", value=layout, mend=f"write {' or '.join(LAYOUTS)}")
@@ -170,10 +170,10 @@ def compare(
     """
     from rich.console import Console
 
-    from shoal.report.compare import compare as side_by_side
-    from shoal.report.measured import run_folder, summarise
-    from shoal.report.side_by_side import show
-    from shoal.text import to_json
+    from shoal.analysis.report.compare import compare as side_by_side
+    from shoal.analysis.report.measured import run_folder, summarise
+    from shoal.analysis.report.side_by_side import show
+    from shoal.utils.text import to_json
 
     folders = [run_folder(a), run_folder(b)]
     with waiting("reading the logs", silent=as_json):
@@ -196,8 +196,8 @@ def report(
     It needs no network and nothing beside it. Works on runs that failed, were killed or still go on, as far as their
     logs reach.
     """
-    from shoal.report.measured import run_folder
-    from shoal.report.page import write_page
+    from shoal.analysis.report.measured import run_folder
+    from shoal.analysis.report.page import write_page
 
     if out is not None and (out.is_dir() or not out.parent.is_dir()):
         problem = "is a folder" if out.is_dir() else "its folder does not exist"

@@ -15,7 +15,7 @@ from shoal.cli.waiting import waiting
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.durations import Curve
+    from shoal.core.durations import Curve
 
 OPERATORS_EXAMPLES = """\
 \b
@@ -59,12 +59,12 @@ def operators(
     and sizes that were not measured take what the device's speeds promise, and that is said. Needs scikit-learn:
     pip install 'shoal[profile]'.
     """
-    from shoal.durations.fit import check_installed
+    from shoal.analysis.probe.figures import PRECISIONS
+    from shoal.analysis.probe.operators import profile_operators
+    from shoal.analysis.probe.profile import save
+    from shoal.analysis.profiled import find, learn
+    from shoal.core.durations.fit import check_installed
     from shoal.planners._profile import Profile, read
-    from shoal.probe.figures import PRECISIONS
-    from shoal.probe.operators import profile_operators
-    from shoal.probe.profile import save
-    from shoal.profiled import find, learn
 
     if precision not in PRECISIONS:
         raise UserError("no such precision", key="--precision", value=precision, mend="write float32 or bfloat16")
@@ -123,11 +123,11 @@ def attained(
     Whatever is planned or rehearsed with that file computes as long as in the run. Links stay as they were written.
     """
     from shoal import cluster as clusters
-    from shoal import text
-    from shoal.explain import attained as speeds_of
-    from shoal.files import write_whole
-    from shoal.launch.prepare import read
-    from shoal.report.measured import run_folder
+    from shoal.analysis.explain import attained as speeds_of
+    from shoal.analysis.report.measured import run_folder
+    from shoal.runtime.launch.prepare import read
+    from shoal.utils import text
+    from shoal.utils.files import write_whole
 
     folder = run_folder(run)
     check_target(out)

@@ -19,7 +19,7 @@ from shoal.errors import UserError
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
-    from shoal.registry import Chosen
+    from shoal.utils.registry import Chosen
 
 EXAMPLES = """\
 \b
@@ -82,11 +82,11 @@ def show(
     With a cluster, also the time of a round on its links, as far as rounds share them.
     """
     from shoal import topology
-    from shoal.files import write_whole
-    from shoal.network import underlay_of
-    from shoal.report.topologies import shape_dot, shape_json, shape_lines, shape_of
-    from shoal.text import to_json
-    from shoal.units import byte_count
+    from shoal.analysis.report.topologies import shape_dot, shape_json, shape_lines, shape_of
+    from shoal.core.network import underlay_of
+    from shoal.utils.files import write_whole
+    from shoal.utils.text import to_json
+    from shoal.utils.units import byte_count
 
     there = _workers(cluster, workers, islands)
     peers, island = there.peers, {peer: there.island_of(peer) for peer in there.peers}
@@ -104,8 +104,9 @@ def show(
 
 @wraps(show)
 def show_any(name: str, *, as_json: bool, **options: Any) -> None:
-    from shoal import recipes, registry
     from shoal.cli import files, listing
+    from shoal.job import recipes
+    from shoal.utils import registry
 
     if name.endswith(".toml") or Path(name).is_file():
         _refuse(options, "a cluster file")
@@ -151,9 +152,9 @@ def _chosen(name: str, options: list[str]) -> Chosen:
     """The topology as a job would name it, with its options checked."""
     from pydantic import ValidationError
 
-    from shoal import registry
-    from shoal.files import Source, several
-    from shoal.toml import inline
+    from shoal.utils import registry
+    from shoal.utils.files import Source, several
+    from shoal.utils.toml import inline
 
     source = Source.parse(f"name = {inline(name)}", file="", overrides=options)
     registry.strategy("topology", name)

@@ -18,9 +18,9 @@ from shoal.cli.waiting import PLANNING, Silence, settled, starting, suggest, wai
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.lab import Change
-    from shoal.launch.prepare import Prepared
-    from shoal.worker import RunFolder
+    from shoal.runtime.launch.prepare import Prepared
+    from shoal.runtime.worker import RunFolder
+    from shoal.simulation.lab import Change
 
 TRAIN_EXAMPLES = """\
 \b
@@ -113,8 +113,8 @@ def train(
         raise UserError("nothing happens to real machines by a file", key="--faults", value=str(script), mend=mend)
     if lab is not None and world is not World.lab:
         raise UserError("only a lab can be up already", key="--lab", value=lab, mend="add --world lab")
-    from shoal.launch.forkserver import ForkServer, modules_for
-    from shoal.launch.place import as_started, place
+    from shoal.runtime.launch.forkserver import ForkServer, modules_for
+    from shoal.runtime.launch.ranks import as_started, place
 
     here, silence = place() if world is World.processes else None, Silence()
     forks = here is None and world is not World.virtual
@@ -185,7 +185,7 @@ def simulate(
 
 def _script(path: Path | None, prepared: Prepared, open: bool = False) -> Sequence[Change]:
     """What happens to the machines of a run."""
-    from shoal.lab import load_script
+    from shoal.simulation.lab import load_script
 
     changes = [] if path is None else load_script(path, list(prepared.cluster.hosts))
     if not open and (found := next((change for change in changes if change.do in ("join", "leave")), None)):
@@ -210,10 +210,11 @@ class _Asked:
     silence: Silence
 
     def prepare(self, world: Literal["processes", "lab", "virtual"], **found: Any) -> Prepared:
-        """Args: found: what `shoal.launch.prepare.prepare` is to know of processes that somebody else has started."""
+        """Args: found: what `shoal.runtime.launch.prepare.prepare` is to know of processes that somebody else has
+        started."""
         with waiting(PLANNING, silent=self.as_json, silence=self.silence) as tell:
-            from shoal.launch.prepare import prepare
-            from shoal.rehearse import judge
+            from shoal.runtime.launch.prepare import prepare
+            from shoal.simulation.runs import judge
 
             made = prepare(
                 self.job,
@@ -234,7 +235,7 @@ class _Asked:
 
     def _tell_of_others(self, new: RunFolder) -> None:
         """What there is beside a `new` run to go on with."""
-        from shoal.launch.prepare import cut_off
+        from shoal.runtime.launch.prepare import cut_off
 
         runs = new.root.parent
         if self.resume:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from shoal.text import clock
+from shoal.utils.text import clock
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
     from shoal.job import Job
-    from shoal.launch.prepare import Prepared
+    from shoal.runtime.launch.prepare import Prepared
 
 PATIENCE_S = 2.0
 """What takes less needs no progress."""
@@ -124,8 +124,8 @@ def _lines(now: str, silence: Silence | None) -> Iterator[Tell]:
 
 def suggest(prepared: Prepared, *, silent: bool) -> Prepared:
     """`prepared`, having said what else to look at if its workers now gossip and did not before."""
-    from shoal.predict.advice import advice, advised, open_still
-    from shoal.report.predicting import advice_lines
+    from shoal.analysis.predict.advice import advice, advised, open_still
+    from shoal.analysis.report.predicting import advice_lines
 
     before, job, workers = prepared.before, prepared.job, len(prepared.plan.peers)
     if silent or before is None or not advised(before, job.mixing.name):
@@ -138,7 +138,7 @@ def suggest(prepared: Prepared, *, silent: bool) -> Prepared:
 
 
 def settled(job: Job, cluster: Cluster, *, tell: Tell) -> Job:
-    """`shoal.predict.settle`, which is loaded only for a job that leaves something of its mixing open.
+    """`shoal.analysis.predict.settle`, which is loaded only for a job that leaves something of its mixing open.
 
     Raises:
         UserError: as that.
@@ -147,7 +147,7 @@ def settled(job: Job, cluster: Cluster, *, tell: Tell) -> Job:
 
     if AUTO not in (job.mixing.name, job.mixing.bucket):
         return job
-    from shoal.predict import settle
+    from shoal.analysis.predict import settle
 
     tell(0, 0, "measuring the model")
     chosen = settle(job, cluster, progress=tell)

@@ -40,8 +40,8 @@ def watch(
     The page opens in a browser of this machine, and nobody else reaches it. Where no browser can open, as over ssh, the
     run is shown in the terminal instead, unless --port is given. A run that has not begun is waited for.
     """
-    from shoal.report.live import await_run, watch_page, watch_text
-    from shoal.report.measured import run_folder
+    from shoal.analysis.report.live import await_run, watch_page, watch_text
+    from shoal.analysis.report.measured import run_folder
 
     here = text or as_json or (port is None and not has_screen(os.environ))
     try:

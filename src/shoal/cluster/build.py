@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from shoal import schema
 from shoal.cluster.cluster import Cluster, Device, Host, Island
 from shoal.cluster.file import ClusterFile, DeviceTable, HostTable
 from shoal.cluster.links import fastest, resolve_links
 from shoal.errors import UserError
-from shoal.files import Source, check
-from shoal.toml import KeyPath
+from shoal.utils import schema
+from shoal.utils.files import Source, check
+from shoal.utils.toml import KeyPath
 
 MEMORY_BANDWIDTH = {"cpu": 20e9}
 OTHER_MEMORY_BANDWIDTH = 400e9

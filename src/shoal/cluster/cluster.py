@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from shoal import schema
 from shoal.errors import UserError
+from shoal.utils import schema
 
 BELOW = {"cpu": (10.0, 1e9)}
 OTHER_BELOW = 4.0, 12e9

@@ -6,7 +6,16 @@ from typing import Annotated, Any, Literal, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidatorFunctionWrapHandler, WrapValidator
 
-from shoal.units import Bandwidth, ByteCount, FlopsPerS, MemoryBandwidth, PricePerByte, PricePerHour, Seconds, Share
+from shoal.utils.units import (
+    Bandwidth,
+    ByteCount,
+    FlopsPerS,
+    MemoryBandwidth,
+    PricePerByte,
+    PricePerHour,
+    Seconds,
+    Share,
+)
 
 _NAME = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 _NAME_MEANING = "letters, digits, dots, dashes and underscores."

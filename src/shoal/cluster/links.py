@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice, product
 
-from shoal import schema
 from shoal.cluster.cluster import Links, Rule
 from shoal.cluster.file import BetweenIslands, ClusterFile, IslandTable, LinkTable
 from shoal.errors import UserError
-from shoal.files import Source, check
-from shoal.toml import KeyPath
+from shoal.utils import schema
+from shoal.utils.files import Source, check
+from shoal.utils.toml import KeyPath
 
 Pair = tuple[str, str]
 

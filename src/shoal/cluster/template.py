@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from shoal import schema
 from shoal.cluster.cluster import Cluster, Device
 from shoal.cluster.file import ClusterFile
-from shoal.units import BANDWIDTH, BYTES, FLOPS, MEMORY_BANDWIDTH, SECONDS
+from shoal.utils import schema
+from shoal.utils.units import BANDWIDTH, BYTES, FLOPS, MEMORY_BANDWIDTH, SECONDS
 
 _HEAD = """\
 What there is: devices, on hosts, on islands, joined by links.

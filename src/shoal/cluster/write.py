@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from shoal import toml
 from shoal.cluster.cluster import Cluster, Device, Host, Links, Rule
-from shoal.text import aligned
-from shoal.units import (
+from shoal.utils import toml
+from shoal.utils.text import aligned
+from shoal.utils.units import (
     BANDWIDTH,
     BYTES,
     FLOPS,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Generator, Tensor
 
-from shoal.finite import finite
+from shoal.utils.finite import finite
 
 
 def at_hand(x: Tensor) -> bool:

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import torch
 from torch import Generator, Tensor
 
-from shoal import registry
 from shoal.compress._protocol import Packet
+from shoal.utils import registry
 
 Layout = Sequence[tuple[torch.dtype, int]]
 """Dtype and number of elements of every part of a packet; each part is a vector."""

@@ -8,8 +8,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from shoal import registry
 from shoal.compress._protocol import Codec
+from shoal.utils import registry
 
 _LONGEST = 200
 

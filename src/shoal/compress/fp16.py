@@ -10,8 +10,8 @@ from torch import Generator, Tensor
 
 from shoal.compress._device import at_hand, checked
 from shoal.compress._lossy import Layout, Lossy, wide
-from shoal.finite import finite
-from shoal.registry import NoOptions
+from shoal.utils.finite import finite
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 from shoal.compress._device import as_finite_as, at_hand, sent
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
-from shoal.finite import finite
+from shoal.utils.finite import finite
 
 _SEED = 0x10_7A_9C
 """Of the start where there is no generator."""

@@ -6,7 +6,7 @@ from torch import Generator, Tensor
 
 from shoal.compress._lossy import as_it_is, from_as_it_is
 from shoal.compress._protocol import Packet
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

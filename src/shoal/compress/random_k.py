@@ -12,7 +12,7 @@ from torch import Generator, Tensor
 
 from shoal.compress._device import as_finite_as, at_hand, checked, seed_of
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, kept
-from shoal.units import Share
+from shoal.utils.units import Share
 
 _HIGHEST = (1 << 63) - 1
 _CHUNK = 1 << 15  # numbers that are made at a time, so that they stay in the cache: about half the time

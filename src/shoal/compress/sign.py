@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from shoal.compress._bits import pack_bits
 from shoal.compress._device import checked
 from shoal.compress._lossy import Layout, Lossy, wide
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

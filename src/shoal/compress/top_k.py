@@ -17,7 +17,7 @@ from shoal.compress._protocol import Packet
 from shoal.compress.fp16 import Fp16
 from shoal.compress.int8 import Int8
 from shoal.compress.none import Dense
-from shoal.units import Share
+from shoal.utils.units import Share
 
 _STRIDE = 64  # one in so many elements is looked at to guess how large the kept ones are
 _WORTH_GUESSING = 1 << 14

@@ -16,7 +16,7 @@ from shoal.data.packing import Packed
 from shoal.data.records import load_records
 from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import Notice, UserError
-from shoal.imports import call, resolve
+from shoal.utils.imports import call, resolve
 
 
 def load(

@@ -20,7 +20,7 @@ from typing import Any, BinaryIO, Protocol, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.files import writing
+from shoal.utils.files import writing
 
 MAGIC = b"shoaltok"
 _TAIL = struct.Struct("<Q8s")

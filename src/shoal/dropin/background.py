@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 from torch import Tensor
 
 from shoal.errors import Late, ShoalError
-from shoal.gpu import Event, Gpu
-from shoal.worlds.process import ProcessWorld, Program
+from shoal.runtime.worlds.process import ProcessWorld, Program
+from shoal.utils.gpu import Event, Gpu
 
 T = TypeVar("T")
 

@@ -11,13 +11,13 @@ from typing import Any
 import torch
 from pydantic import BaseModel, ValidationError
 
-from shoal import registry
 from shoal import topology as topologies
+from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.mixing import Context, Mixing, Setting, Traits, traits_of, unfit
-from shoal.registry import Chosen
 from shoal.topology import Topology
-from shoal.world import Peer
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
 
 DEFAULT = "one-peer-exponential"
 KEYS = {

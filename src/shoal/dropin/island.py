@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, distributed, nn
 
+from shoal.core.state import Team
 from shoal.errors import UserError
-from shoal.state import Team
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

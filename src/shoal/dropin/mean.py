@@ -12,14 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.core.decisions import settle
+from shoal.core.state import Block
+from shoal.core.world import Tag, Work, World
 from shoal.dropin.background import Background
 from shoal.dropin.island import Island, Shards
 from shoal.mixing import Traits
-from shoal.settle import settle
-from shoal.state import Block
-from shoal.tensors import Role, fill, held, real, roles, write_real
-from shoal.worker.consensus import MeanModel, MeanValues, consensus_distance, drift, drifted, mean_of
-from shoal.world import Tag, Work, World
+from shoal.runtime.worker.consensus import MeanModel, MeanValues, consensus_distance, drift, drifted, mean_of
+from shoal.utils.tensors import Role, fill, held, real, roles, write_real
 
 
 class Mean:

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from shoal.core.state.lending import lent
+from shoal.core.state.sharing import refuse_shared
 from shoal.errors import UserError
-from shoal.state.lending import lent
-from shoal.state.sharing import refuse_shared
 
 
 def places_of(module: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, tuple[int, int]]:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from torch import distributed
 
+from shoal.core.world import Peer
 from shoal.errors import PeerLost, UserError
-from shoal.launch.gather import join
-from shoal.launch.place import place
-from shoal.world import Peer
-from shoal.worlds import process_addresses as addresses
-from shoal.worlds.rendezvous import Coordinator, from_environment, keep_store
+from shoal.runtime.launch.gather import join
+from shoal.runtime.launch.ranks import place
+from shoal.runtime.worlds import process_addresses as addresses
+from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, keep_store
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

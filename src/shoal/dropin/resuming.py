@@ -10,16 +10,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal.core.decisions import settle
+from shoal.core.state import Block
+from shoal.core.state.snapshot import MODEL
+from shoal.core.world import Tag
 from shoal.dropin.background import Background
 from shoal.dropin.island import Island
 from shoal.dropin.stepping import Stepping
 from shoal.errors import UserError
 from shoal.mixing import Traits
-from shoal.settle import settle
-from shoal.state import Block
-from shoal.state.snapshot import MODEL
-from shoal.worker.consensus import mean_of
-from shoal.world import Tag
+from shoal.runtime.worker.consensus import mean_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

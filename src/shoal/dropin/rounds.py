@@ -13,11 +13,11 @@ from typing import Literal
 
 from torch import Tensor
 
-from shoal.gpu import Event
+from shoal.core.state import Block
+from shoal.core.world import Task, Work, World
 from shoal.mixing import Mixing
 from shoal.mixing._protocol import LocalStep
-from shoal.state import Block
-from shoal.world import Task, Work, World
+from shoal.utils.gpu import Event
 
 Parked = tuple[Block, Tensor | None]
 """A block, and what its parameters are to be before the local step; None: as they are."""

@@ -7,13 +7,13 @@ from functools import partial
 
 from torch import Tensor, nn
 
+from shoal.core.decisions import settle
+from shoal.core.state.lending import lent
+from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import UserError
-from shoal.gpu import is_graphed
-from shoal.settle import settle
-from shoal.state.lending import lent
-from shoal.tensors import held, pieces, to_bytes, write_bytes
-from shoal.worker.handshake import Hello, agree, engine
-from shoal.world import Peer, Tag, Work, World, dense
+from shoal.runtime.worker.handshake import Hello, agree, engine
+from shoal.utils.gpu import is_graphed
+from shoal.utils.tensors import held, pieces, to_bytes, write_bytes
 
 
 def refuse_graphs(model: nn.Module) -> None:

@@ -29,17 +29,17 @@ from torch import Tensor
 from torch.autograd import Variable
 from torch.autograd.graph import Node
 
+from shoal.core.state import Block, Watch
+from shoal.core.state.lending import gather, lent, scatter
 from shoal.dropin.background import Background
 from shoal.dropin.island import Island
 from shoal.dropin.optimizers import parameters_of
 from shoal.dropin.rounds import Parked, Rounds, Until
 from shoal.errors import UserError
-from shoal.gpu import Event
 from shoal.mixing import Mixing
 from shoal.mixing._protocol import LocalStep
-from shoal.state import Block, Watch
-from shoal.state.lending import gather, lent, scatter
-from shoal.tensors import held
+from shoal.utils.gpu import Event
+from shoal.utils.tensors import held
 
 MakeMixing = Callable[[Sequence[Block], LocalStep], Mixing]
 

@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Any, Unpack
 import torch
 from torch import Tensor, nn
 
+from shoal.core.state import Block, Gate, plan_blocks
+from shoal.core.world import Owners
 from shoal.dropin import start
 from shoal.dropin.background import Background
 from shoal.dropin.choice import choose
@@ -33,15 +35,13 @@ from shoal.dropin.stepping import Stepping
 from shoal.errors import UserError
 from shoal.mixing import Context, Mixing
 from shoal.mixing._protocol import LocalStep
-from shoal.registry import Chosen
-from shoal.state import Block, Gate, plan_blocks
-from shoal.tensors import held
+from shoal.runtime.worker.consensus import sizes_of
+from shoal.runtime.worlds.process import run_process
+from shoal.runtime.worlds.process_addresses import machine_name
+from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
 from shoal.topology import Topology
-from shoal.worker.consensus import sizes_of
-from shoal.world import Owners
-from shoal.worlds.process import run_process
-from shoal.worlds.process_addresses import machine_name
-from shoal.worlds.settings import WorldKeywords, WorldSettings
+from shoal.utils.registry import Chosen
+from shoal.utils.tensors import held
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

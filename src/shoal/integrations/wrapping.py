@@ -16,8 +16,8 @@ import torch
 
 from shoal.dropin import DecentralizedDataParallel
 from shoal.errors import UserError
-from shoal.files import writing
 from shoal.mixing import traits_of
+from shoal.utils.files import writing
 
 
 def check(settings: Mapping[str, Any]) -> None:

@@ -6,9 +6,9 @@ from typing import Any, Literal
 
 from pydantic import Field, model_validator
 
-from shoal import schema
 from shoal.job.tables import ATTRIBUTE, Table
-from shoal.units import Share, WrongValueError
+from shoal.utils import schema
+from shoal.utils.units import Share, WrongValueError
 
 
 class Data(Table):

@@ -13,9 +13,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel, Field, PrivateAttr, ValidationError, model_validator
 
-from shoal import registry, schema, toml
 from shoal.errors import UserError
-from shoal.files import Source, check
 from shoal.job.data import Data
 from shoal.job.model import Model
 from shoal.job.tables import (
@@ -31,8 +29,10 @@ from shoal.job.tables import (
     Simulate,
     Table,
 )
-from shoal.toml import KeyPath
-from shoal.units import FILE, WrongValueError
+from shoal.utils import registry, schema, toml
+from shoal.utils.files import Source, check
+from shoal.utils.toml import KeyPath
+from shoal.utils.units import FILE, WrongValueError
 
 
 class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)

@@ -7,7 +7,7 @@ from typing import Any, Literal
 from pydantic import Field, model_validator
 
 from shoal.job.tables import ATTRIBUTE, Table
-from shoal.units import WrongValueError
+from shoal.utils.units import WrongValueError
 
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"

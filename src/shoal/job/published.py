@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from shoal import hub
 from shoal.job.job import Job
+from shoal.utils import hub
 
 TEXT_SOURCES = ("stdlib", "files", "records", "tokens")
 """Values of ``data.source`` whose tokens are those of ``data.tokenizer``."""

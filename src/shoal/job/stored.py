@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.files import Source
 from shoal.job.job import Job, from_source
 from shoal.job.tables import AUTO
+from shoal.utils.files import Source
 
 KEPT: Mapping[str, Any] = {
     "model.revision": None,

@@ -6,9 +6,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_validator, model_validator
 
-from shoal import registry
-from shoal.registry import Chosen
-from shoal.units import ByteCount, Seconds, Share, WrongValueError
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
+from shoal.utils.units import ByteCount, Seconds, Share, WrongValueError
 
 AUTO = "auto"
 """What is chosen when the run is planned: the mixing by prediction, and where things are kept by what fits."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shoal import schema
 from shoal.job.job import Job
+from shoal.utils import schema
 
 _HEAD = """\
 What to train, how, and for how long. Every key is optional and stands here with its default.

@@ -76,7 +76,7 @@ class Pages(TorchDispatchMode):
     Args:
         parameters: those that pass through `device`.
         room: bytes for them there; None: twice the largest page.
-        beside: see `shoal.world.World.beside`.
+        beside: see `shoal.core.world.World.beside`.
     """
 
     def __init__(

@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from shoal.errors import UserError
-from shoal.gpu import Gpu, gpu_of
-from shoal.tensors import is_dense
+from shoal.utils.gpu import Gpu, gpu_of
+from shoal.utils.tensors import is_dense
 
 LARGE = 1 << 16
 """Bytes of a parameter that is worth a way of its own."""

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 
-from shoal import registry
-from shoal.registry import Chosen
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
 
 if TYPE_CHECKING:
     from shoal.memory._keeper import Keeper

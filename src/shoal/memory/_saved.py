@@ -19,7 +19,7 @@ from torch import Tensor
 
 from shoal.memory._place import Place
 from shoal.memory._protocol import Beside
-from shoal.tensors import is_dense
+from shoal.utils.tensors import is_dense
 
 SMALL = 1 << 12
 """Memory of fewer bytes stays."""

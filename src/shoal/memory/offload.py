@@ -13,8 +13,8 @@ from shoal.memory._moves import Streams
 from shoal.memory._place import place_below
 from shoal.memory._protocol import Beside, Cost, Part
 from shoal.memory._saved import Offloading
-from shoal.registry import Options as Keys
-from shoal.units import ByteCount
+from shoal.utils.registry import Options as Keys
+from shoal.utils.units import ByteCount
 
 
 class Options(Keys):

@@ -10,7 +10,7 @@ import torch
 from shoal.memory._keeper import Keeper
 from shoal.memory._moves import Streams
 from shoal.memory._protocol import Beside, Cost, Part
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

@@ -17,8 +17,8 @@ from shoal.memory._protocol import Beside, Cost, Part
 from shoal.memory._saved import Offloading
 from shoal.memory.offload import Offload
 from shoal.memory.offload import Options as OfActivations
-from shoal.registry import Options as Keys
-from shoal.units import ByteCount
+from shoal.utils.registry import Options as Keys
+from shoal.utils.units import ByteCount
 
 
 class Options(Keys):

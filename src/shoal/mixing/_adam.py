@@ -15,13 +15,13 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.state import Block
+from shoal.core.world import Tag, Work
 from shoal.errors import UserError
 from shoal.mixing._base import Base, chosen
-from shoal.mixing._coded import CodecName, FeedbackOptions
+from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._protocol import Context
 from shoal.mixing._two_hops import CodedSum
-from shoal.state import Block
-from shoal.world import Tag, Work
 
 M, V = "adam.m", "adam.v"
 

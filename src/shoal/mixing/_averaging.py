@@ -10,15 +10,15 @@ import torch
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.state import Block
+from shoal.core.world import Message, Owners, Payload, Peer, Tag, Task, dense
 from shoal.errors import Diverged, UserError
-from shoal.finite import finite
 from shoal.mixing._base import Base, topology_of
-from shoal.mixing._memories import rounds_met
 from shoal.mixing._protocol import Context
+from shoal.mixing._residuals import rounds_met
 from shoal.mixing._two_hops import CodedSum
-from shoal.state import Block
 from shoal.topology import Topology, tree
-from shoal.world import Message, Owners, Payload, Peer, Tag, Task, dense
+from shoal.utils.finite import finite
 
 
 @dataclass(frozen=True, slots=True)

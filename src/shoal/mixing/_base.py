@@ -10,12 +10,12 @@ import torch
 from pydantic import BaseModel
 from torch import Tensor
 
+from shoal.core.state import Block
+from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import UserError
 from shoal.mixing._guard import Guard
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
 from shoal.topology import Topology
-from shoal.world import Key, Message, Payload, Peer, Tag, Task, Work
 
 OptionsT = TypeVar("OptionsT", bound=BaseModel)
 T = TypeVar("T")

@@ -20,12 +20,12 @@ import torch
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.state import Block
+from shoal.core.world import Key, Message, Owners, Payload, Peer, Tag, Task
 from shoal.mixing._base import Base, chosen, topology_of
-from shoal.mixing._coded import CodecOptions, Coded
+from shoal.mixing._encoding import CodecOptions, Coded
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
 from shoal.topology import Topology
-from shoal.world import Key, Message, Owners, Payload, Peer, Tag, Task
 
 DENSE = parse("none")
 

@@ -15,8 +15,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from shoal.state import Block
-from shoal.world import Peer, Tag, Work, World, dense, only_bytes
+from shoal.core.state import Block
+from shoal.core.world import Peer, Tag, Work, World, dense, only_bytes
 
 
 async def sum_by_factors(world: World, block: Block, t: int) -> None:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from shoal.core.state import Block
+from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.mixing._protocol import Mixing, Traits
 from shoal.mixing.fit import Setting, unfit
-from shoal.state import Block
-from shoal.world import Peer
 
 
 class Groups:

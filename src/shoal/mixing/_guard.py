@@ -23,12 +23,12 @@ import torch
 from pydantic import AfterValidator, Field
 from torch import Tensor
 
-from shoal import registry, schema
+from shoal.core.world import Peer, World
 from shoal.errors import BadMessage
-from shoal.finite import finite
 from shoal.mixing._robust import centred_clipping, length, trimmed_mean
-from shoal.units import WrongValueError
-from shoal.world import Peer, World
+from shoal.utils import registry, schema
+from shoal.utils.finite import finite
+from shoal.utils.units import WrongValueError
 
 EXPLODED = 10.0
 """Times as long as usual that no honest vector is. Workers' parameters differ by percents; what they have moved in a

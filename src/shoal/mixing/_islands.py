@@ -14,9 +14,9 @@ from zlib import crc32
 
 from torch import Tensor
 
-from shoal.state import Block, Team
+from shoal.core.state import Block, Team
+from shoal.core.world import Key, Members, Message, Owners, Payload, Peer, Tag, Work, World
 from shoal.topology import heads
-from shoal.world import Key, Members, Message, Owners, Payload, Peer, Tag, Work, World
 
 SPREAD = "spread"
 

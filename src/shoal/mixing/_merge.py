@@ -9,11 +9,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from shoal.core.state import Block
+from shoal.core.world import Message, Payload, dense
 from shoal.errors import BadMessage
-from shoal.mixing._coded import Coded
+from shoal.mixing._encoding import Coded
 from shoal.mixing._guard import Guard
-from shoal.state import Block
-from shoal.world import Message, Payload, dense
 
 NUMBERS = torch.zeros(2, dtype=torch.float64)
 """What travels behind a contribution: the steps and the tokens that it has come from."""

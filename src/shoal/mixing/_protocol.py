@@ -14,9 +14,9 @@ from typing import Protocol
 from pydantic import BaseModel
 from torch import Tensor
 
-from shoal.state import Block, Gate
+from shoal.core.state import Block, Gate
+from shoal.core.world import Peer, World
 from shoal.topology import Topology
-from shoal.world import Peer, World
 
 
 @dataclass(frozen=True, slots=True)

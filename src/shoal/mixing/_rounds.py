@@ -17,9 +17,9 @@ from typing import cast
 
 from torch import Tensor
 
+from shoal.core.state import Block
+from shoal.core.world import Message, Peer, Task, World, patiently
 from shoal.errors import BadMessage, Late
-from shoal.state import Block
-from shoal.world import Message, Peer, Task, World, patiently
 
 LEARNT, ROUND = "learnt", "round"
 DEADLINE_S = 600.0

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from shoal.state import Block
-from shoal.world import Payload, Peer, Tag, Task, World, only_bytes
+from shoal.core.state import Block
+from shoal.core.world import Payload, Peer, Tag, Task, World, only_bytes
 
 APPLIED = "applied"
 BACKLOG_BYTES, SHORTEST, LONGEST = 128 << 20, 2, 64

@@ -24,13 +24,13 @@ import torch
 from torch import Tensor
 
 from shoal.compress import Codec
-from shoal.finite import finite
-from shoal.mixing._coded import Coded
+from shoal.core.state import Block
+from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, chunks, dense
+from shoal.mixing._encoding import Coded
 from shoal.mixing._guard import Guard
-from shoal.mixing._memories import Memories, step_number
+from shoal.mixing._residuals import Memories, step_number
 from shoal.mixing._spares import Spares
-from shoal.state import Block
-from shoal.world import Key, Message, Payload, Peer, Tag, Task, Work, World, chunks, dense
+from shoal.utils.finite import finite
 
 WORKER, SERVER = "error.worker", "error.server"
 """Error memories [numel]: of what I send to owners, and, in my own chunk, of what I send as its owner."""

@@ -31,15 +31,15 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.decisions import settle
+from shoal.core.state import Block
+from shoal.core.world import Key, Message, Owners, Peer, Tag, Task, dense, patiently
 from shoal.errors import Late
-from shoal.finite import finite
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.settle import settle
-from shoal.state import Block
-from shoal.world import Key, Message, Owners, Peer, Tag, Task, dense, patiently
+from shoal.utils import registry
+from shoal.utils.finite import finite
 
 ASK, MEAN, DONE, CLOSED = "ad-ask", "ad-mean", "ad-done", "ad-closed"
 DEADLINE_S = 600.0

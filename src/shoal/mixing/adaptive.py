@@ -1,6 +1,7 @@
 """The default of `shoal host`: the most exact synchronisation that the measured links keep up with.
 
-An elastic run chooses this mixing's options whenever its members or their speeds change (`shoal.worker.tuning`), or
+An elastic run chooses this mixing's options whenever its members or their speeds change
+(`shoal.runtime.worker.tuning`), or
 replaces it by local steps. Options that nobody has chosen mean exact gradients, summed in two hops.
 
 With `late`, the sum of step t travels while step t + 1 is computed:
@@ -24,14 +25,14 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.compress import parse
-from shoal.finite import finite
+from shoal.core.state import Block
+from shoal.core.world import Key
 from shoal.mixing._base import Base, chosen
-from shoal.mixing._coded import CodecName, FeedbackOptions
+from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CodedSum, OneHopSum
-from shoal.state import Block
-from shoal.world import Key
+from shoal.utils.finite import finite
 
 
 class Options(FeedbackOptions):

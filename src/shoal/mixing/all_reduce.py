@@ -14,13 +14,13 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.state import Block
+from shoal.core.world import Key, Peer, Tag
 from shoal.mixing._base import Base, chosen
-from shoal.mixing._coded import FeedbackOptions
+from shoal.mixing._encoding import FeedbackOptions
 from shoal.mixing._factors import sum_by_factors
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import CodedSum
-from shoal.state import Block
-from shoal.world import Key, Peer, Tag
 
 
 class Options(FeedbackOptions):

@@ -19,11 +19,11 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.state import Block
 from shoal.mixing._base import chosen
-from shoal.mixing._coded import LARGE, FeedbackOptions
+from shoal.mixing._encoding import LARGE, FeedbackOptions
 from shoal.mixing._estimates import Estimates
 from shoal.mixing._protocol import Context
-from shoal.state import Block
 
 CAUTIOUS = 0.05
 

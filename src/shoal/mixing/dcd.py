@@ -17,9 +17,9 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from shoal.mixing._coded import CodecOptions
+from shoal.core.state import Block
+from shoal.mixing._encoding import CodecOptions
 from shoal.mixing._estimates import Estimates
-from shoal.state import Block
 
 Options = CodecOptions
 

@@ -37,16 +37,16 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.decisions import settle
+from shoal.core.state import Block
+from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense, only_bytes, patiently
 from shoal.errors import BadMessage
 from shoal.mixing import diloco
-from shoal.mixing._coded import CodecName, Coded
+from shoal.mixing._encoding import CodecName, Coded
 from shoal.mixing._merge import NUMBERS, Merge
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._rounds import LEARNT, ROUND, Front, Own, Syncer, Told, counted, grace, read, until
 from shoal.mixing.diloco import ANCHOR
-from shoal.settle import settle
-from shoal.state import Block
-from shoal.world import Key, Message, Payload, Peer, Tag, Task, dense, only_bytes, patiently
 
 MEMORY = "decoupled-diloco.memory"
 MERGED = "merged"

@@ -23,11 +23,11 @@ import torch
 from pydantic import Field
 
 from shoal.compress import parse
+from shoal.core.state import Block
+from shoal.core.world import Message, Payload, Peer, Tag
 from shoal.mixing._base import Base, chosen, topology_of
-from shoal.mixing._coded import Coded, FeedbackOptions
+from shoal.mixing._encoding import Coded, FeedbackOptions
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.world import Message, Payload, Peer, Tag
 
 MEMORY = "deep-squeeze.error"
 

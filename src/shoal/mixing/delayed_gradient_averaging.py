@@ -30,15 +30,15 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal.finite import finite
+from shoal.core.state import Block
+from shoal.core.world import Key, Tag
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.all_reduce import Options as CodedOptions
 from shoal.mixing.pipe_sgd import PipeSGD
-from shoal.state import Block
-from shoal.world import Key, Tag
+from shoal.utils.finite import finite
 
 AGREED, RATE = "delayed.agreed", "delayed.rate"
 """y [numel], and the learning rate of the step ahead, with which it is done again."""

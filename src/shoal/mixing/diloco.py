@@ -36,15 +36,15 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
+from shoal.core.state import Block
+from shoal.core.world import Key, Peer, Tag
 from shoal.errors import UserError
 from shoal.mixing._averaging import Averaging, Row
 from shoal.mixing._base import chosen
-from shoal.mixing._coded import FeedbackOptions
+from shoal.mixing._encoding import FeedbackOptions
 from shoal.mixing._guard import GuardOptions
 from shoal.mixing._protocol import Context, Outer, Traits
-from shoal.state import Block
-from shoal.units import WrongValueError
-from shoal.world import Key, Peer, Tag
+from shoal.utils.units import WrongValueError
 
 ANCHOR, MOMENTUM, MEAN = "diloco.anchor", "diloco.momentum", "diloco.mean"
 KEPT_UNDER_WAY = 0.5

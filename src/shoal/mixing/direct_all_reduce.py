@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.state import Block
+from shoal.core.world import Tag
 from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
-from shoal.state import Block
-from shoal.world import Tag
+from shoal.utils import registry
 
 
 class Options(registry.Options):

@@ -22,11 +22,11 @@ from functools import partial
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.state import Block
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
+from shoal.utils import registry
 
 BEFORE = "dmsgd.before"
 

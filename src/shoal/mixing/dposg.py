@@ -26,12 +26,12 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.state import Block
+from shoal.core.world import Tag
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.world import Tag
+from shoal.utils import registry
 
 ADVANCE = "dposg.advance"
 

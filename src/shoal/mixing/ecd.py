@@ -16,11 +16,11 @@ from __future__ import annotations
 from pydantic import model_validator
 from torch import Tensor
 
-from shoal.mixing._coded import CodecOptions, refuse_coarse
+from shoal.core.state import Block
+from shoal.core.world import Key
+from shoal.mixing._encoding import CodecOptions, refuse_coarse
 from shoal.mixing._estimates import Estimates
 from shoal.mixing._protocol import Context
-from shoal.state import Block
-from shoal.world import Key
 
 KEEPS = 0.9
 """What a codec must keep of a vector's square: 8 bits do. With 4 bits CHOCO's authors saw it diverge on 8 workers."""

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from shoal.mixing import delayed_gradient_averaging as delayed
 from shoal.mixing._base import chosen
-from shoal.mixing._coded import CodecName
+from shoal.mixing._encoding import CodecName
 from shoal.mixing._protocol import Context
 
 

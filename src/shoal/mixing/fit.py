@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import BaseModel
 
-from shoal import registry
 from shoal.mixing._protocol import Outer, Traits
+from shoal.utils import registry
 
 
 def traits_of(name: str, options: BaseModel | None) -> Traits:

@@ -28,13 +28,13 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.state import Block
+from shoal.core.world import Message, Payload, Peer, Tag
 from shoal.mixing._averaging import Averaging, Row, among
 from shoal.mixing._base import chosen
-from shoal.mixing._coded import CodecOptions, Coded, refuse_coarse
+from shoal.mixing._encoding import CodecOptions, Coded, refuse_coarse
 from shoal.mixing._guard import GuardOptions
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.world import Message, Payload, Peer, Tag
 
 KEEPS = 0.4
 """What a codec must keep of a vector's square."""

@@ -25,13 +25,13 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.state import Block
+from shoal.core.world import Key, Peer, Tag, Task
 from shoal.mixing._base import Base, chosen
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import ordered_sum
-from shoal.state import Block
-from shoal.units import ByteCount, Share
-from shoal.world import Key, Peer, Tag, Task
+from shoal.utils import registry
+from shoal.utils.units import ByteCount, Share
 
 HISTORY = "gradient-flow.history"
 Chosen = Mapping[Key, Sequence[int]]

@@ -20,16 +20,16 @@ from typing import Any, cast
 
 from pydantic import BaseModel, Field, ValidationError, field_validator, model_validator
 
-from shoal import registry
+from shoal.core.state import Block
+from shoal.core.world import Owners, Tag, World
 from shoal.errors import UserError
 from shoal.mixing._base import Base, chosen
 from shoal.mixing._islands import Islands, OfIslands
 from shoal.mixing._protocol import Context, Mixing, Traits
 from shoal.mixing.fit import Setting, traits_of, unfit
-from shoal.registry import Chosen
-from shoal.state import Block
-from shoal.units import WrongValueError
-from shoal.world import Owners, Tag, World
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
+from shoal.utils.units import WrongValueError
 
 
 class Options(registry.Options):

@@ -34,14 +34,14 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.state import Block
+from shoal.core.world import Message, Peer, Tag, Task, dense, patiently
 from shoal.errors import BadMessage, UserError
 from shoal.mixing._averaging import Averaging, Row
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.units import WrongValueError
-from shoal.world import Message, Peer, Tag, Task, dense, patiently
+from shoal.utils import registry
+from shoal.utils.units import WrongValueError
 
 UPDATE, TOKEN, GOODBYE = "hop-update", "hop-token", "hop-goodbye"
 EXTRA, JUMP = "hop-extra", "hop-jump"

@@ -30,13 +30,13 @@ from typing import Literal
 from pydantic import Field
 from torch import Tensor
 
+from shoal.core.state import Block
+from shoal.core.world import Peer, Tag
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import chosen
-from shoal.mixing._coded import FeedbackOptions
+from shoal.mixing._encoding import FeedbackOptions
 from shoal.mixing._guard import GuardOptions
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.world import Peer, Tag
 
 THETA = "local-sgd.theta"
 

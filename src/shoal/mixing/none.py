@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from shoal.core.state import Block
 from shoal.mixing._base import Base
 from shoal.mixing._protocol import Traits
-from shoal.registry import NoOptions
-from shoal.state import Block
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

@@ -19,12 +19,12 @@ from functools import partial
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.state import Block
+from shoal.core.world import Peer
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.world import Peer
+from shoal.utils import registry
 
 START = "oldsgd.start"
 

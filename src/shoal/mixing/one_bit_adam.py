@@ -18,10 +18,10 @@ from functools import partial
 from pydantic import Field
 from torch import Tensor
 
+from shoal.core.state import Block
 from shoal.mixing._adam import AdamOptions, M, OwnAdam
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
 
 
 class Options(AdamOptions):

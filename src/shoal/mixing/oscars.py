@@ -23,14 +23,14 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.decisions import settle
+from shoal.core.state import Block
+from shoal.core.world import Peer, Tag
 from shoal.errors import UserError
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing.local_sgd import LocalSGD
-from shoal.settle import settle
-from shoal.state import Block
-from shoal.world import Peer, Tag
+from shoal.utils import registry
 
 START, MINE, MEAN = "oscars.start", "oscars.steps", "oscars.mean"
 STEPS = "oscars-steps"

@@ -26,12 +26,12 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
+from shoal.core.state import Block
+from shoal.core.world import Message, Payload, Peer, Tag, Work, dense
 from shoal.errors import BadMessage, UserError
 from shoal.mixing._base import Base, chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.world import Message, Payload, Peer, Tag, Work, dense
+from shoal.utils import registry
 
 PUSH, PULL, COPY, GO = "push", "pull", "copy", "settled"
 LR = torch.zeros((), dtype=torch.float64)

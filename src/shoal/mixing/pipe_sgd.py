@@ -21,11 +21,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from shoal.finite import finite
+from shoal.core.state import Block
+from shoal.core.world import Key
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing.all_reduce import AllReduce, Options
-from shoal.state import Block
-from shoal.world import Key
+from shoal.utils.finite import finite
 
 __all__ = ["Options", "PipeSGD"]
 

@@ -24,15 +24,15 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal import registry
 from shoal.compress.low_rank import orthonormal
-from shoal.finite import finite
+from shoal.core.state import Block
+from shoal.core.state.layout import local_shape
+from shoal.core.world import Key, Tag, Work
 from shoal.mixing._base import Base, chosen
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import ordered_sum
-from shoal.state import Block
-from shoal.state.layout import local_shape
-from shoal.world import Key, Tag, Work
+from shoal.utils import registry
+from shoal.utils.finite import finite
 
 ERROR, FACTOR = "power.error", "power.factor"
 """What I left out [numel]; and Q, which lies at the beginning of its parameter's part of a vector [numel]."""

@@ -23,13 +23,13 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.state import Block
+from shoal.core.world import Message, Payload, Peer, Tag, Task
 from shoal.mixing import diloco
-from shoal.mixing._coded import CodecName, Coded
-from shoal.mixing._memories import Memories, rounds_met
+from shoal.mixing._encoding import CodecName, Coded
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
-from shoal.units import WrongValueError
-from shoal.world import Message, Payload, Peer, Tag, Task
+from shoal.mixing._residuals import Memories, rounds_met
+from shoal.utils.units import WrongValueError
 
 MEMORY = "sparse-loco.memory"
 

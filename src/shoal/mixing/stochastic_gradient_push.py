@@ -19,10 +19,10 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from shoal.core.state import Block
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._protocol import Traits
-from shoal.registry import NoOptions
-from shoal.state import Block
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 WEIGHT = "sgp.weight"

@@ -16,12 +16,12 @@ from functools import partial
 
 import torch
 
+from shoal.core.state import Block
+from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense
 from shoal.errors import UserError
 from shoal.mixing._base import Base
 from shoal.mixing._protocol import Context, Traits
-from shoal.registry import NoOptions
-from shoal.state import Block
-from shoal.world import Key, Message, Payload, Peer, Tag, Task, dense
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

@@ -22,10 +22,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from shoal.core.state import Block
 from shoal.mixing._adam import AdamOptions, M, OwnAdam
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
-from shoal.state import Block
 
 U, START, RATES = "adam.u", "adam.start", "adam.rates"
 

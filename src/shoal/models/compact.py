@@ -1,7 +1,7 @@
 """Frozen weights in fewer bytes: as they were published, in bfloat16, or quantised to 8 or 4 bits.
 
 They are widened only while they are used (`shoal.models.stored`). Embeddings and the output head are never quantised.
-Placeholders (`shoal.placeholders`) stay placeholders, and are converted when they are read.
+Placeholders (`shoal.utils.placeholders`) stay placeholders, and are converted when they are read.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional as F
 
-from shoal import placeholders
 from shoal.models.quantize import BLOCK as BLOCK
 from shoal.models.quantize import nf4_levels, quantize, shapes
 from shoal.models.stored import Stored
 from shoal.models.swapping import swap
-from shoal.tensors import give, is_given
+from shoal.utils import placeholders
+from shoal.utils.tensors import give, is_given
 
 Kind = Literal["published", "bfloat16", "int8", "nf4"]
 HALVES = (torch.bfloat16, torch.float16)
 
 
 def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
-    """`model`, whose given matrices (see `shoal.tensors.give`) are kept as `kind` says, and all else in float32.
+    """`model`, whose given matrices (see `shoal.utils.tensors.give`) are kept as `kind` says, and all else in float32.
 
     Args:
         kind: "published" keeps 16-bit weights as they are, and computes what float32 copies of them would.

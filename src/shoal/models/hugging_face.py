@@ -1,5 +1,5 @@
 """Models of the Hugging Face library: from configurations alone, with weights that the seed draws, or trained ones from
-a folder, which `shoal.hub` may have downloaded. No code of a folder is run, and no kernel is downloaded.
+a folder, which `shoal.utils.hub` may have downloaded. No code of a folder is run, and no kernel is downloaded.
 
     [model]
     factory = "shoal.models.hugging_face:causal"
@@ -25,11 +25,11 @@ import torch
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensor
 
-from shoal import hub, placeholders
 from shoal.errors import UserError
 from shoal.models import trained, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.partial import MANIFEST
+from shoal.utils import hub, placeholders
 
 MASK_AHEAD = 1
 """Ids that `masked` adds to the vocabulary: the one that stands for a masked token."""

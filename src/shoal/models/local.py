@@ -20,9 +20,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal import placeholders
 from shoal.errors import UserError
 from shoal.models.losses import logits_of
+from shoal.utils import placeholders
 
 Loss = Callable[[nn.Module, tuple[Tensor, ...]], tuple[Tensor, Any]]
 End = tuple[Tensor, Any, Tensor]

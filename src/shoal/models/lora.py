@@ -2,7 +2,7 @@
 
 The mean of products is not the product of means. But the model is linear in each factor: while workers hold the same A,
 any weighted mean of their B is the mean of their models, and the other way round. So where workers average parameters
-one factor is trained at a time, see `shoal.worker.factors`, or A is frozen for good.
+one factor is trained at a time, see `shoal.runtime.worker.lora_phases`, or A is frozen for good.
 
 Sources: Hu et al., "LoRA", ICLR 2022; Sun et al., "Improving LoRA in Privacy-preserving Federated Learning" (FFA-LoRA:
 A stays frozen), ICLR 2024; Koo et al., "Towards Robust and Efficient Federated Low-Rank Adaptation with Heterogeneous
@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
-from shoal.tensors import give
+from shoal.utils.tensors import give
 
 Factor = Literal["A", "B"]
 _NAMES: dict[Factor, tuple[str, ...]] = {

@@ -1,6 +1,7 @@
 """The small GPT with many feed-forward networks in every block, of which each token goes through a few.
 
-It trains like any other model; with ``plan.name = "experts"`` its experts live on many machines (`shoal.experts`).
+It trains like any other model; with ``plan.name = "experts"`` its experts live on many machines
+(`shoal.runtime.experts`).
 """
 
 from __future__ import annotations

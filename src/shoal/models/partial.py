@@ -1,4 +1,5 @@
-"""A member's copy of a run's pretrained model, which may hold only some pieces of the weight files (`shoal.pieces`).
+"""A member's copy of a run's pretrained model, which may hold only some pieces of the weight files
+(`shoal.utils.pieces`).
 
 The folder has a manifest, made on a machine with all weights. It has the hash of every piece, and whatever else only
 the whole files can tell, so a partial copy builds the same skeleton and reports the same digests as the original.
@@ -15,10 +16,10 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from shoal import hub, pieces
 from shoal.errors import UserError
-from shoal.pieces import PIECE_BYTES, Parcel
-from shoal.text import size
+from shoal.utils import hub, pieces
+from shoal.utils.pieces import PIECE_BYTES, Parcel
+from shoal.utils.text import size
 
 MANIFEST = "shoal-manifest.json"
 COMMIT_PIECES = 128

@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal import hub, placeholders
 from shoal.errors import Notice
 from shoal.models import lora, weight_files
 from shoal.models.deferred import Deferred
+from shoal.utils import hub, placeholders
 
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""

@@ -1,6 +1,6 @@
 """Reusable CPU buffers for widened weights.
 
-Allocating megabytes for every product costs page faults, and fragments the heap (see `shoal.launch.heap`).
+Allocating megabytes for every product costs page faults, and fragments the heap (see `shoal.runtime.launch.heap`).
 """
 
 from __future__ import annotations

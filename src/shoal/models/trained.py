@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from shoal.errors import UserError
 from shoal.models import partial, weight_files
 from shoal.models.weight_files import Source
-from shoal.tensors import fill
+from shoal.utils.tensors import fill
 
 WRAPPED = ("module.", "_orig_mod.")
 """What torch's own wrappers put before all names."""

@@ -1,7 +1,7 @@
 """Locates tensors in checkpoint files, and reads or writes them one at a time.
 
 Files are read into ordinary memory and never mapped: the libraries' private mappings count as a process's own memory,
-and the pages that were touched stay resident. Reading what a partial file (`shoal.pieces`) lacks is an error.
+and the pages that were touched stay resident. Reading what a partial file (`shoal.utils.pieces`) lacks is an error.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal import pieces, placeholders
 from shoal.errors import UserError
-from shoal.files import writing
 from shoal.models import partial
-from shoal.tensors import plain
+from shoal.utils import pieces, placeholders
+from shoal.utils.files import writing
+from shoal.utils.tensors import plain
 
 DTYPES = {
     "F64": torch.float64,

@@ -9,9 +9,9 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 from torch import nn, optim
 
-from shoal import registry
 from shoal.errors import UserError
-from shoal.schema import nearest
+from shoal.utils import registry
+from shoal.utils.schema import nearest
 
 NOT_ELEMENTWISE = {
     "Adafactor": "it factors the second moment over the rows and columns of matrices",

@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import Field
 from torch import nn, optim
 
-from shoal.registry import Options
+from shoal.utils.registry import Options
 
 Decay = Annotated[float, Field(ge=0, lt=1)]
 """The decay rate of a running mean: 0 forgets at once."""

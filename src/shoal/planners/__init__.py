@@ -8,11 +8,11 @@ problem, make one `Estimator` and call it. `tried` says which planners are worth
 """
 
 from shoal.planners._assemble import routes_of
+from shoal.planners._candidates import tried
 from shoal.planners._check import check
 from shoal.planners._estimate import Estimator, estimate
 from shoal.planners._protocol import Draft, Planner, Problem, Score, Stage
 from shoal.planners._teams import as_run
-from shoal.planners._tried import tried
 
 __all__ = [
     "Draft",

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from shoal import registry
-from shoal.plan import Plan
+from shoal.core.plan import Plan
 from shoal.planners._estimate import Estimator
 from shoal.planners._fit import AUTO
 from shoal.planners._protocol import Draft, Problem, Stage
-from shoal.text import clock
+from shoal.utils import registry
+from shoal.utils.text import clock
 
 CLEARLY = 0.9
 """It is reported if its step takes at most this fraction of the plan's: estimates are a few percent off."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 
-from shoal.graph import Layer, OpGraph
-from shoal.plan import Edge, Route, Segment
+from shoal.core.graph import Layer, OpGraph
+from shoal.core.plan import Edge, Route, Segment
 from shoal.planners._estimate import Estimator
 from shoal.planners._fit import Stay
 from shoal.planners._protocol import Draft, Problem, Stage

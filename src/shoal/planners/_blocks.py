@@ -7,15 +7,15 @@ from dataclasses import replace
 
 from torch import nn
 
-from shoal.graph.opgraph import LinearMap, OpGraph
+from shoal.core.graph.opgraph import LinearMap, OpGraph
+from shoal.core.plan import BlockSpec, Experts, Route, Segment
+from shoal.core.state.layout import plan_blocks
 from shoal.job import Job
-from shoal.plan import BlockSpec, Experts, Route, Segment
 from shoal.planners import sync
 from shoal.planners._factors import by_input
 from shoal.planners._fragments import with_smaller_buckets
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem
-from shoal.state.layout import plan_blocks
 
 
 def in_blocks(

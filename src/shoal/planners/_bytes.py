@@ -5,7 +5,8 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from shoal import ingredients, mixing, optim
+from shoal import mixing, optim
+from shoal.core import loading
 from shoal.job import Job
 from shoal.planners._protocol import Sharded
 
@@ -14,7 +15,7 @@ def state_bytes_per_element(job: Job) -> float:
     """Bytes per trainable parameter: itself, its gradient, what the job's optimizer keeps and what its mixing keeps."""
     options = job.options
     mixed = mixing.traits_of(job.mixing.name, options.get("mixing")).vectors
-    return ingredients.DTYPES[job.run.precision].itemsize * (2.0 + mixed + _optimizer_vectors(job))
+    return loading.DTYPES[job.run.precision].itemsize * (2.0 + mixed + _optimizer_vectors(job))
 
 
 def sharded(job: Job, model: nn.Module) -> Sharded:
@@ -36,7 +37,7 @@ def vectors_after_a_step(job: Job) -> float:
 
     It is the last resort: the first optimizer that is made takes torch a second and a half.
     """
-    parameter = nn.Parameter(torch.zeros(8, dtype=ingredients.DTYPES[job.run.precision]))
+    parameter = nn.Parameter(torch.zeros(8, dtype=loading.DTYPES[job.run.precision]))
     made = optim.build(
         job.optimizer.name,
         [parameter],
@@ -53,4 +54,4 @@ def vectors_after_a_step(job: Job) -> float:
 def arriving_bytes_per_element(job: Job) -> float:
     """Bytes per trainable parameter that a neighbour's take before they are mixed; one neighbour's at a time."""
     traits = mixing.traits_of(job.mixing.name, job.options.get("mixing"))
-    return float(ingredients.DTYPES[job.run.precision].itemsize) if traits.topology else 0.0
+    return float(loading.DTYPES[job.run.precision].itemsize) if traits.topology else 0.0

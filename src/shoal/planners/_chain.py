@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from shoal.graph import Op, OpGraph
-from shoal.graph.opgraph import ITEM_BYTES, Cost, Passes
-from shoal.plan import Work
-from shoal.planners._held import Bytes, Kept
+from shoal.core.graph import Op, OpGraph
+from shoal.core.graph.opgraph import ITEM_BYTES, Cost, Passes
+from shoal.core.plan import Work
 from shoal.planners._protocol import Problem
+from shoal.planners._stage_memory import Bytes, Kept
 
 FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
 
@@ -71,7 +71,7 @@ class Chain:
     """Sums over layers [i, j) of the problem's graph, made once: ``flops[j] - flops[i]`` and so on.
 
     Attributes:
-        sums: field of `shoal.graph.opgraph.Cost` → the running sums of the layers' costs, L + 1 of each.
+        sums: field of `shoal.core.graph.opgraph.Cost` → the running sums of the layers' costs, L + 1 of each.
         flops, trainable: of both passes, and of trainable elements.
         trained_bytes: of those elements as the model holds them; layer by layer, no sums.
         other_bytes: of parameters that are not trained, and of buffers.

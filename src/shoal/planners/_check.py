@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from shoal import schema
 from shoal.cluster import Cluster
+from shoal.core.graph import OpGraph
 from shoal.errors import UserError
-from shoal.graph import OpGraph
 from shoal.planners._fit import Stay
 from shoal.planners._memory import Memory, Shortage
 from shoal.planners._protocol import Draft, Stage
-from shoal.text import size
+from shoal.utils import schema
+from shoal.utils.text import size
 
 KEY = "plan"
 

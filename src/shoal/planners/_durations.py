@@ -13,16 +13,16 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from shoal.cluster import Cluster, Device, roofline_s
-from shoal.durations import Curve, seconds_of
+from shoal.core.durations import Curve, seconds_of
+from shoal.core.graph import Layer
 from shoal.errors import Notice, UserError
-from shoal.graph import Layer
 from shoal.job import Job
 from shoal.planners import _profile
 from shoal.planners._protocol import Took
 
 if TYPE_CHECKING:
-    from shoal.graph.capture import Captured
-    from shoal.graph.choice import Graph
+    from shoal.core.graph.capture import Captured
+    from shoal.core.graph.choice import Graph
 
 Durations = Mapping[tuple[str, str], Took]
 

@@ -21,23 +21,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
 
-from shoal import registry
-from shoal.plan import Work
-from shoal.planners._alike import Alike
+from shoal.core.plan import Work
 from shoal.planners._chain import Chain
+from shoal.planners._equivalence import Alike
 from shoal.planners._exchange import exchange
 from shoal.planners._fit import Stay
-from shoal.planners._held import in_flight, most, most_by_order, occupancy
+from shoal.planners._links import Wires
 from shoal.planners._makespan import Loads, Timing, cross, makespan
 from shoal.planners._memory import Memory
 from shoal.planners._parts import Part, Parts
-from shoal.planners._played import played
 from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners._shared_devices import played
 from shoal.planners._split import over
-from shoal.planners._together import Teams
+from shoal.planners._stage_memory import in_flight, most, most_by_order, occupancy
+from shoal.planners._tensor_parallel import Teams
 from shoal.planners._traffic import Traffic, traffic_of
-from shoal.planners._wires import Wires
 from shoal.schedule import Stages
+from shoal.utils import registry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from shoal.graph.opgraph import LinearMap
-from shoal.network import ring_rounds
+from shoal.core.graph.opgraph import LinearMap
+from shoal.core.network import ring_rounds
+from shoal.planners._links import Way, Wires
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.planners._together import Teams
-from shoal.planners._wires import Way, Wires
+from shoal.planners._tensor_parallel import Teams
 
 
 def exchange(teams: Teams, draft: Draft) -> Score:

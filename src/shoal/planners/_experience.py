@@ -23,8 +23,8 @@ from pydantic import BaseModel
 from shoal.planners._cases import Case
 from shoal.planners._estimate import Estimator
 from shoal.planners._exchange import around, per_byte_s
+from shoal.planners._links import Way
 from shoal.planners._protocol import Problem
-from shoal.planners._wires import Way
 
 FILE = Path(__file__).with_name("experience.json")
 WORST = 3.0

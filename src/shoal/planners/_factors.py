@@ -12,8 +12,8 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from shoal.graph.opgraph import LinearMap
-from shoal.plan import BlockSpec, Route
+from shoal.core.graph.opgraph import LinearMap
+from shoal.core.plan import BlockSpec, Route
 from shoal.planners._estimate import Estimator
 from shoal.planners._exchange import holders, multiplying_s, per_byte_s
 from shoal.planners._protocol import Draft

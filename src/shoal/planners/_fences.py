@@ -11,11 +11,11 @@ import numpy as np
 
 from shoal.planners._chain import runs
 from shoal.planners._estimate import Estimator
-from shoal.planners._held import Kept, Occupancy, most, occupancy
 from shoal.planners._partition import StageCosts, narrowest, partition
 from shoal.planners._protocol import Link
+from shoal.planners._stage_memory import Kept, Occupancy, most, occupancy
 from shoal.planners._state import Group
-from shoal.planners._together import Team
+from shoal.planners._tensor_parallel import Team
 from shoal.schedule._stages import chain
 
 SLACK = (1.0, 1.3)

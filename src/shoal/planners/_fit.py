@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from shoal import memory, registry
+from shoal import memory
 from shoal.cluster import Device
+from shoal.core.streaming import below
 from shoal.memory import Part
-from shoal.registry import Chosen
-from shoal.streaming import below
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
 
 AUTO = "auto"
 """`Problem.memory`: what is cheapest, device by device."""
@@ -28,7 +29,7 @@ class Stay:
     """Where the tensors of a device's stages are.
 
     Args:
-        memory, recompute: as of `shoal.plan.Segment`.
+        memory, recompute: as of `shoal.core.plan.Segment`.
         held, beneath: bytes on the device, and below it.
         forward, backward: seconds of a micro-batch, of each of its stages.
         first_s: what a step's first micro-batch takes longer.

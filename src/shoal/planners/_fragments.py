@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
+from shoal.core.plan import BlockSpec
+from shoal.core.state.layout import block_bytes
 from shoal.job import Job
-from shoal.plan import BlockSpec
-from shoal.state.layout import block_bytes
 
 
 def with_smaller_buckets(job: Job, blocks: Sequence[BlockSpec], mixing: Mapping[str, int]) -> Job | None:

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import permutations
 
-from shoal import registry
 from shoal.cluster import Cluster
 from shoal.compress import parse
+from shoal.core.network import underlay_of
+from shoal.core.plan import BlockSpec, Plan, Sync
 from shoal.job import Job
-from shoal.network import underlay_of
-from shoal.plan import BlockSpec, Plan, Sync
+from shoal.utils import registry
 
 WAIT = 0.06
 """What a step may wait for sums, as a share of its computing, before more of the model comes late: a loss suffers more

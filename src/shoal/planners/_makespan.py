@@ -25,8 +25,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from shoal.planners._held import ALL_AT_A_TIME
-from shoal.planners._together import Handed
+from shoal.planners._stage_memory import ALL_AT_A_TIME
+from shoal.planners._tensor_parallel import Handed
 from shoal.planners._traffic import Hop, Traffic
 
 Loads = dict[str, float]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 from shoal.cluster.islands import find_islands
-from shoal.planners._wires import Wires
+from shoal.planners._links import Wires
 
 EXACT = 9
 """Up to so many places the shortest path is found exactly, O(2^n n^2); beyond it grows from place to place."""

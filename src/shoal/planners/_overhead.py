@@ -11,10 +11,11 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from shoal import ingredients, mixing
+from shoal import mixing
 from shoal.cluster import Cluster
+from shoal.core import loading
 from shoal.job import Job
-from shoal.tensors import is_given
+from shoal.utils.tensors import is_given
 
 MINIATURE = 16_000_000
 """A model with fewer parameters is a scale model, often planned for devices of a few MB: only its tensors count."""
@@ -84,11 +85,11 @@ def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: floa
     """The overhead of the workers that train `model`.
 
     Args:
-        mapped_share: of the activations of a model that is not cut, see `shoal.costs.Profile`.
+        mapped_share: of the activations of a model that is not cut, see `shoal.core.costs.Profile`.
     """
     if is_miniature(model):
         return Overhead()
-    item = float(ingredients.DTYPES[job.run.precision].itemsize)
+    item = float(loading.DTYPES[job.run.precision].itemsize)
     traits = [mixing.traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
     cpu_slack = CPU_SLACK if mapped_share is None else max(GPU_SLACK, WHOLE_CPU_SLACK * (1.0 - mapped_share))
     return Overhead(

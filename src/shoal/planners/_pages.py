@@ -6,9 +6,9 @@ from collections.abc import Collection, Sequence
 
 from torch import nn
 
-from shoal.graph.layers import repeated
+from shoal.core.graph.layers import repeated
+from shoal.core.plan import BlockSpec, Page
 from shoal.memory import is_large
-from shoal.plan import BlockSpec, Page
 
 
 def pages_of(

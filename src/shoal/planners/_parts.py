@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 
+from shoal.core.plan import Work
+from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT
+from shoal.core.streaming import parts_of
 from shoal.memory import Part as Piece
-from shoal.plan import Work
-from shoal.planners._alike import Alike
+from shoal.planners._equivalence import Alike
 from shoal.planners._fit import AUTO, Hold, Stay, cheapest
-from shoal.planners._held import Kept
 from shoal.planners._memory import Memory
 from shoal.planners._protocol import Stage
-from shoal.planners._together import Handed, Member, Teams
-from shoal.state.block import UPDATE_BYTES_PER_ELEMENT
-from shoal.streaming import parts_of
+from shoal.planners._stage_memory import Kept
+from shoal.planners._tensor_parallel import Handed, Member, Teams
 
 
 @dataclass(frozen=True, slots=True)

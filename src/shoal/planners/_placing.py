@@ -19,9 +19,9 @@ from itertools import combinations, permutations
 from typing import Any
 
 from shoal.planners._estimate import Estimator
-from shoal.planners._held import ALL_AT_A_TIME
 from shoal.planners._program import GAP, Program, Terms
 from shoal.planners._protocol import Stage
+from shoal.planners._stage_memory import ALL_AT_A_TIME
 from shoal.planners._units import Unit
 
 Pair = tuple[int, int]

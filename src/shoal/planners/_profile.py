@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Literal
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from shoal.cluster import Cluster
-from shoal.durations.curve import Curve
+from shoal.core.durations.curve import Curve
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._cases import Case
 
 if TYPE_CHECKING:
-    from shoal.graph import Layer
-    from shoal.graph.choice import Graph
+    from shoal.core.graph import Layer
+    from shoal.core.graph.choice import Graph
 
 Shapes = tuple[tuple[int, ...], ...]
 """Of all that a layer reads, in the graph's order, for one sample."""

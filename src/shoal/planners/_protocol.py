@@ -9,13 +9,13 @@ from typing import Protocol
 from pydantic import BaseModel
 
 from shoal.cluster import Cluster
-from shoal.graph import OpGraph
-from shoal.graph.opgraph import LinearMap
-from shoal.plan import Experts, Page
+from shoal.core.graph import OpGraph
+from shoal.core.graph.opgraph import LinearMap
+from shoal.core.plan import Experts, Page
 from shoal.planners._cases import Case
 from shoal.planners._fit import Stay
 from shoal.planners._overhead import Overhead
-from shoal.registry import Chosen
+from shoal.utils.registry import Chosen
 
 Link = tuple[str, str]
 """From a device to another."""
@@ -140,7 +140,7 @@ class Draft:
         flows: as of `Plan`.
         schedule: what its routes follow; None: the schedule of the problem.
         experts: as of `Plan`, still without layers.
-        splits: these regions are in parts, and stages name layers of the graph that `shoal.graph.split` makes so.
+        splits: these regions are in parts, and stages name layers of the graph that `shoal.core.graph.split` makes so.
         factors: those of `Problem.linear` whose gradients travel as their factors.
         found_by: as of `Plan`.
     """

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from shoal import registry
 from shoal.job import AUTO, Job
 from shoal.planners._check import DoesNotFit
 from shoal.planners._fitting import offloads_state, state_bytes, state_fits
 from shoal.planners._memory import Memory
 from shoal.planners._protocol import Problem
-from shoal.text import size
+from shoal.utils import registry
+from shoal.utils.text import size
 
 
 def explained(error: DoesNotFit, job: Job, problem: Problem) -> DoesNotFit:

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
+from shoal.core.graph import OpGraph
+from shoal.core.graph.spans import Cuts, Span
+from shoal.core.plan import Route, Segment
 from shoal.errors import UserError
-from shoal.graph import OpGraph
-from shoal.graph.spans import Cuts, Span
-from shoal.plan import Route, Segment
 from shoal.planners._protocol import Draft
 
 

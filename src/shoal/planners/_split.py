@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import replace
 
-from shoal.graph import OpGraph, split
+from shoal.core.graph import OpGraph, split
 from shoal.planners._protocol import Problem, Splits, Took
-from shoal.planners._together import TINY
+from shoal.planners._tensor_parallel import TINY
 
 
 def over(problem: Problem, splits: Splits, schedule: str | None = None) -> Problem:
@@ -15,7 +15,7 @@ def over(problem: Problem, splits: Splits, schedule: str | None = None) -> Probl
     pieces.
 
     Raises:
-        UserError: as `shoal.graph.split`.
+        UserError: as `shoal.core.graph.split`.
     """
     problem = replace(problem, schedule=schedule or problem.schedule)
     if not splits:

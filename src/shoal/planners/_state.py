@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from shoal.planners._protocol import Draft, Stage
-from shoal.planners._together import Team
+from shoal.planners._tensor_parallel import Team
 
 Group = tuple[Team, ...]
 """The teams of one pipeline, in order; mostly each is a single device."""

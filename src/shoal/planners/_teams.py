@@ -1,6 +1,7 @@
 """Teams written out: a draft whose stages have several devices becomes one of ordinary stages over a split graph.
 
-Every region in a team's stage falls into parts (`shoal.graph.split`), and each member gets those of its units. What is
+Every region in a team's stage falls into parts (`shoal.core.graph.split`), and each member gets those of its units.
+What is
 not divided is the holder's: it hands out what the parts read, and joins what they make. So a team's stage is many small
 ones, which `shoal.planners.Stage.team` numbers alike: a schedule counts them as one.
 
@@ -17,10 +18,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import accumulate, groupby, pairwise
 
-from shoal.graph import OpGraph, split
+from shoal.core.graph import OpGraph, split
 from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Score, Stage
-from shoal.planners._together import Team, Teams
+from shoal.planners._tensor_parallel import Team, Teams
 
 
 def as_run(estimator: Estimator, draft: Draft) -> tuple[Draft, Score]:

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from shoal.planners._chain import Chain, Traveller
+from shoal.planners._links import Way, Wires
 from shoal.planners._overhead import Overhead
 from shoal.planners._protocol import Coded, Link, Stage
-from shoal.planners._wires import Way, Wires
 from shoal.schedule._stages import After
 
 Sizes = dict[tuple[int, int], float]

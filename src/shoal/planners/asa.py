@@ -9,13 +9,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal.planners._baseline import checked
-from shoal.planners._boxes import machines
 from shoal.planners._estimate import Estimator
 from shoal.planners._exchange import per_byte_s
+from shoal.planners._gpu_groups import machines
 from shoal.planners._pooled import Pool, Pooled, Pooling, ways
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 most_devices = 32

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from shoal.planners._candidates import best_of, tried
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._tried import best_of, tried
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from shoal.core.plan import split
 from shoal.errors import UserError
-from shoal.plan import split
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 whole = True

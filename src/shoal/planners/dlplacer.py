@@ -8,7 +8,6 @@ from itertools import islice
 
 from pydantic import Field
 
-from shoal import registry
 from shoal.planners._baseline import checked
 from shoal.planners._estimate import Estimator
 from shoal.planners._grouping import groupings
@@ -18,6 +17,7 @@ from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._search import JUDGED, Search, fastest
 from shoal.planners._state import Group, Pipe, alone
 from shoal.planners._units import units
+from shoal.utils import registry
 
 MOST_DEVICES, MOST_UNITS = 4, 12
 """Of one copy of the model. Of longer models neighbouring layers stay together."""

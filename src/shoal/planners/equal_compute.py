@@ -8,7 +8,7 @@ from shoal.planners._baseline import checked, devices_by_name, one_route
 from shoal.planners._chain import Chain
 from shoal.planners._partition import StageCosts, partition
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

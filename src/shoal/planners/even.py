@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import accumulate
 
-from shoal.plan import split
+from shoal.core.plan import split
 from shoal.planners._baseline import checked, devices_by_name, one_route
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.registry import NoOptions
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

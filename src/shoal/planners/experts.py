@@ -8,11 +8,11 @@ from typing import Annotated
 
 from pydantic import Field
 
-from shoal import registry
-from shoal.plan import Experts
+from shoal.core.plan import Experts
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners.data_parallel import data_parallel
-from shoal.units import Seconds
+from shoal.utils import registry
+from shoal.utils.units import Seconds
 
 whole = True
 """Nothing is captured: the model itself says where it needs experts."""

@@ -6,7 +6,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, pairwise
 
-from shoal import registry, schema
 from shoal.errors import UserError
 from shoal.planners._baseline import checked
 from shoal.planners._estimate import Estimator
@@ -14,6 +13,7 @@ from shoal.planners._order import island_path
 from shoal.planners._partition import ROUNDING
 from shoal.planners._protocol import Draft, Problem, Score, Splits, Stage
 from shoal.planners._split import over
+from shoal.utils import registry, schema
 
 ROUNDS = 8
 """So often shares are corrected by what the devices would take, and hold."""

@@ -10,15 +10,15 @@ from typing import Literal
 
 from pydantic import Field
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.planners._baseline import checked
-from shoal.planners._boxes import Box, Kind, boxes
 from shoal.planners._estimate import Estimator
+from shoal.planners._gpu_groups import Box, Kind, boxes
 from shoal.planners._grouping import counts, groupings
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Cost, Costed, Search, by_cost
 from shoal.planners._state import Team
+from shoal.utils import registry
 
 most_devices = math.inf
 

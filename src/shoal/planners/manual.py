@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shoal import registry, schema
 from shoal.errors import UserError
 from shoal.planners._baseline import checked, one_route
 from shoal.planners._protocol import Draft, Problem, Score
+from shoal.utils import registry, schema
 
 
 class Options(registry.Options):

@@ -9,14 +9,14 @@ from typing import TypeVar
 
 from pydantic import Field
 
-from shoal import registry
+from shoal.core.graph import OpGraph
+from shoal.core.plan import split
 from shoal.errors import UserError
-from shoal.graph import OpGraph
-from shoal.plan import split
 from shoal.planners._baseline import checked
 from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._search import fastest
+from shoal.utils import registry
 
 most_devices = 64
 """With more it takes longer than ten seconds."""

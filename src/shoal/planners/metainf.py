@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 from pydantic import Field
 
-from shoal import registry
+from shoal.planners._candidates import best_of, tried
 from shoal.planners._experience import guesses
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._tried import best_of, tried
+from shoal.utils import registry
 
 
 class Options(registry.Options):

@@ -8,7 +8,6 @@ from itertools import permutations
 
 from pydantic import Field
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.planners._baseline import checked, devices_by_name
 from shoal.planners._estimate import Estimator
@@ -18,6 +17,7 @@ from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Costed, Search, by_cost
 from shoal.planners._squeeze import squeezed
 from shoal.planners._state import Group, Pipe, State, alone
+from shoal.utils import registry
 
 most_devices = 64
 """With more it takes minutes."""

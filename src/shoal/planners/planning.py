@@ -11,15 +11,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from shoal import costs, ingredients, link_codecs, registry
 from shoal.cluster import Cluster
+from shoal.core import costs, link_codecs, loading
+from shoal.core.graph import OpGraph, fake_tensors
+from shoal.core.graph.layers import repeated
+from shoal.core.graph.slicing import sliced
+from shoal.core.loading import Ingredients
+from shoal.core.plan import BlockSpec, Costs, Load, Plan, Prediction, Segment
+from shoal.core.streaming import refusal
 from shoal.data.text import TextCorpus
-from shoal.graph import OpGraph, weightless
-from shoal.graph.layers import repeated
-from shoal.graph.slicing import sliced
-from shoal.ingredients import Ingredients
 from shoal.job import AUTO, Job
-from shoal.plan import BlockSpec, Costs, Load, Plan, Prediction, Segment
 from shoal.planners import _fitting, _late, _profile, data_parallel, sync
 from shoal.planners._alone import faster_alone
 from shoal.planners._assemble import routes_of
@@ -28,6 +29,7 @@ from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_byt
 from shoal.planners._check import DoesNotFit, check, check_memory
 from shoal.planners._durations import Durations, durations, of_modules, whole
 from shoal.planners._estimate import Estimator
+from shoal.planners._expert_placement import elsewhere, spread, with_experts
 from shoal.planners._memory import Memory
 from shoal.planners._overhead import is_miniature, overhead_of
 from shoal.planners._pages import pages_of
@@ -35,13 +37,12 @@ from shoal.planners._protocol import Draft, Problem, Score, Took
 from shoal.planners._refusal import explained
 from shoal.planners._spans import with_spans
 from shoal.planners._split import over
-from shoal.planners._spread import elsewhere, spread, with_experts
 from shoal.planners._teams import as_run
-from shoal.registry import Chosen
-from shoal.streaming import refusal
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
 
 if TYPE_CHECKING:
-    from shoal.graph.choice import Graph
+    from shoal.core.graph.choice import Graph
 
 Judge = Callable[[Job, Cluster, Plan], Plan]
 """Gives a plan a prediction."""
@@ -98,7 +99,7 @@ class _Attempts:
         self._job, self._cluster, self._judge = job, cluster, None if self.whole else judge
         self._pose = _pose_whole if self.whole else _pose_cut
         pose_it = partial(self._pose, job, cluster)
-        seen, problem = ingredients.look(job, pose_it) if loaded is None else pose_it(loaded)
+        seen, problem = loading.look(job, pose_it) if loaded is None else pose_it(loaded)
         self.loaded = replace(seen, most_flops=math.inf)
         self._known = {(job.batch.micro, job.plan.recompute): problem}
 
@@ -250,12 +251,12 @@ def pose(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | None
 
 
 def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | None) -> Durations:
-    from shoal.graph.capture import Captured  # torch.export takes a second to import
+    from shoal.core.graph.capture import Captured  # torch.export takes a second to import
 
     if isinstance(captured, Captured):
         return durations(job, cluster, captured)
-    operators = partial(ingredients.capture_operators, job)
-    return of_modules(job, cluster, captured, lambda: operators(loaded) if loaded else ingredients.look(job, operators))
+    operators = partial(loading.capture_operators, job)
+    return of_modules(job, cluster, captured, lambda: operators(loaded) if loaded else loading.look(job, operators))
 
 
 def _blocks(captured: Graph, loaded: Ingredients | None) -> frozenset[str] | None:
@@ -272,11 +273,11 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
     Raises:
         UserError: that cannot be done.
     """
-    return ingredients.look(job, partial(_pose_cut, job, cluster))[1]
+    return loading.look(job, partial(_pose_cut, job, cluster))[1]
 
 
 def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
-    captured = ingredients.capture(job, loaded)
+    captured = loading.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
     problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded.model)
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
@@ -304,7 +305,7 @@ def _pose_whole(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingred
     servers, kinds = sync.servers(job, cluster.peers), {device.kind for device in cluster.devices}
     seen, share, took = _profiled(job, cluster, loaded), 1.0, dict[tuple[str, str], Took]()
     if job.plan.profile is not None:
-        captured = ingredients.capture(job, loaded)
+        captured = loading.capture(job, loaded)
         took = whole(_timed(job, cluster, captured, loaded), costs.WHOLE, _blocks(captured, loaded))
         measured = {} if took else _profile.by_kind(job, cluster, captured)
         if measured and len(kinds) == 1:  # a plan says the model's cost in one number
@@ -326,8 +327,8 @@ def _forgotten(job: Job, cluster: Cluster, loaded: Ingredients, kept: float) -> 
 
 
 def _profiled(job: Job, cluster: Cluster, loaded: Ingredients, **how: bool) -> costs.Profile:
-    dtype, corpus = ingredients.DTYPES[job.run.precision], loaded.corpus.train
-    free = weightless.is_weightless(loaded.model)  # then a whole micro-batch: not all memory grows with its samples
+    dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
+    free = fake_tensors.is_weightless(loaded.model)  # then a whole micro-batch: not all memory grows with its samples
     samples = [k % len(corpus) for k in range(_micro(job, cluster) if free else 2)]
     return costs.profile(
         loaded.model,
@@ -395,7 +396,7 @@ def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: 
         UserError: it cannot be run; says what to change.
     """
     problem = over(problem, draft.splits, draft.schedule)
-    graph, cluster, digest = problem.graph, problem.cluster, ingredients.model_digest(model)
+    graph, cluster, digest = problem.graph, problem.cluster, loading.model_digest(model)
     if graph.splits:
         model = sliced(model, [name for op in graph.ops for name in op.parameters])
     check(graph, cluster, draft, batch=problem.batch, memory={})

@@ -7,14 +7,14 @@ from itertools import pairwise
 
 from pydantic import Field
 
-from shoal import registry
+from shoal.core.graph import OpGraph
+from shoal.core.plan import split
 from shoal.errors import UserError
-from shoal.graph import OpGraph
-from shoal.plan import split
 from shoal.planners._assemble import edges_of
 from shoal.planners._baseline import checked
 from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.utils import registry
 
 LEAST = 2
 """Peers of a pool, if there are devices enough: with one alone, nobody could take its place."""

@@ -9,13 +9,14 @@ from functools import partial
 from torch import Tensor
 
 from shoal import mixing as mixings
-from shoal import registry, schema, slices, topology
+from shoal import topology
 from shoal.cluster import Cluster
+from shoal.core.network import underlay_of
+from shoal.core.plan import BlockSpec, Route, Sync
 from shoal.job import AUTO, Job
 from shoal.mixing import Setting, Traits, unfit
-from shoal.network import underlay_of
-from shoal.plan import BlockSpec, Route, Sync
-from shoal.registry import Chosen
+from shoal.utils import registry, schema, slices
+from shoal.utils.registry import Chosen
 
 WHOLE = 'leave it out, or write plan.name = "data-parallel"'
 

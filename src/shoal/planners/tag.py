@@ -9,16 +9,16 @@ from itertools import combinations, groupby, pairwise
 import numpy as np
 from pydantic import Field
 
-from shoal import registry
 from shoal.planners._baseline import checked
-from shoal.planners._boxes import machines
 from shoal.planners._estimate import Estimator
 from shoal.planners._factors import with_factors
+from shoal.planners._gpu_groups import machines
 from shoal.planners._pooled import Pool, Pooled, Pooling
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
 from shoal.planners._tree import Decided, explore
 from shoal.planners._units import units
+from shoal.utils import registry
 
 most_devices = 16
 

@@ -8,14 +8,14 @@ from itertools import combinations
 
 from pydantic import Field
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.planners._baseline import checked
-from shoal.planners._boxes import machines
 from shoal.planners._estimate import Estimator
+from shoal.planners._gpu_groups import machines
 from shoal.planners._pooled import Pool, Pooled, Pooling
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
+from shoal.utils import registry
 
 most_devices = 32
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Self
 
-from shoal.plan import Route
+from shoal.core.plan import Route
 
 After = tuple[tuple[int, ...], ...]
 """For each stage the later ones that read what it makes of a micro-batch."""

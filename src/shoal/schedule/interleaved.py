@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from shoal.registry import NoOptions
 from shoal.schedule._list import Line, Rules, list_schedule
 from shoal.schedule._protocol import Action, Schedule
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 

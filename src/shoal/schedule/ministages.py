@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from shoal.errors import UserError
-from shoal.registry import NoOptions
 from shoal.schedule._protocol import Action, ActionKind, Schedule
+from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 KINDS: tuple[ActionKind, ...] = "F", "B"

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from shoal import registry
-from shoal.registry import Chosen
 from shoal.topology._protocol import Peer, Topology
 from shoal.topology._underlay import Underlay
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
 
 
 def make(chosen: Chosen) -> Topology:

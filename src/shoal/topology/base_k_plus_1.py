@@ -7,9 +7,9 @@ from functools import lru_cache
 
 from pydantic import Field
 
-from shoal import registry
 from shoal.topology._protocol import Peer
 from shoal.topology._rounds import Link, Round, Rounds
+from shoal.utils import registry
 
 Places = tuple[int, ...]
 Steps = list[list[Link]]

@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 from pydantic import Field
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.topology._protocol import Peer
 from shoal.topology._relay import flows_of, relays
 from shoal.topology._rounds import OneRound, Round
 from shoal.topology._underlay import Underlay, separate
 from shoal.topology._weights import Array, matrix_of, on_grid, optimise, rho
+from shoal.utils import registry
 
 _NEAR = 0.8
 """Of pairs that differ nearly as much as the most different one, the one that loads the network least is taken."""

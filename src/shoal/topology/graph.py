@@ -8,14 +8,14 @@ from typing import Any
 
 from pydantic import Field, field_validator, model_validator
 
-from shoal import registry
 from shoal.errors import UserError
 from shoal.topology._partition import place
 from shoal.topology._protocol import Peer
 from shoal.topology._rounds import OneRound, Round
 from shoal.topology._underlay import Underlay
 from shoal.topology._weights import metropolis
-from shoal.units import WrongValueError
+from shoal.utils import registry
+from shoal.utils.units import WrongValueError
 
 Edge = tuple[int | str, int | str] | tuple[int | str, int | str, float]
 _FORM = 'write [0, 1], ["a", "b"] or, with a weight, [0, 1, 0.25]'

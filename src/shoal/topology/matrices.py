@@ -13,7 +13,7 @@ from shoal.errors import UserError
 from shoal.topology._partition import place
 from shoal.topology._protocol import Peer
 from shoal.topology._underlay import Underlay
-from shoal.units import WrongValueError
+from shoal.utils.units import WrongValueError
 
 Matrix = tuple[tuple[float, ...], ...]
 

@@ -8,10 +8,10 @@ from functools import lru_cache
 
 from pydantic import Field
 
-from shoal import registry
 from shoal.topology._protocol import Peer
 from shoal.topology._rounds import Round, Rounds
 from shoal.topology._weights import metropolis
+from shoal.utils import registry
 
 
 class Options(registry.Options):

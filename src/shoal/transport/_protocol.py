@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from shoal import PROTOCOL
+from shoal.core.world import Peer
 from shoal.transport.engines import Store
 from shoal.transport.frame import Frame
-from shoal.world import Peer
 
 URGENT = 1_000_000
 """Priority of what worlds tell each other: it overtakes all payloads that wait, and may pass one that is on its way."""

@@ -22,7 +22,7 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
-from shoal.world import Payload, Tag
+from shoal.core.world import Payload, Tag
 
 if sys.byteorder != "little":
     raise ImportError("Shoal's frames carry tensors in little-endian byte order; this machine is big-endian")

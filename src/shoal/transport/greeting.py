@@ -13,8 +13,8 @@ import struct
 from dataclasses import asdict
 from typing import Any
 
+from shoal.core.world import Peer
 from shoal.transport._protocol import Hello
-from shoal.world import Peer
 
 HELLO_BYTES = 4096
 _PREFIX = struct.Struct("!4sI")

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import secrets
 
+from shoal.core.world import Peer
 from shoal.errors import PeerLost
-from shoal.peering import Admitted, Refused
-from shoal.peering.endpoint import Endpoint
-from shoal.peering.keys import public_key
 from shoal.transport._protocol import Meeting, OnFrame, OnLost
 from shoal.transport.frame import LIMITS, Frame, Limits
-from shoal.world import Peer
+from shoal.transport.peering import Admitted, Refused
+from shoal.transport.peering.endpoint import Endpoint
+from shoal.transport.peering.keys import public_key
 
 
 class Iroh:
-    """A `Transport`, and the `shoal.peering.Door` of its endpoint: it admits each key of the rendezvous once.
+    """A `Transport`, and the `shoal.transport.peering.Door` of its endpoint: it admits each key of the rendezvous once.
 
     Args:
         limits: what one frame may make its receiver allocate.

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import Generic, TypeVar
 
+from shoal.core.world import Peer
 from shoal.errors import PeerLost
-from shoal.world import Peer
 
 P = TypeVar("P")  # what a transport writes: the packed parts of a frame
 

@@ -17,9 +17,9 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from shoal.gpu import Event, Gpu
+from shoal.core.world import Peer
 from shoal.transport.lane import Lane
-from shoal.world import Peer
+from shoal.utils.gpu import Event, Gpu
 
 T = TypeVar("T")
 

@@ -7,13 +7,13 @@ import json
 import socket
 from contextlib import suppress
 
+from shoal.core.world import Peer
 from shoal.errors import PeerLost
 from shoal.transport import greeting
 from shoal.transport._protocol import Hello, Meeting, OnFrame, OnLost, refusal
 from shoal.transport.frame import LIMITS, Frame, Limits, Malformed, pack, view
 from shoal.transport.outbox import Outbox
 from shoal.transport.reader import Reader
-from shoal.world import Peer
 
 HELLO_SECONDS = 10.0
 """A caller that has not introduced itself by then is hung up on."""

@@ -19,12 +19,12 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import is_fake
 
-from shoal import placeholders
 from shoal.models import stored
 from shoal.models.lazy import LazyTensor
 from shoal.models.lean._common import is_plain_linear, weight_of
 from shoal.models.stored import accumulate, compute_dtype
 from shoal.models.swapping import swap
+from shoal.utils import placeholders
 
 _LEAST_WORDS = 256
 _LEAST_EXPONENT = -50.0

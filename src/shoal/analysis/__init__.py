@@ -1,0 +1,1 @@
+"""Measures machines, predicts step times, and explains and reports runs."""

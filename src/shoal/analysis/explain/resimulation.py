@@ -1,0 +1,165 @@
+"""A recorded run again, in virtual time: the workers' own code, with each computation as long as it was.
+
+So a replay knows also the dependencies that never showed, because something else took longer; and the answer to "what
+if" is the same run with one thing changed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+
+from shoal.analysis.explain.causes import graph_of
+from shoal.analysis.explain.links import with_measured_links
+from shoal.analysis.explain.overhead import Handling
+from shoal.analysis.explain.recorded import Recorded, ends_of, mean_step
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.world import Peer, Work
+from shoal.job import Job
+from shoal.simulation.runs import rehearse
+from shoal.simulation.virtual.speed import Seconds
+from shoal.utils.trace import Trace
+
+FOREVER_S = 1e9
+EXPLAINED = 0.08
+"""A replay that is off by no more than this fraction confirms the links of the cluster file."""
+Key = tuple[str, str]
+"""Lane and name of a computation."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Case:
+    """What is run again: the run as it was, or with something changed.
+
+    Args:
+        faster: peer → how many times faster it computes.
+        same: computations are those of the run, one by one. Otherwise what changed may have changed them too, and each
+            is as much longer than predicted as those of its name were.
+    """
+
+    job: Job
+    cluster: Cluster
+    plan: Plan
+    faster: Mapping[Peer, float] = field(default_factory=dict)
+    same: bool = True
+
+
+class Replayer:
+    """Runs `recorded` again."""
+
+    def __init__(self, recorded: Recorded) -> None:
+        self.recorded = recorded
+        prepared = recorded.prepared
+        self.as_it_was = Case(job=prepared.job, cluster=prepared.cluster, plan=prepared.plan)
+        self._durations = {peer: self._of(peer) for peer in recorded.spans}
+        self._graph, self._handling = graph_of(recorded), Handling()
+        self._sums: dict[tuple[Peer, Key], list[float]] = defaultdict(lambda: [0.0, 0.0])
+        self._by_name: float | None = None
+        self.step_s = self._replay_on(prepared.cluster)
+        """Of a step of the run as it was, by the replay."""
+        self.links_measured = False
+        """Whether links are as the run's messages showed them, since the cluster file does not explain the run."""
+        if (off := abs(self.step_s - recorded.step_s)) > EXPLAINED * recorded.step_s:
+            step_s = self._replay_on(with_measured_links(prepared.cluster, self._graph.transfers))
+            self.links_measured = abs(step_s - recorded.step_s) < off
+            self.step_s = step_s if self.links_measured else self._replay_on(prepared.cluster)
+        self.pace = {at: measured / predicted for at, (measured, predicted) in self._sums.items() if predicted}
+        """(peer, (lane, name)) → how many times longer computations took than the cluster file says."""
+
+    def _replay_on(self, cluster: Cluster) -> float:
+        """Take `cluster` for that of the run; seconds of a step."""
+        self.as_it_was = replace(self.as_it_was, cluster=cluster)
+        self._handling = Handling() if self.recorded.simulated else Handling.of(self._graph, cluster.seconds)
+        self._sums.clear()
+        return self(self.as_it_was)
+
+    def longer(self, peer: Peer, *, passes: bool) -> float:
+        """How many times longer than by the cluster file the model's passes took, or else what is done to blocks; 1
+        where there was nothing."""
+        sums = [each for (who, (lane, _)), each in self._sums.items() if who == peer and (lane == "compute") == passes]
+        measured, predicted = (sum(column) for column in zip(*sums, strict=True)) if sums else (0.0, 0.0)
+        return measured / predicted if measured and predicted else 1.0
+
+    def __call__(self, case: Case) -> float:
+        """Seconds of a step.
+
+        Raises:
+            ShoalError: this cannot be run.
+        """
+        return self.run(case)[0]
+
+    def left(self, case: Case) -> float:
+        """What a step would take, as a share of what it took. Both are replayed in the same way.
+
+        Raises:
+            ShoalError: this cannot be run.
+        """
+        if not case.same and self._by_name is None:
+            self._by_name = self(replace(self.as_it_was, same=False))
+        before = self.step_s if case.same else self._by_name
+        assert before is not None
+        return self(case) / before
+
+    def run(self, case: Case) -> tuple[float, Mapping[Peer, Trace]]:
+        """Seconds of a step, and what happened."""
+        steps = [step - self.recorded.first for step in self.recorded.steps]
+        if not case.same:  # then all turns are alike
+            steps = [step for step in steps if step < steps[0] + self.recorded.turn]
+        run = case.job.run.model_copy(update={"steps": steps[-1] + 1, "threads": 1, "wait_deadline": FOREVER_S})
+        steady = case.job.simulate.model_copy(update={"jitter": "none", "straggler": None})
+        job = case.job.model_copy(update={"run": run, "simulate": steady})
+        paces = {peer: self._paced(peer, case) for peer in case.plan.peers}
+        later_s = self._handling.message_s
+        cluster = with_links(case.cluster, lambda *_: (1.0, 1.0), later_s) if later_s else case.cluster
+        done = rehearse(job, cluster, case.plan, timing=True, paces=paces).or_raise()
+        ends = ends_of({peer: trace.events for peer, trace in done.traces.items()})
+        return mean_step(ends, steps), done.traces
+
+    def _of(self, peer: Peer) -> Mapping[Key, Sequence[float]]:
+        """Seconds of the computations of `peer` from the replay's first step on."""
+        ends, found = self.recorded.ends[peer], defaultdict[Key, list[float]](list)
+        since = ends.get(self.recorded.first - 1, 0.0)
+        for span in sorted(self.recorded.spans[peer], key=lambda s: s.start):
+            if span.start >= since and span.lane not in ("send", "wait"):
+                found[span.lane, span.name].append(span.stop - span.start)
+        return found
+
+    def _paced(self, peer: Peer, case: Case) -> Callable[[Seconds], Seconds]:
+        durations, faster = self._durations.get(peer, {}), case.faster.get(peer, 1.0)
+        counts = defaultdict[Key, int](int)
+
+        def pace(seconds: Seconds) -> Seconds:
+            def one_by_one(work: Work, start: float) -> float:
+                key, predicted = (work.lane, work.label), seconds(work, start)
+                known, n = durations.get(key), counts[key]
+                counts[key] += 1
+                if not known:
+                    return predicted / faster
+                measured = known[n] if n < len(known) else fmean(known)
+                sums = self._sums[peer, key]
+                sums[0], sums[1] = sums[0] + measured, sums[1] + predicted
+                return measured / faster
+
+            def by_name(work: Work, start: float) -> float:
+                return seconds(work, start) * self.pace.get((peer, (work.lane, work.label)), 1.0) / faster
+
+            lasts = one_by_one if case.same else by_name
+            return lambda work, start: lasts(work, start) + self._handling.computation_s
+
+        return pace
+
+
+def with_links(cluster: Cluster, factor: Callable[[str, str], tuple[float, float]], later_s: float = 0.0) -> Cluster:
+    """`cluster` with other links: from host to host what to multiply (bandwidth, latency) with, and more latency."""
+    links = {}
+    for pair in cluster.links:
+        link, (bandwidth, latency) = cluster.links[pair], factor(*pair)
+        links[pair] = replace(
+            link,
+            bandwidth_bytes_per_s=link.bandwidth_bytes_per_s * bandwidth,
+            latency_s=link.latency_s * latency + later_s,
+        )
+    return replace(cluster, links=links)

@@ -1,0 +1,85 @@
+"""Blocks for jobs in which all workers sum all gradients, and for which there is a formula that knows each block."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import torch
+
+from shoal.analysis.predict.buckets._backtrack import Space, State, search
+from shoal.analysis.predict.buckets._chain import groupings
+from shoal.analysis.predict.buckets._groups import Groups
+from shoal.analysis.predict.formula import reduced_s
+from shoal.analysis.predict.traffic import Roads
+from shoal.analysis.predict.workload import Part, Workload
+from shoal.cluster import Cluster
+from shoal.core.plan import BlockSpec, Plan
+from shoal.core.state import Block
+from shoal.core.world import Owners
+from shoal.job import Job
+
+COUNTS = (1, 2, 3, 4, 6, 8, 11, 16, 23, 32, 45)
+"""Of groups, from which the search begins."""
+TRIES, FLOWS = 150, 3000
+"""Groupings that the search looks at; fewer where they have more than `FLOWS` workers together. Some seconds."""
+
+
+class Sums:
+    """Args:
+    plan: its blocks hold a parameter each; they are those of `groups`.
+    """
+
+    def __init__(self, job: Job, cluster: Cluster, plan: Plan, groups: Groups) -> None:
+        self._mixing, self._seed, self._groups = job.mixing.name, job.run.seed, groups
+        self._roads, self._work = Roads(cluster), Workload.of(job, cluster, plan)
+        self._owners, self._each = Owners(0, plan.peers, island=plan.island), plan.costs.update_bytes_per_element
+        self._parts: dict[tuple[str, int], Part] = {}
+
+    def estimated(self, bucket: int | Sequence[int]) -> float:
+        """Seconds of a step by formula, and what handling its messages takes."""
+        blocks = self._groups.blocks(bucket)
+        return self._step_s(list(map(self._part, blocks))) + self._groups.handling(blocks)
+
+    def searched(self, even: Sequence[int]) -> list[int]:
+        """The best sizes that are found.
+
+        Args:
+            even: sizes of all blocks, with which the search begins, too.
+        """
+        begin = dict.fromkeys([*map(self._groups.begins, even), *self._chained()])
+        best, _ = search(
+            Space(self._groups.lines),
+            begin,
+            lambda begins: self.estimated(self._groups.sizes(begins)),
+            tries=min(TRIES, FLOWS // len(self._work.peers)),
+            rng=torch.Generator().manual_seed(self._seed),
+        )
+        return self._groups.sizes(best)
+
+    def _chained(self) -> Iterator[State]:
+        """The best groups, if sums went one after another. Each number of them comes twice: with all kinds cut at the
+        same moments, and with the largest kind cut alone."""
+        lines, singles = self._groups.lines, self._groups.singles
+        parts = list(map(self._part, self._groups.blocks(sum(part.x_bytes for part in self._work.parts))))
+        once, twice = (self._step_s(parts * times, idle=True) for times in (1, 2))
+        second = (twice - once) / sum(part.x_bytes for part in self._work.parts)
+        *before, last = max(self._work.micros.values(), key=sum)
+        ready = [sum(before) + single.ready * last for single in singles]
+        found = groupings(ready, [second * part.x_bytes for part in self._work.parts], max(COUNTS))
+        largest = max(lines, key=lambda line: sum(self._work.parts[place].x_bytes for place in line))
+        for cuts in (found[count - 1] for count in COUNTS if count <= len(found)):
+            for cut in (lines, [largest]):
+                yield self._groups.cut(cuts, cut)
+
+    def _step_s(self, parts: Sequence[Part], *, idle: bool = False) -> float:
+        """Args: idle: as if nobody had anything to compute."""
+        micros = dict.fromkeys(self._work.peers, (0.0,)) if idle else self._work.micros
+        return reduced_s(replace(self._work, parts=parts, micros=micros), self._mixing, self._roads)
+
+    def _part(self, block: BlockSpec) -> Part:
+        known = block.slices[0].name, len(block.slices)
+        if known not in self._parts:
+            shape = Block.shape_only(block, self._owners, update_bytes_per_element=self._each)
+            self._parts[known] = Part.of(shape)
+        return self._parts[known]

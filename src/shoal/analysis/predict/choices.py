@@ -1,0 +1,204 @@
+"""Which mixings a job could use, on which topologies and in which codecs, and the plan that comes of each."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from pydantic import ValidationError
+
+from shoal import topology
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.planners import planning, sync
+from shoal.simulation.runs.steady_state import linked
+from shoal.topology import Topology
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
+
+EXACT = ("all-reduce", "direct-all-reduce", "gossip")
+"""Mixings with which a job computes what its own optimizer and batch say, and everything travels in every step: what
+``mixing.name = "auto"`` chooses from. Others trade quality for time, of which a prediction knows one side only."""
+
+NEAR = "far-all-reduce"
+"""The mixing for slow links that learns nearly as much in a step as `EXACT` ones (docs/benchmarks.md)."""
+
+NONE = "none"
+MOST_SAID = 4096
+"""Peers times steps up to which topologies are compared."""
+
+LIGHTER = "int8"
+"""What shows what fewer bytes would bring: of the codecs that every mixing takes the one that saves most."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """A mixing, and the topology that it needs.
+
+    Args:
+        codec: of what workers send each other; None: the mixing's default.
+        options: the mixing's others, if the job writes any.
+        agrees: the workers come to train one model.
+    """
+
+    mixing: str
+    topology: Chosen | None = field(default=None, hash=False)
+    codec: str | None = None
+    options: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    agrees: bool = True
+
+    @classmethod
+    def of(cls, job: Job) -> Choice:
+        """What `job` itself says."""
+        options = dict(job.mixing.extra)
+        codec = options.pop("codec", None)
+        return cls(mixing=job.mixing.name, topology=job.mixing.topology, codec=codec, options=options)
+
+    def __str__(self) -> str:
+        shape = "" if self.shape_name is None else f" on {self.shape_name}"
+        return f"{self.mixing}{shape}{'' if self.codec is None else f' in {self.codec}'}"
+
+    @property
+    def shape_name(self) -> str | None:
+        return None if self.topology is None else registry.split(self.topology)[0]
+
+    @property
+    def plain(self) -> bool:
+        """With no options of its own, and nothing encoded."""
+        return self.said_codec == NONE and not self.options
+
+    @property
+    def said_codec(self) -> str:
+        """The codec's name, also where it is the mixing's default."""
+        model = registry.options_model("mixing", self.mixing)
+        field = None if model is None else model.model_fields.get("codec")
+        return self.codec or (NONE if field is None else str(field.default))
+
+    @property
+    def exact(self) -> bool:
+        return self.mixing in EXACT and self.agrees and self.said_codec == NONE
+
+    def job(self, job: Job) -> Job:
+        """`job` with this mixing; groups of parameters keep their own."""
+        coded = {} if self.codec is None else {"codec": self.codec}
+        table = {
+            "name": self.mixing,
+            "topology": self.topology,
+            "bucket": job.mixing.bucket,
+            "group": job.mixing.group,
+            **self.options,
+            **coded,
+        }
+        plan = job.plan.model_copy(update={"objective": "time"})
+        mixing = type(job.mixing).model_validate(table)
+        return job.model_copy(update={"mixing": mixing, "plan": plan})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wanted:
+    """What to look at; without mixings or topologies at all of them, without codecs at what goes without.
+
+    Args:
+        lighter: a codec in which every mixing that takes one and goes without is looked at once more, on its fastest
+            topology: what fewer bytes would bring.
+        rows: so many mixings, those that agree exactly first, then those that exchange least often; None: all.
+    """
+
+    mixings: Sequence[str] = ()
+    topologies: Sequence[str] = ()
+    codecs: Sequence[str] = ()
+    lighter: str | None = None
+    rows: int | None = None
+
+
+def choices(job: Job, wanted: Wanted | None = None) -> Iterator[Choice]:
+    """What may be asked for, whether it fits or not.
+
+    If the job names a topology, mixings that need one are looked at on that one alone. Its own mixing keeps its
+    options.
+    """
+    wanted = wanted or Wanted()
+    own = job.mixing.name
+    fixed = [name for name in registry.names("mixing") if name != "adaptive" or name == own]  # it chooses at run time
+    names = wanted.mixings or [*fixed, *([own] if ":" in own else [])]
+    shapes: Sequence[Chosen] = wanted.topologies or registry.names("topology")
+    if job.mixing.topology is not None and not wanted.topologies:
+        shapes = [job.mixing.topology]
+    for name in names:
+        options = dict(job.mixing.extra) if name == own else {}
+        traits = sync.traits_of(Choice(mixing=name, options=options).job(job))
+        asked = bool(wanted.topologies) or job.mixing.topology is not None
+        on: list[Chosen | None] = [*shapes] if traits.topology else [None]
+        if traits.topology_optional and asked:
+            on = [None, *shapes]
+        for codec in _codecs(name, options, wanted.codecs):
+            rest = {key: value for key, value in options.items() if key != "codec"}
+            for shape in on:
+                yield Choice(mixing=name, topology=shape, codec=codec, options=rest, agrees=traits.agrees)
+
+
+def takes_codec(mixing: str) -> bool:
+    """May a job name the codec in which workers of `mixing` send?"""
+    model = registry.options_model("mixing", mixing)
+    return model is not None and "codec" in model.model_fields
+
+
+def plan_of(job: Job, cluster: Cluster, plan: Plan, choice: Choice) -> Plan:
+    """`plan`, a data-parallel one, under `choice`.
+
+    Raises:
+        UserError: they do not fit; the problem says why.
+    """
+    asked = choice.job(job)
+    if choice.topology is not None:
+        _check_options(choice.topology)
+    return planning.under(asked, cluster, plan)
+
+
+def alone(plan: Plan, peer: str) -> Plan:
+    """`plan`, a data-parallel one, if `peer` computed the whole batch by itself."""
+    whole = replace(plan.route_of(peer), share=sum(route.share for route in plan.routes))
+    return replace(plan, routes=(whole,), island={peer: plan.island[peer]}, experts=None)
+
+
+def shape_of(plan: Plan) -> Topology | None:
+    """The topology of a data-parallel plan."""
+    chosen = plan.sync[0].topology
+    return None if chosen is None else topology.make(chosen)
+
+
+def who_sends(plan: Plan) -> Hashable:
+    """Whom each peer of a data-parallel plan writes to, step by step: where two topologies say the same, a step takes
+    equally long. None where that is too much to say."""
+    said = []
+    for each in plan.sync:
+        if each.topology is None:
+            continue
+        shape, peers = topology.make(each.topology), linked(plan, each)
+        period = shape.period(peers, plan.island)
+        if period * len(peers) > MOST_SAID:
+            return None
+        where = [(peers, plan.island, t, me) for t in range(period) for me in peers]
+        ways = [(*shape.takes(*at), None, *shape.gives(*at), None, *(shape.group(*at) or ())) for at in where]
+        trees = [tuple(topology.tree(shape, *at).items()) for at in where]
+        said.append((shape.fixed, period, tuple(ways), tuple(trees)))
+    return tuple(said)
+
+
+def _codecs(mixing: str, options: Mapping[str, Any], wanted: Sequence[str]) -> Sequence[str | None]:
+    """The codecs that a mixing is asked for: those that are wanted, the one that the job says, or its default."""
+    if not takes_codec(mixing):
+        return [None] if NONE in wanted or not wanted else []
+    return wanted or [options.get("codec")]
+
+
+def _check_options(chosen: Chosen) -> None:
+    try:
+        registry.options("topology", chosen)
+    except ValidationError as failed:
+        why = failed.errors()[0]["msg"].removeprefix("Value error, ")
+        problem = f"{registry.split(chosen)[0]} needs options of its own: {why}"
+        raise UserError(problem, key="mixing.topology", mend="name it in the job") from failed

@@ -1,0 +1,127 @@
+"""What a step's messages and sums take on a cluster's links, all of them together and nothing else.
+
+The network is the virtual world's own (max-min fair rates, `shoal.core.network`), and so is the time of a ring and
+what it
+loses to other traffic (`shoal.simulation.virtual.ring_time`). What is left out is traffic of other steps.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
+from itertools import permutations
+
+import numpy as np
+
+from shoal.cluster import Cluster
+from shoal.core.network import FluidNetwork, underlay_of
+from shoal.core.world import Peer
+from shoal.runtime.worlds.ring import chunk_nbytes
+from shoal.simulation.virtual.ring_time import Slack, Vector, ring_alone, ring_bytes, ring_times
+
+
+@dataclass(slots=True)
+class Send:
+    """A message. `carry` fills in when its last byte has left and when it is there."""
+
+    src: Peer
+    dst: Peer
+    nbytes: float
+    start: float
+    left: float = math.inf
+    there: float = math.inf
+
+
+@dataclass(slots=True)
+class Sum:
+    """A ring all-reduce of `numel` elements that cost `nbytes`; lists are in the order of `peers`.
+
+    `carry` fills in when each peer has sent its last byte (`left`) and when it has the sum (`done`), and the seconds
+    that it would take from the last joining without other traffic (`alone`).
+    """
+
+    peers: tuple[Peer, ...]
+    numel: int
+    nbytes: int
+    joined: list[float]
+    left: list[float] = field(default_factory=list)
+    done: list[float] = field(default_factory=list)
+    alone: float = 0.0
+
+    @property
+    def costs(self) -> Vector:
+        return np.array(chunk_nbytes(self.numel, len(self.peers), self.nbytes), dtype=np.float64)
+
+
+@dataclass(frozen=True, slots=True)
+class Crowd:
+    """Every peer sends every other one the same number of bytes, all at once.
+
+    Args:
+        seconds_per_byte: until the last has left, for each byte that one sends to another.
+        latency_s: the longest of all.
+    """
+
+    seconds_per_byte: float
+    latency_s: float
+
+
+class Roads:
+    """A cluster's links, and the rings and crowds on them that were asked for."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.crowd, self._ring = cache(self._crowd), cache(partial(ring_alone, cluster))
+
+    def _crowd(self, peers: tuple[Peer, ...]) -> Crowd:
+        """As long as the link takes that has most to carry for what it carries in a second."""
+        links = underlay_of(self.cluster, peers).categories
+        busiest = max((len(link.flows) / link.bytes_per_s for link in links), default=0.0)
+        return Crowd(busiest, max(self._latency(a, b) for a, b in permutations(peers, 2)))
+
+    def carry(self, sends: Sequence[Send], sums: Sequence[Sum]) -> None:
+        """Fill in when they arrive."""
+        flows: list[tuple[float, int, Peer, Peer, float]] = []  # start, number, from, to, bytes
+        for send in sends:
+            flows.append((send.start, len(flows), send.src, send.dst, send.nbytes))
+        first = {}
+        for k, each in enumerate(sums):
+            first[k] = len(flows)
+            start, n = max(each.joined), len(each.peers)
+            for r, nbytes in enumerate(ring_bytes(each.costs).tolist()):
+                flows.append((start, len(flows), each.peers[r], each.peers[(r + 1) % n], nbytes))
+        ends = self._ends(flows)
+        for number, send in enumerate(sends):
+            send.left = ends[number]
+            send.there = send.left + self._latency(send.src, send.dst)
+        for k, each in enumerate(sums):
+            self._finish(each, np.array(ends[first[k] : first[k] + len(each.peers)]))
+
+    def _finish(self, each: Sum, ends: Vector) -> None:
+        ring, costs, start = self._ring(each.peers), each.costs, max(each.joined)
+        times, sent = ring_times(ring, costs, np.array(each.joined) - start)
+        slack = Slack.of(ring, costs, times, sent)
+        late = slack.late(np.maximum(0.0, ends - start - slack.alone))
+        each.left, each.done, each.alone = ends.tolist(), (start + times + late).tolist(), float(times.max())
+
+    def _latency(self, src: Peer, dst: Peer) -> float:
+        return self.cluster.link(src, dst).latency_s
+
+    def _ends(self, flows: Sequence[tuple[float, int, Peer, Peer, float]]) -> list[float]:
+        network, ends = FluidNetwork(self.cluster), [math.inf] * len(flows)
+        waiting = list(flows)
+        heapq.heapify(waiting)
+        while waiting or len(network):
+            start = waiting[0][0] if waiting else math.inf
+            now = network.next_completion()
+            if now <= start:
+                for number in network.advance(now):
+                    ends[number] = now
+            else:
+                start, number, src, dst, nbytes = heapq.heappop(waiting)
+                network.advance(start)
+                network.start(number, src, dst, nbytes, start)
+        return ends

@@ -1,0 +1,100 @@
+"""What a data-parallel plan gives each worker to do in a step, in seconds and bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from shoal.cluster import Cluster, Device
+from shoal.core.plan import Plan, Segment, Work
+from shoal.core.state import Block
+from shoal.core.streaming import Passes, below, blocks_below
+from shoal.core.world import Owners, Peer
+from shoal.job import Job
+from shoal.memory import Bus
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Part:
+    """A block: elements, and bytes of its gradient with its weights, its parameters, their sum, and an update.
+
+    `ready`: share of the last micro-batch after which its gradient is there.
+    """
+
+    ready: float
+    numel: int
+    wire_numel: int
+    wire_bytes: int
+    x_bytes: int
+    sum_bytes: int
+    update_bytes: float
+
+    @classmethod
+    def of(cls, block: Block) -> Part:
+        return cls(
+            ready=block.spec.ready,
+            numel=block.numel,
+            wire_numel=block.wire.numel(),
+            wire_bytes=block.wire_nbytes,
+            x_bytes=block.nbytes,
+            sum_bytes=block.numel * block.g.element_size(),
+            update_bytes=block.update_bytes,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """Args:
+    micros: worker → seconds of each micro-batch of a step.
+    touch_bytes_per_s: worker → how fast blocks are read and written, where they are.
+    island: peer → number of its island.
+    """
+
+    cluster: Cluster
+    micros: Mapping[Peer, Sequence[float]]
+    touch_bytes_per_s: Mapping[Peer, float]
+    parts: Sequence[Part]
+    island: Mapping[Peer, int]
+
+    @property
+    def peers(self) -> tuple[Peer, ...]:
+        return tuple(sorted(self.micros))
+
+    @classmethod
+    def of(cls, job: Job, cluster: Cluster, plan: Plan) -> Workload:
+        """What `plan`, a data-parallel one, means on `cluster`."""
+        micros, there = {}, blocks_below(plan)
+        for route in plan.routes:
+            (segment,), left = route.segments, route.share
+            peer, work = segment.device, plan.work(segment)
+            if not left:  # a server
+                continue
+            sizes = [min(job.batch.micro, left - done) for done in range(0, left, job.batch.micro)]
+            micros[peer] = tuple(_seconds(cluster.device(peer), work, segment, sizes, job.batch.micro))
+        owners = Owners(0, plan.peers, island=plan.island)
+        cost = plan.costs.update_bytes_per_element
+        blocks = [Block.shape_only(spec, owners, update_bytes_per_element=cost) for spec in plan.blocks]
+        return cls(
+            cluster=cluster,
+            micros=micros,
+            touch_bytes_per_s={peer: _touched(cluster.device(peer), peer in there) for peer in micros},
+            island=plan.island,
+            parts=tuple(map(Part.of, blocks)),
+        )
+
+
+def _seconds(device: Device, work: Work, segment: Segment, sizes: Sequence[int], micro: int) -> Iterator[float]:
+    """Of each micro-batch. Forward and backward are one computation."""
+    passes, bus, now = Passes([segment], micro), Bus(below(device)), 0.0
+    for size in sizes:
+        forward, backward = work.cost("F", size), work.cost("B", size, segment.recompute)
+        seconds = device.seconds(forward[0] + backward[0], forward[1] + backward[1])
+        moves = passes.moves(segment, "FB", size, 0)
+        if moves:
+            ends, _ = bus.carry(moves, now, seconds)
+            seconds, now = ends - now, ends
+        yield seconds
+
+
+def _touched(device: Device, blocks_below: bool) -> float:
+    return device.update_bandwidth_bytes_per_s if blocks_below else device.memory_bandwidth_bytes_per_s

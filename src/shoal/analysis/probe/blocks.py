@@ -1,0 +1,173 @@
+"""What each layer of a published model takes on a device, from timing a copy with only a block or two.
+
+The copy keeps the embedding, the head and the first blocks of each shape. Only their weights are read; if the folder
+has none, they are random. It runs the job's own loss on real samples, so fused kernels and skipped positions count.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from statistics import median
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from shoal.core import loading
+from shoal.core.graph.layers import module_layers, repeated
+from shoal.core.graph.loss import total_and_weight
+from shoal.core.graph.shortening import shortened
+from shoal.core.loading import Ingredients
+from shoal.core.world import Work, World
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.planners._protocol import Took
+from shoal.runtime.worker.compute import fetch, precision
+from shoal.runtime.worlds.process import run_process
+from shoal.utils import placeholders
+
+KEPT = 2
+"""Blocks of each shape. The first one may need no gradient for its input, so the second stands for the others."""
+SECONDS = 3.0
+"""After a warm-up, passes are repeated for about this long; one is always timed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timed:
+    """Args:
+    layers: path → seconds per sample, from its call until that of the next layer, and of the way back.
+    blocks: paths of the repeated ones.
+    repeats: passes that the medians are of.
+    """
+
+    layers: Mapping[str, Took]
+    blocks: frozenset[str]
+    repeats: int
+
+    def of(self, paths: Iterable[str]) -> Took:
+        """Of these layers together."""
+        found = [self.layers[path] for path in sorted(paths) if path in self.layers]
+        return Took(sum(each.forward_s for each in found), sum(each.backward_s for each in found))
+
+
+def time_modules(job: Job, device: torch.device, *, repeats: int = 7, seconds: float = SECONDS) -> Timed:
+    """Time the layers of the job's model on `device`, with the job's micro-batch, precision and threads.
+
+    Raises:
+        UserError: the model cannot be loaded, or a micro-batch does not fit into the device.
+    """
+    loaded = loading.skeleton(job)
+    return run_process(
+        lambda world: world.run(partial(_time, world, job, loaded, repeats, seconds), Work("profile blocks")),
+        me="profile",
+        peers=["profile"],
+        device=device,
+        seed=job.run.seed,
+        threads=job.run.threads or 1,
+    )
+
+
+def _time(world: World, job: Job, loaded: Ingredients, repeats: int, seconds: float) -> Timed:
+    model, micro = loaded.model, job.batch.micro
+    paths = {model.get_submodule(path): path for path in module_layers(model)}
+    blocks = frozenset(paths[block] for block in repeated(model) if block in paths)
+    with shortened(model, KEPT) as runs, _Stopwatch(world).on(paths) as watch:
+        try:
+            placeholders.replace(model, partial(_with_values, world.device))
+            model.to(world.device)
+            passes = _passes(world, job, loaded, watch, repeats, seconds)
+        except torch.OutOfMemoryError:
+            problem = f"a block and the head do not fit into this device with {micro} samples"
+            raise job.error("batch.micro", problem, mend="write less", shown=False) from None
+        except (IndexError, KeyError, AttributeError, ValueError) as error:
+            problem = f"the model does not run with fewer blocks ({type(error).__name__}: {error})"
+            raise UserError(problem, key="model.pretrained", mend="use `shoal probe --from-run` instead") from error
+    stands_for, found = {path: run.kept[-1] for run in runs for path in run.removed}, {}
+    for path in paths.values():
+        timed = [each.get(stands_for.get(path, path), Took(0.0, 0.0)) for each in passes]
+        found[path] = Took(median(t.forward_s for t in timed) / micro, median(t.backward_s for t in timed) / micro)
+    return Timed(found, blocks, len(passes))
+
+
+def _passes(
+    world: World, job: Job, loaded: Ingredients, watch: _Stopwatch, repeats: int, seconds: float
+) -> list[Mapping[str, Took]]:
+    """Those after the warm-up, on samples from all over the corpus."""
+    count, passes, until = len(loaded.corpus.train), list[Mapping[str, Took]](), 0.0
+    while len(passes) < 2 or (len(passes) <= repeats and world.now() < until):
+        samples = [(len(passes) * count // (1 + repeats) + k) % count for k in range(job.batch.micro)]
+        batch = fetch(loaded, job, world.device, samples, train=True)
+        watch.start()
+        with torch.enable_grad(), precision(job, world.device):
+            total, _ = total_and_weight(loaded.loss, loaded.model, batch)
+        watch.turn()
+        total.backward()
+        passes.append(watch.stop())
+        until = until or world.now() + seconds
+    return passes[1:]
+
+
+def _with_values(device: torch.device, old: nn.Parameter) -> nn.Parameter:
+    if not placeholders.is_placeholder(old):
+        return old
+    try:
+        values = placeholders.values(old).to(device)
+    except UserError:  # the folder has only a configuration
+        values = torch.empty(old.shape, dtype=old.dtype, device=device)
+        values = values.uniform_(-0.03, 0.03) if values.is_floating_point() else values.random_(0, 127)
+    return nn.Parameter(values, old.requires_grad)
+
+
+class _Stopwatch:
+    """Charges the time of a pass to the layer that was called last, or whose gradients are being computed."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._device, self._since, self._backward = world, world.device, 0.0, False
+        self._layer: str | None = None
+        self._seconds: dict[str, list[float]] = defaultdict(lambda: [0.0, 0.0])
+
+    @contextmanager
+    def on(self, paths: Mapping[nn.Module, str]) -> Iterator[_Stopwatch]:
+        with ExitStack() as stack:
+            for module, path in paths.items():
+                stack.enter_context(module.register_forward_pre_hook(partial(self._called, path), with_kwargs=True))
+            yield self
+
+    def start(self) -> None:
+        self._seconds.clear()
+        self._layer, self._backward, self._since = None, False, self._now()
+
+    def turn(self) -> None:
+        """The backward pass begins."""
+        self._switch(self._layer)
+        self._backward = True
+
+    def stop(self) -> dict[str, Took]:
+        self._switch(None)
+        return {path: Took(*seconds) for path, seconds in self._seconds.items()}
+
+    def _called(self, path: str, module: nn.Module, args: Any, kwargs: Any) -> None:
+        if self._backward:  # the model checkpoints it
+            return
+        before = self._layer
+        self._switch(path)
+        trained = next((x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.requires_grad), None)
+        if trained is not None and before is not None and not trained.is_leaf:
+            trained.register_hook(lambda _: self._switch(before) if self._layer == path else None)
+
+    def _switch(self, layer: str | None) -> None:
+        if self._layer is not None:
+            now = self._now()
+            self._seconds[self._layer][self._backward] += now - self._since
+            self._since = now
+        self._layer = layer
+
+    def _now(self) -> float:
+        if self._device.type != "cpu":
+            torch.get_device_module(self._device).synchronize(self._device)
+        return self._world.now()

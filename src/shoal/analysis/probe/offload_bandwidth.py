@@ -1,0 +1,90 @@
+"""The way between a device and the level below it: the memory of the host below a GPU, a disk below a CPU."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from shoal.analysis.probe.device import figure, timed
+from shoal.analysis.probe.figures import Figure, Settings
+from shoal.core.world import Work, World
+from shoal.memory import Move
+
+SMALLEST, LARGEST, STEP = 1 << 24, 1 << 28, 4
+"""Bytes."""
+TARGET_SECONDS = 0.05
+REPEATS = 3
+"""Of what is written to disks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Way:
+    store: Callable[[], object]
+    load: Callable[[], object]
+    close: Callable[[], object] = lambda: None
+
+
+async def measure_below(world: World, room: float, settings: Settings) -> Figure | None:
+    """Bytes/s of the slower direction; None where nothing can be kept there.
+
+    Args:
+        room: bytes that there are; a sixteenth of them is used at most.
+    """
+    size = SMALLEST
+    while size <= room / 16:
+        try:
+            way = await world.run(partial(_way, size, world.device), Work("probe prepare", touched_bytes=float(size)))
+        except OSError:  # nobody may write there, or the disk is full
+            return None
+        try:
+            store = Work("probe store", moves=(Move("to_host", size, 0.0, 1.0),))
+            load = Work("probe load", moves=(Move("to_device", size, 0.0, 1.0),))
+            there, back = list[float](), list[float]()
+            for _ in range(min(REPEATS, settings.repeats)):
+                there.append(await timed(world, way and way.store, store))
+                back.append(await timed(world, way and way.load, load))
+                if size < LARGEST and max(there[0], back[0]) < TARGET_SECONDS:
+                    break
+            else:
+                return min(figure(size, there), figure(size, back), key=lambda found: found.value)
+        except OSError:
+            return None
+        finally:
+            if way is not None:
+                way.close()
+        size *= STEP
+    return None
+
+
+def _way(size: int, device: torch.device) -> Way:
+    if device.type == "cpu":
+        return _disk(size, Path.cwd())
+    here, below = torch.ones(size, dtype=torch.uint8, device=device), torch.ones(size, dtype=torch.uint8).pin_memory()
+    return Way(partial(below.copy_, here), partial(here.copy_, below))
+
+
+def _disk(size: int, folder: Path) -> Way:
+    """Through a file without a name, past what the system keeps of it in memory."""
+    number, name = tempfile.mkstemp(prefix=".shoal-", dir=folder)
+    os.unlink(name)
+    piece = os.urandom(1 << 20)  # some disks are quick with zeros
+    places = range(0, size, len(piece))
+
+    def store() -> None:
+        for place in places:
+            os.pwrite(number, piece, place)
+        os.fsync(number)
+        if hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(number, 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def load() -> None:
+        for place in places:
+            os.pread(number, len(piece), place)
+
+    return Way(store, load, partial(os.close, number))

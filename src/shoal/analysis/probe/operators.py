@@ -1,0 +1,191 @@
+"""A short profile of a device: every known operator at sizes of all kinds, forward and backward.
+
+Each call is made several times in a row on tensors of its own, as in a model, where a device is never idle between two
+operators; and the backward passes of all of them run in one go, as there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+
+import torch
+from torch import Tensor
+
+from shoal.analysis.probe.device import measure_device
+from shoal.analysis.probe.figures import Settings
+from shoal.analysis.probe.host_facts import about_me
+from shoal.analysis.probe.protocol import Progress, Tell
+from shoal.core.durations import KNOWN, Curve, Example, Point, Sizes, fit
+from shoal.core.durations.curve import expected_s
+from shoal.core.durations.sizes import spread
+from shoal.core.world import Work, World
+from shoal.runtime.worlds.process import run_process
+
+POINTS = 40
+"""Sizes of each operator."""
+FEWEST = 16
+"""Of them, that are timed however long it takes."""
+SECONDS = 90.0
+"""For all of them. Larger calls take more, and those that would take more than their part are left out."""
+TOGETHER = 4
+"""Calls in a row."""
+LONGEST = 6.0
+"""The longest call, as a multiple of the mean one: sizes are spread by ratio."""
+TRIES = 2000
+"""Sizes that are looked at, to find enough that are neither too large nor too small."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Asked:
+    """What is to be profiled. `memory_bytes` are the device's, of which a quarter is used at most."""
+
+    dtype: str
+    memory_bytes: float
+    repeats: int
+    seconds: float
+    points: int
+    operators: Sequence[str]
+
+
+def profile_operators(
+    *,
+    device: torch.device,
+    dtype: str = "float32",
+    threads: int = 1,
+    repeats: int = 5,
+    seconds: float = SECONDS,
+    points: int = POINTS,
+    operators: Sequence[str] = tuple(KNOWN),
+    tell: Tell = lambda progress: None,
+) -> tuple[Curve, ...]:
+    """Time operators on `device`, and learn how long they take.
+
+    Args:
+        dtype: as ``run.precision``; in bfloat16 operators run as autocast runs them.
+        repeats: of each call, of which the quickest counts.
+        seconds: for all operators together, about.
+        points: sizes of each operator.
+    """
+    about = about_me(device)
+    asked = Asked(
+        dtype=dtype,
+        memory_bytes=about.memory_bytes or about.host_memory_bytes,
+        repeats=repeats,
+        seconds=seconds,
+        points=points,
+        operators=operators,
+    )
+    return run_process(
+        lambda world: time_operators(world, asked, tell),
+        me="profile",
+        peers=["profile"],
+        device=device,
+        seed=0,
+        threads=threads,
+    )
+
+
+async def time_operators(world: World, asked: Asked, tell: Tell) -> tuple[Curve, ...]:
+    """`profile_operators`, on this world's device and by its clock."""
+    settings = Settings(repeats=asked.repeats)
+    found = await measure_device(world, asked.memory_bytes, settings, precisions=(asked.dtype,))
+    speeds = {
+        "flops_per_s": found["flops"][asked.dtype]["value"],
+        "bytes_per_s": found["memory_bandwidth"]["value"],
+    }
+    curves = []
+    for done, operator in enumerate(asked.operators, start=1):
+        points, until = list[Point](), world.now() + asked.seconds / len(asked.operators)
+        sizes = _sizes(operator, asked, **speeds)
+        for n, at in enumerate(sizes):
+            left_s = (until - world.now()) / (len(sizes) - n)
+            if left_s <= 0.0 and n >= FEWEST:
+                break
+            work = Work(f"profile {operator}", seed=("profile", operator))
+            points.append(await world.run(partial(_time, world, operator, at, asked, left_s), work))
+        curve = fit(operator, points, kind=world.device.type, dtype=asked.dtype, **speeds)
+        curves += [curve] if curve is not None else []
+        tell(Progress(done=done, total=len(asked.operators), text=operator))
+    return tuple(curves)
+
+
+def _sizes(operator: str, asked: Asked, *, flops_per_s: float, bytes_per_s: float) -> list[Sizes]:
+    """Spread over what the device computes in time and has room for, the quickest first."""
+    known, room = KNOWN[operator], asked.memory_bytes / 4 / TOGETHER / 24  # values, gradients and what is between
+    longest_s = LONGEST * asked.seconds / len(asked.operators) / asked.points / (3 * TOGETHER * (asked.repeats + 1))
+
+    def seconds(at: Sizes) -> float:
+        return expected_s(operator, at, flops_per_s, bytes_per_s)
+
+    def fits(at: Sizes) -> bool:
+        return at.rows * at.width + at.depth * (at.rows + at.width) <= room and seconds(at) <= longest_s
+
+    found = islice(filter(fits, islice(spread(known.low, known.high), TRIES)), asked.points)
+    return sorted(found, key=seconds)
+
+
+def _time(world: World, operator: str, at: Sizes, asked: Asked, seconds: float) -> Point:
+    """The quickest of several runs after a first one: whatever else the machine does only adds. Of two at least, and of
+    no more than there are `seconds` for."""
+    device, until = world.device, world.now() + seconds
+    examples = [KNOWN[operator].make(at, device) for _ in range(TOGETHER)]
+    clock = _stopwatch(world)
+    _run(examples, device, asked.dtype, clock)
+    runs = [_run(examples, device, asked.dtype, clock) for _ in range(2)]
+    while len(runs) < asked.repeats and world.now() < until:
+        runs.append(_run(examples, device, asked.dtype, clock))
+    return Point(
+        sizes=examples[0].sizes,
+        forward_s=min(forward for forward, _ in runs) / TOGETHER,
+        backward_s=min(backward for _, backward in runs) / TOGETHER,
+    )
+
+
+def _run(
+    examples: Sequence[Example], device: torch.device, dtype: str, clock: Callable[[Callable[[], object]], float]
+) -> tuple[float, float]:
+    for example in examples:
+        for value in example.values:
+            value.grad = None  # each micro-batch has values of its own
+    made = list[Tensor]()
+
+    def forward() -> None:
+        for example in examples:
+            out = example.call()
+            made.extend([out] if isinstance(out, Tensor) else out)
+
+    with _precision(device, dtype):
+        forward_s = clock(forward)
+    gradients = [torch.ones_like(value) for value in made]
+    return forward_s, clock(lambda: torch.autograd.backward(made, gradients))
+
+
+def _precision(device: torch.device, dtype: str) -> AbstractContextManager[object]:
+    return torch.autocast(device.type, torch.bfloat16) if dtype == "bfloat16" else nullcontext()
+
+
+def _stopwatch(world: World) -> Callable[[Callable[[], object]], float]:
+    """Seconds that the device takes for what a function asks of it; on a GPU by its own events."""
+    if world.device.type != "cuda":
+
+        def by_clock(go: Callable[[], object]) -> float:
+            began = world.now()
+            go()
+            return world.now() - began
+
+        return by_clock
+
+    def by_events(go: Callable[[], object]) -> float:
+        began, ended = (torch.cuda.Event(enable_timing=True) for _ in range(2))
+        torch.cuda.synchronize(world.device)
+        began.record()
+        go()
+        ended.record()
+        ended.synchronize()
+        return began.elapsed_time(ended) / 1e3
+
+    return by_events

@@ -1,0 +1,63 @@
+"""A published model's plan with the speed that its blocks really have on this machine.
+
+The plan itself stays the one that a run would make; only its prediction changes.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from shoal.analysis.probe.blocks import Timed, time_modules
+from shoal.analysis.probe.host_facts import find_device, host_name
+from shoal.cluster import Cluster, Device
+from shoal.core.graph.opgraph import Passes
+from shoal.core.plan import Plan, Segment
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.planners._durations import measured_on
+from shoal.runtime.launch.prepare import with_threads
+from shoal.runtime.launch.slots import on_this_machine
+
+SHORTEST_S, LONGEST_S = 0.02, 60.0
+"""A plan is timed if one micro-batch through the whole model is expected to take between these. Less is not worth the
+wait, and of more even two blocks take too long."""
+
+
+def devices_to_time(job: Job, cluster: Cluster, plan: Plan) -> list[Device]:
+    """The plan's devices of one kind on this machine, if its prediction should be checked by a measurement."""
+    segments = [segment for route in plan.routes for segment in route.segments]
+    by_modules = plan.experts is None and all(segment.span is not None or not segment.ops for segment in segments)
+    if job.model.pretrained is None or job.plan.profile is not None or not by_modules:
+        return []
+    here = [device for device in map(cluster.device, plan.peers) if measured_on(cluster, device, host_name())]
+    flops = job.batch.micro * (plan.costs.forward_flops + plan.costs.backward_flops)
+    if not here or not SHORTEST_S < flops / here[0].flops < LONGEST_S:
+        return []
+    return [device for device in here if device.kind == here[0].kind]
+
+
+def retimed(job: Job, plan: Plan, devices: list[Device]) -> Plan | None:
+    """`plan` with measured work on `devices`, and a prediction that is out of date; None if they cannot be timed."""
+    with suppress(UserError):
+        timed = time_modules(with_threads(job, on_this_machine(len(devices))), find_device(devices[0].kind, 0))
+        speed = {device.name: device.flops for device in devices}
+
+        def measured(segment: Segment) -> Segment:
+            return _with_times(plan, segment, timed, speed[segment.device]) if segment.device in speed else segment
+
+        return replace(plan, routes=tuple(replace(r, segments=tuple(map(measured, r.segments))) for r in plan.routes))
+    return None
+
+
+def _with_times(plan: Plan, segment: Segment, timed: Timed, flops_per_s: float) -> Segment:
+    span, work = segment.span, plan.work(segment)
+    paths = [*timed.layers] if span is None else span.own
+    took = timed.of(paths)
+    passes = Passes(
+        forward_flops=took.forward_s * flops_per_s,
+        backward_flops=took.backward_s * flops_per_s,
+        weight_flops=took.backward_s * flops_per_s * work.weight_flops / (work.backward_flops or 1.0),
+    )
+    again = timed.of(timed.blocks.intersection(paths)) if span is None or span.by_block else took
+    return replace(segment, work=replace(work, timed=passes, recomputed=again.forward_s / (took.forward_s or 1.0)))

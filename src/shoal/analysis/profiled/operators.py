@@ -1,0 +1,183 @@
+"""What operators took in a trace, for `shoal.core.durations.fit`: those with shapes (``record_shapes=True``).
+
+Autograd numbers the nodes that it makes, and a backward function has the number of its node: so the operator whose turn
+it was when a node was made has all that comes back for it. Kernels are an operator's own likewise, by the number of the
+call that launched them.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from shoal.analysis.profiled.rank import read
+from shoal.analysis.profiled.reading import events
+from shoal.core.durations import KNOWN, Curve, Point, Sizes, fit
+from shoal.core.durations.known import ALIKE
+from shoal.errors import UserError
+
+MOST = 500_000
+"""Calls that are looked at: more say nothing new."""
+_BACK = "autograd::engine::evaluate_function: "
+DEEP = "linear", "matmul", "conv2d", "scaled_dot_product_attention"
+"""Operators whose time is in products."""
+_PRODUCTS = frozenset({"linear", "matmul", "bmm", "mm", "addmm"})
+
+
+@dataclass(slots=True, kw_only=True)
+class _Call:
+    name: str
+    thread: Any
+    start: float
+    seconds: float
+    dims: Any
+    node: int
+    number: int
+    forward_s: float = 0.0
+    backward_s: float = 0.0
+
+
+def points(paths: Sequence[Path]) -> dict[str, list[Point]]:
+    """Operator → a point for each of its sizes, with the medians of all calls. Operators that are not `KNOWN`, or were
+    written without shapes, are left out."""
+    found: dict[tuple[str, Sizes], list[_Call]] = defaultdict(list)
+    for path in paths:
+        for call in _calls(path):
+            sizes = _sizes(call)
+            if sizes is not None:
+                found[ALIKE.get(call.name, call.name), sizes].append(call)
+    out: dict[str, list[Point]] = defaultdict(list)
+    for (name, sizes), calls in found.items():
+        back = [call.backward_s for call in calls if call.backward_s]
+        forward_s = median(call.forward_s for call in calls)
+        out[name].append(Point(sizes=sizes, forward_s=forward_s, backward_s=median(back) if back else None))
+    return dict(out)
+
+
+def learn(paths: Sequence[Path], *, dtype: str) -> tuple[Curve, ...]:
+    """What these traces teach of the device on which they were made; its speeds are the best that is in them.
+
+    Args:
+        dtype: the precision in which was computed.
+
+    Raises:
+        UserError: too few sizes are in them.
+    """
+    found = points(paths)
+    flops = [2.0 * math.prod(p.sizes) / p.forward_s for name in DEEP for p in found.get(name, ()) if p.forward_s]
+    nbytes = [
+        8.0 * p.sizes.rows * p.sizes.width / p.forward_s
+        for name, of_name in found.items()
+        for p in of_name
+        if name not in (*DEEP, "embedding", "view") and p.forward_s
+    ]
+    learned = ()
+    if flops and nbytes:
+        kind, speeds = "cuda" if read(paths[0]).gpu else "cpu", {"flops_per_s": max(flops), "bytes_per_s": max(nbytes)}
+        curves = (fit(name, found[name], kind=kind, dtype=dtype, **speeds) for name in found)
+        learned = tuple(curve for curve in curves if curve is not None)
+    if not learned:
+        problem = "no operator has enough sizes in it to learn from"
+        mend = "profile with record_shapes=True, and models or batches of several sizes"
+        raise UserError(problem, file=str(paths[0]), mend=mend)
+    return learned
+
+
+def _calls(path: Path) -> list[_Call]:
+    """The outermost calls of known operators, each with its own seconds: its kernels', where it has any."""
+    forward, backward, kernels = list[_Call](), list[_Call](), list[tuple[int, float]]()
+    for event in events(path):
+        if event.get("ph") != "X" or len(forward) + len(backward) >= MOST:
+            continue
+        args: Mapping[str, Any] = event.get("args") or {}
+        said = {str(key).lower(): value for key, value in args.items()}  # older profilers write other capitals
+        number = said.get("external id", -1)
+        kind, name, seconds = str(event.get("cat", "")).lower(), str(event.get("name")), event.get("dur", 0.0) / 1e6
+        if kind == "kernel":
+            kernels.append((int(number), seconds))
+        elif kind in ("cpu_op", "operator") and (name.startswith((_BACK, "aten::"))):
+            call = _Call(
+                name=name.removeprefix("aten::"),
+                thread=event.get("tid"),
+                start=event["ts"] / 1e6,
+                seconds=seconds,
+                dims=said.get("input dims"),
+                node=int(said.get("sequence number", -1)),
+                number=int(number),
+            )
+            (backward if name.startswith(_BACK) else forward).append(call)
+    forward = _outermost(forward, within=_outermost(backward))
+    _add_kernels([*forward, *backward], kernels)
+    _add_backward(forward, backward)
+    return [call for call in forward if ALIKE.get(call.name, call.name) in KNOWN]
+
+
+def _outermost(calls: Sequence[_Call], within: Sequence[_Call] = ()) -> list[_Call]:
+    """Those that no other one has called, nor one of `within`."""
+    ends: dict[Any, float] = defaultdict(lambda: -math.inf)
+    out, mine = [], set(map(id, calls))
+    for call in sorted([*calls, *within], key=lambda call: (call.start, -call.seconds)):
+        if call.start >= ends[call.thread]:
+            ends[call.thread] = call.start + call.seconds
+            out += [call] if id(call) in mine else []
+    return out
+
+
+def _add_kernels(calls: Sequence[_Call], kernels: Sequence[tuple[int, float]]) -> None:
+    """Each call's seconds: without kernels its own."""
+    if not kernels:
+        for call in calls:
+            call.forward_s = call.seconds
+        return
+    ordered = sorted(calls, key=lambda call: call.number)
+    numbers = [call.number for call in ordered]
+    for number, seconds in kernels:
+        place = bisect_right(numbers, number) - 1
+        if place >= 0:
+            ordered[place].forward_s += seconds
+
+
+def _add_backward(forward: Sequence[_Call], backward: Sequence[_Call]) -> None:
+    """To each call what came back for the nodes that it made. Numbers begin anew with no step."""
+    making = sorted((call for call in forward if call.node >= 0), key=lambda call: (call.node, call.start))
+    last = {call.node: call for call in making}  # of several at one number the last one made the node
+    nodes = sorted(last)
+    for back in backward:
+        place = bisect_right(nodes, back.node) - 1
+        if back.node >= 0 and place >= 0:
+            last[nodes[place]].backward_s += back.forward_s
+
+
+def _sizes(call: _Call) -> Sizes | None:
+    """As `shoal.core.durations.layers` has them, from the shapes of what was read."""
+    shapes = [tuple(map(int, dims)) for dims in _tensors(call.dims)]
+    if not shapes:
+        return None
+    name = ALIKE.get(call.name, call.name)
+    if name == "scaled_dot_product_attention" and len(shapes[0]) == 4:
+        length, width = shapes[0][-2:]
+        return Sizes(math.prod(shapes[0][:-1]), width, 2 * length)
+    if name == "embedding" and len(shapes) > 1:
+        return Sizes(math.prod(shapes[1]), shapes[0][-1], shapes[0][0])
+    if call.name in _PRODUCTS and len(shapes) > 1:
+        a, b = shapes[1:3] if call.name == "addmm" else shapes[:2]
+        return Sizes(math.prod(a[:-1]), b[0] if call.name == "linear" else b[-1], a[-1])
+    if name in (*DEEP, "embedding"):
+        return None
+    largest = max(shapes, key=math.prod)
+    return Sizes(math.prod(largest) / largest[-1], largest[-1])
+
+
+def _tensors(dims: Any) -> list[Sequence[int]]:
+    """Shapes, those of lists of tensors too; of numbers there are none."""
+    if not isinstance(dims, list) or not dims:
+        return []
+    if all(isinstance(size, int) for size in dims):
+        return [dims] if min(dims) > 0 else []
+    return [found for each in dims for found in _tensors(each)]

@@ -1,0 +1,97 @@
+"""Looking at a run as often as it costs next to nothing, and showing it in a browser."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from itertools import count
+
+from shoal.analysis.report.live.following import Follower, News
+from shoal.analysis.report.live.server import Server
+from shoal.analysis.report.live.shown import Shown
+from shoal.analysis.report.page.document import OF_STEPS, charts, parts, title_of
+from shoal.errors import UserError
+from shoal.runtime.launch.credentials import is_going_on
+from shoal.runtime.worker import RunFolder
+
+LOOK_S, LOOK_CLOSELY_S = 1.0, 5.0
+"""Between two looks, at least."""
+
+SHARE = 0.01
+"""Of a processor's time that each of the two kinds of looks may take."""
+
+BEGIN_S, POLL_S = 60.0, 0.25
+"""How long a run is waited for that is not there yet, and how often it is looked for."""
+
+
+def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None], within: float = BEGIN_S) -> Follower:
+    """The run that `find` finds, once it has begun.
+
+    Args:
+        tell: told what is waited for.
+
+    Raises:
+        UserError: that of `find`, if it finds none by then.
+    """
+    until, said = time.monotonic() + within, False
+    while True:
+        late = time.monotonic() >= until
+        try:
+            folder = find()
+            if late or _has_begun(folder):
+                return Follower(folder)
+            doing = f"{folder.root} is being prepared"
+        except UserError:
+            if late:
+                raise
+            doing = "no such run yet"
+        if not said:
+            tell(f"{doing}: waiting for it to begin, for {within:g} s at most")
+            said = True
+        time.sleep(POLL_S)
+
+
+def _has_begun(folder: RunFolder) -> bool:
+    return is_going_on(folder.root) or folder.summary.exists() or any((folder.root / "events").glob("*.jsonl"))
+
+
+def looks(follower: Follower) -> Iterator[News]:
+    """Look again and again, without end; each time what is new.
+
+    What the caller does between two looks counts as theirs.
+    """
+    due, closely_due = time.monotonic() + LOOK_S, time.monotonic() + LOOK_CLOSELY_S
+    while True:
+        time.sleep(max(0.0, due - time.monotonic()))
+        closely, began = time.monotonic() >= closely_due, time.process_time()
+        yield follower.look(closely=closely)
+        spent, now = time.process_time() - began, time.monotonic()
+        due = now + max(LOOK_S, 0.0 if closely else spent / SHARE)
+        if closely:
+            closely_due = now + max(LOOK_CLOSELY_S, spent / SHARE)
+
+
+def watch_page(follower: Follower, *, port: int = 0, ready: Callable[[str], None]) -> None:
+    """Serve the page of a run until somebody presses Ctrl-C.
+
+    Args:
+        port: 0 takes any free one.
+        ready: told its address.
+
+    Raises:
+        KeyboardInterrupt: somebody does.
+        UserError: the port is taken.
+    """
+    made, numbers = secrets.token_hex(4), count()
+
+    def shown(old: Shown | None = None) -> Shown:
+        told = follower.told
+        found = parts(told) if old is None else {**old.parts, **parts(told, OF_STEPS)}
+        return Shown(version=f"{made}-{next(numbers)}", title=title_of(told), parts=found, charts=charts(told))
+
+    with Server(shown(), port=port) as server:
+        ready(server.address)
+        for news in looks(follower):
+            if news != "nothing":
+                server.show(shown(None if news == "all" else server.shown))

@@ -1,0 +1,43 @@
+"""The curves of a run over time, as the page's program draws them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from shoal.analysis.report.page.content import Told
+from shoal.analysis.report.page.thinning import Curve, kept
+
+
+def loss_chart(told: Told) -> dict[str, Any] | None:
+    """Training and held-out loss; None of a run that computed no values."""
+    steps = told.steps.with_loss
+    held_out = {done - 1: loss for done, loss in told.held_out.items()}
+    curves = {"training": [told.steps.loss(step) for step in steps], "held-out": [held_out.get(step) for step in steps]}
+    return _chart(told, steps, curves, "nats per token") if steps else None
+
+
+def step_chart(told: Told) -> dict[str, Any] | None:
+    """How long steps took: the median and the slowest worker, and the prediction beside them."""
+    steps = told.steps.timed
+    taken = [told.steps.taken(step) for step in steps]
+    curves: dict[str, Curve] = {"median worker": [median for median, _ in taken]}
+    if len(told.measured.peers) > 1:
+        curves["slowest worker"] = [most for _, most in taken]
+    if told.prediction is not None:
+        curves["predicted"] = [told.prediction.step_s] * len(steps)
+    return _chart(told, steps, curves, "s") | {"from_zero": True} if steps else None
+
+
+def _chart(told: Told, steps: Sequence[int], curves: dict[str, Curve], unit: str) -> dict[str, Any]:
+    places = kept(curves)
+    return {
+        "unit": unit,
+        "steps": [steps[n] for n in places],
+        "seconds": [told.steps.ended[steps[n]] for n in places],
+        "curves": [
+            {"name": name, "values": [curve[n] for n in places]}
+            for name, curve in curves.items()
+            if any(value is not None for value in curve)
+        ],
+    }

@@ -1,0 +1,181 @@
+"""The whole page, and its file.
+
+Styles, the program that draws the curves, and uPlot, which it uses, are in the page. Its policy forbids it to load
+anything, and to run any other program. The page of a run that is watched may ask its own server for what has changed.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+from xml.etree.ElementTree import Element
+
+from shoal.analysis.report.page import sections
+from shoal.analysis.report.page.charts import loss_chart, step_chart
+from shoal.analysis.report.page.content import Told, gather
+from shoal.analysis.report.page.element import data, html, tag
+from shoal.analysis.report.page.islands import draw_map
+from shoal.analysis.report.page.lanes import draw_lanes
+from shoal.runtime.worker import RunFolder
+from shoal.utils.files import write_whole
+
+Charts = Mapping[str, dict[str, Any] | None]
+
+
+def write_page(folder: RunFolder, out: Path | None = None) -> Path:
+    """Write the page of a run, ``report.html`` in its folder unless `out` says where, and return its path.
+
+    Raises:
+        UserError: `folder` is not the folder of a run.
+    """
+    path = out or folder.root / "report.html"
+    write_whole(path, document(gather(folder)).encode("utf-8", "replace"))
+    return path
+
+
+def document(told: Told) -> str:
+    """The page."""
+    return page(title_of(told), parts(told), charts(told))
+
+
+def title_of(told: Told) -> str:
+    return f"{told.measured.job.get('name', 'run')} · Shoal"
+
+
+def page(title: str, parts: Mapping[str, str], charts: Charts, *, version: str | None = None) -> str:
+    """The page that consists of `parts`.
+
+    Args:
+        version: of what it shows, if it is to ask for what is newer.
+    """
+    program = _program(live=version is not None)
+    digest = base64.b64encode(hashlib.sha256(program.encode()).digest()).decode()
+    policy = f"default-src 'none'; style-src 'unsafe-inline'; script-src 'sha256-{digest}'"
+    head = tag(
+        "head",
+        tag("meta", charset="utf-8"),
+        tag("meta", http_equiv="Content-Security-Policy", content=policy + ("; connect-src 'self'" if version else "")),
+        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
+        tag("meta", name="color-scheme", content="light dark"),
+        tag("title", title),
+        tag("style", _own("uplot/uPlot.min.css") + "\n" + _own("page.css")),
+    )
+    known = html(data("charts", charts)) + (html(data("version", version)) if version else "")
+    body = f"<body><main>{''.join(parts.values())}</main>{known}{html(tag('script', program))}</body>"
+    return f'<!doctype html>\n<html lang="en">{html(head)}{body}</html>\n'
+
+
+def charts(told: Told) -> Charts:
+    """The curves, by name."""
+    return {"loss": loss_chart(told), "step": step_chart(told)}
+
+
+def parts(told: Told, names: Iterable[str] | None = None) -> dict[str, str]:
+    """Name → its HTML, in the order of the page.
+
+    Args:
+        names: only these.
+    """
+    found = {name: PARTS[name](told) for name in (PARTS if names is None else names)}
+    for name, part in found.items():
+        if part is not None:
+            part.set("data-part", name)
+    return {name: "" if part is None else html(part) for name, part in found.items()}
+
+
+def _part(title: str, *content: Element) -> Element:
+    return tag("section", tag("h2", title), *content)
+
+
+def _chart(name: str) -> Element:
+    return tag("div", class_="chart", data_chart=name)
+
+
+def _note(text: str) -> Element:
+    return tag("p", text, class_="note")
+
+
+def _loss(told: Told) -> Element:
+    return _part("Loss", _chart("loss") if told.steps.with_loss else _note("This run has logged no losses."))
+
+
+def _step(told: Told) -> Element:
+    return _part("Time of a step", *([_chart("step")] if told.steps.timed else []), sections.predicted(told))
+
+
+def _causes(told: Told) -> Element:
+    why = told.why
+    return _part("Where the time went", _note(f"Not known: {why}.") if isinstance(why, str) else sections.causes(why))
+
+
+def _lanes(told: Told) -> Element | None:
+    if isinstance(told.why, str):
+        return None
+    lanes, which = draw_lanes(told.why)
+    return _part(f"What each worker did, {which}", lanes)
+
+
+def _links(told: Told) -> Element:
+    drawn = draw_map(told.prepared.cluster, told.measured.peers, told.flows)
+    return _part(f"Islands and links{_of(told)}", drawn, sections.links(told))
+
+
+def _workers(told: Told) -> Element:
+    return _part(f"Workers{_of(told)}", sections.workers(told))
+
+
+def _of(told: Told) -> str:
+    return ", newest steps" if told.recent else ""
+
+
+def _happened(told: Told) -> Element:
+    return _part("What happened", sections.happened(told))
+
+
+def _sample(told: Told) -> Element | None:
+    sample = told.summary.get("sample")
+    return _part("A sample", tag("pre", str(sample))) if sample else None
+
+
+def _notes(told: Told) -> Element | None:
+    notes = told.measured.notes
+    return _part("What the logs lack", tag("ul", *(tag("li", note) for note in notes))) if notes else None
+
+
+def _settings(told: Told) -> Element:
+    job, cluster = told.measured.job, told.measured.cluster
+    return _part("Settings", sections.settings("job", job), sections.settings("cluster", cluster))
+
+
+PARTS: Mapping[str, Callable[[Told], Element | None]] = {
+    "head": sections.head,
+    "loss": _loss,
+    "step": _step,
+    "causes": _causes,
+    "lanes": _lanes,
+    "links": _links,
+    "workers": _workers,
+    "happened": _happened,
+    "sample": _sample,
+    "notes": _notes,
+    "settings": _settings,
+}
+"""In their order. What a run has nothing for is left out."""
+
+OF_STEPS = ("head", "loss", "step")
+"""Those that are quickly made, of `Told.steps` for the most part."""
+
+
+@cache
+def _program(*, live: bool) -> str:
+    program = f"/*\n{_own('uplot/LICENSE')}*/\n{_own('uplot/uPlot.iife.min.js')}\n{_own('page.js')}"
+    return program + _own("live.js") if live else program
+
+
+def _own(name: str) -> str:
+    return files("shoal.analysis.report.page").joinpath(name).read_text(encoding="utf-8")

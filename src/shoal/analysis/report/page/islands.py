@@ -1,0 +1,119 @@
+"""The map of a run: islands, the workers on them, and what went between."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from xml.etree.ElementTree import Element
+
+from shoal.analysis.report.page.content import Flow
+from shoal.analysis.report.page.element import tag
+from shoal.cluster import Cluster
+from shoal.utils.text import size
+from shoal.utils.units import show_share
+
+WIDTH, HEIGHT = 720, 440
+MOST_LINES = 300
+"""Of each kind; the heaviest."""
+ELSEWHERE = "elsewhere"
+"""Where workers are that the cluster file does not know."""
+
+Point = tuple[float, float]
+
+
+def island_of(cluster: Cluster, peer: str) -> str:
+    return cluster.host_of(peer).island if peer in cluster.peers else ELSEWHERE
+
+
+def between_islands(cluster: Cluster, flows: Sequence[Flow]) -> list[Flow]:
+    """The sums of `flows` between islands, the largest first, with the use of the busiest way."""
+    sums, uses = Counter[tuple[str, str]](), dict[tuple[str, str], float | None]()
+    for flow in flows:
+        way = island_of(cluster, flow.source), island_of(cluster, flow.target)
+        if way[0] != way[1]:
+            sums[way] += flow.nbytes
+            uses[way] = flow.use if uses.get(way) is None else max(uses[way] or 0.0, flow.use or 0.0)
+    return [Flow(source=a, target=b, nbytes=n, use=uses[a, b]) for (a, b), n in sums.most_common()]
+
+
+def draw_map(cluster: Cluster, peers: Sequence[str], flows: Sequence[Flow]) -> Element:
+    """Lines are as wide as there are bytes, and marked where a way was in use for more than half of the time."""
+    members: dict[str, list[str]] = {}
+    for peer in sorted({*peers, *(end for flow in flows for end in (flow.source, flow.target))}):
+        members.setdefault(island_of(cluster, peer), []).append(peer)
+    centres, radius = _centres(list(members))
+    places = {
+        peer: _around(centres[island], 0.72 * radius if len(there) > 1 else 0.0, n, len(there))
+        for island, there in members.items()
+        for n, peer in enumerate(there)
+    }
+    top = min(y for _, y in centres.values()) - radius - 4
+    bottom = max(y for _, y in centres.values()) + radius + 22  # names are below the islands
+    inside = [f for f in flows if island_of(cluster, f.source) == island_of(cluster, f.target)]
+    return tag(
+        "svg",
+        *(tag("circle", cx=x, cy=y, r=radius, class_="island") for x, y in centres.values()),
+        *_lines(inside, places, widest=3.0),
+        *_lines(between_islands(cluster, flows), centres, widest=9.0, bend=0.14, gap=radius),
+        *(
+            tag("circle", tag("title", peer), cx=x, cy=y, r=_dot(radius), class_="worker")
+            for peer, (x, y) in places.items()
+        ),
+        *(_name(island, len(members[island]), centre, radius) for island, centre in centres.items()),
+        viewBox=f"0 {top:.0f} {WIDTH} {bottom - top:.0f}",
+        role="img",
+        aria_label="Islands, workers and the traffic between them",
+        class_="map",
+    )
+
+
+def _centres(islands: Sequence[str]) -> tuple[dict[str, Point], float]:
+    """Where islands lie, on an ellipse, and how large they can be there."""
+    middle = WIDTH / 2, HEIGHT / 2
+    if len(islands) == 1:
+        return {islands[0]: middle}, 0.42 * HEIGHT
+    across, down = 0.36 * WIDTH, 0.29 * HEIGHT if len(islands) > 2 else 0.0
+    first = -math.pi / 2 if len(islands) > 2 else math.pi  # above, or to the left
+    angles = [first + 2 * math.pi * n / len(islands) for n in range(len(islands))]
+    centres = [(middle[0] + across * math.cos(a), middle[1] + down * math.sin(a)) for a in angles]
+    nearest = min(math.dist(centres[n - 1], centres[n]) for n in range(len(centres)))
+    return dict(zip(islands, centres, strict=True)), min(0.38 * nearest, 0.17 * HEIGHT)
+
+
+def _around(centre: Point, radius: float, n: int, of: int) -> Point:
+    angle = 2 * math.pi * n / of
+    return centre[0] + radius * math.cos(angle), centre[1] + radius * math.sin(angle)
+
+
+def _dot(radius: float) -> float:
+    return max(1.5, min(5.0, radius / 12))
+
+
+def _lines(
+    flows: Sequence[Flow], places: Mapping[str, Point], *, widest: float, bend: float = 0.0, gap: float = 0.0
+) -> list[Element]:
+    """`bend` keeps the two directions of a way apart, `gap` keeps their ends away from the places."""
+    found = []
+    for flow in flows[:MOST_LINES]:
+        (x, y), (to_x, to_y) = here, there = places[flow.source], places[flow.target]
+        middle = (x + to_x) / 2 + bend * (to_y - y), (y + to_y) / 2 - bend * (to_x - x)
+        (x, y), (to_x, to_y) = _towards(middle, here, gap), _towards(middle, there, gap)
+        used = "" if flow.use is None else f", in use {show_share(flow.use)} of the time"
+        title = tag("title", f"{flow.source} > {flow.target}: {size(flow.nbytes)}{used}")
+        busy = " busy" if (flow.use or 0.0) > 0.5 else ""
+        width = max(0.6, widest * math.sqrt(flow.nbytes / max(1, flows[0].nbytes)))
+        way = f"M{x:.1f} {y:.1f}Q{middle[0]:.1f} {middle[1]:.1f} {to_x:.1f} {to_y:.1f}"
+        found.append(tag("path", title, d=way, stroke_width=width, class_=f"flow{busy}"))
+    return found
+
+
+def _towards(target: Point, place: Point, distance: float) -> Point:
+    share = distance / (math.dist(place, target) or 1.0)
+    return place[0] + share * (target[0] - place[0]), place[1] + share * (target[1] - place[1])
+
+
+def _name(island: str, workers: int, centre: Point, radius: float) -> Element:
+    """Below the island."""
+    told = island if workers == 1 else f"{island} ({workers})"
+    return tag("text", told, x=centre[0], y=centre[1] + radius + 15, class_="name")

@@ -1,0 +1,1 @@
+"""What planners, algorithms and workers share: the plan, the `World` interface, operator graphs and training state."""

@@ -1,0 +1,367 @@
+"""What a model costs: floating-point operations per sample, memory, and the order in which gradients become ready.
+
+Found by one probing forward and backward pass, with torch's own formulas per operator. Seconds
+follow by dividing by the device's speed, which is the world's business.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from shoal.core.graph import fake_tensors
+from shoal.core.graph.counting import FlopCount
+from shoal.core.graph.loss import Loss, total_and_weight
+from shoal.core.graph.opgraph import Op, OpGraph, Value, group
+from shoal.core.graph.recomputing import recomputing
+from shoal.core.graph.shortening import Run, shortened
+from shoal.errors import UserError
+from shoal.utils.copies import unchanged
+
+WHOLE = "all"
+"""The name of the whole model as one operator."""
+MAPPED_BYTES = 32 * 2**20
+"""The C library maps a tensor of this size by itself, and returns it to the system when it is freed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Profile:
+    """FLOPs per sample, and the names of trainable parameters in the order their gradients become ready.
+
+    Parameters that the probing pass did not use come last, in the model's order. `pass_bytes` is the most that a pass
+    over a micro-batch holds beside parameters, gradients and buffers; `large_bytes` the most of what was counted
+    apart from that. `mapped_share` of `pass_bytes` is in tensors of at least `MAPPED_BYTES`.
+    """
+
+    forward_flops: float
+    backward_flops: float
+    ready_order: tuple[str, ...]
+    pass_bytes: float
+    large_bytes: float = 0.0
+    mapped_share: float = 0.0
+
+
+def profile(
+    model: nn.Module,
+    loss: Loss,
+    batch: tuple[Tensor, ...],
+    *,
+    micro: int | None = None,
+    precision: AbstractContextManager[object] | None = None,
+    most_flops: float = math.inf,
+    largest: int = 0,
+    saved_below: bool = False,
+    recompute: bool = False,
+    shorten: bool = False,
+    large_apart: bool = False,
+) -> Profile:
+    """Run one forward and backward of `model` on `batch` (first dimension: samples) and leave it as it was.
+
+    Args:
+        micro: samples of the micro-batch that `pass_bytes` is of; None: as many as `batch` has.
+        precision: entered for the forward pass.
+        largest: the largest id in the data, for which the model's table must have a row.
+        recompute: repeated parts forget what they make, and make it again.
+        saved_below: as if what autograd saves were somewhere else until the backward pass asks for it.
+        shorten: a model without memory runs only a few of its equal blocks, which stand for the others.
+        large_apart: count temporaries in the shape of a large parameter apart, as an allocator keeps them apart.
+        most_flops: of that pass; more raise `TooLarge`, unless the model has no memory and computes nothing.
+
+    Raises:
+        UserError: the loss has no gradient, a table is too small, or nothing is trainable.
+    """
+    state, precision = torch.get_rng_state(), precision or nullcontext()
+    how = (largest, saved_below, recompute, MAPPED_BYTES if large_apart else math.inf)
+    try:
+        if not fake_tensors.is_weightless(model):
+            with unchanged(model):
+                return _pass(model, loss, batch, micro, precision, most_flops, *how)
+        with fake_tensors.mode_of(model):  # it has nothing that a pass could change
+            batch = fake_tensors.like(batch, model)
+            run = partial(_pass, model, loss, batch, micro, precision, math.inf, *how)
+            if shorten:
+                with suppress(UserError), shortened(model, _Stretch.KEPT) as runs:  # it may need all of its blocks
+                    if len(runs) == 1:
+                        return run(runs[0])
+            return run()
+    finally:
+        torch.set_rng_state(state)
+
+
+def _pass(
+    model: nn.Module,
+    loss: Loss,
+    batch: tuple[Tensor, ...],
+    micro: int | None,
+    precision: AbstractContextManager[object],
+    most_flops: float,
+    largest: int,
+    saved_below: bool,
+    recompute: bool,
+    large: float,
+    short: Run | None = None,
+) -> Profile:
+    trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
+    if not trainable:
+        raise UserError("the model has no trainable parameter", key="model.factory", mend="leave requires_grad on")
+    order: list[str] = []
+    hooks = [p.register_post_accumulate_grad_hook(_note(order, name)) for name, p in trainable]
+    for _, p in trainable:
+        p.grad = torch.zeros_like(p)  # it is there in training
+    samples = max(1, batch[0].shape[0])
+    lasting = [*model.parameters(), *model.buffers(), *batch, *(p.grad for _, p in trainable if p.grad is not None)]
+    live = LiveBytes(lasting, model.parameters(), samples=samples, aim=micro or samples, large=large)
+    try:
+        with _tables_of_at_least(largest, model, batch), FlopCount(most_flops) as counter, live:
+            stretch = None if short is None else _Stretch(model, short, counter, live)
+            hooks += stretch.hooks if stretch else []
+            again, below = recomputing(model) if recompute else nullcontext(), live.without_saved()
+            with precision, again, below if saved_below else nullcontext():
+                total, _ = total_and_weight(loss, model, batch)
+            forward = counter.flops
+            total.backward()
+            both = counter.flops
+    except UserError:
+        raise
+    except Exception as error:
+        said = str(error).partition("\n")[0]
+        mend = "make model, loss and data fit each other; with `shoal --debug` it says where this happens"
+        raise UserError(
+            f"a pass on the job's data fails: {type(error).__name__}: {said}", key="model", mend=mend
+        ) from error
+    finally:
+        for hook in hooks:
+            hook.remove()
+    least = 2.0 * sum(p.numel() for _, p in trainable)  # models of elementwise operations count as zero
+    seen = set(order)
+    found = Profile(
+        forward_flops=max(forward / samples, least),
+        backward_flops=max((both - forward) / samples, 2 * least),
+        ready_order=(*order, *(name for name, _ in trainable if name not in seen)),
+        pass_bytes=live.most,
+        large_bytes=live.most_large,
+        mapped_share=live.most_mapped / (live.most or 1.0),
+    )
+    return found if stretch is None else stretch.whole(found, samples)
+
+
+class _Stretch:
+    """Extends a pass of a shortened model to the whole one, as if the removed blocks ran before the last kept one.
+
+    What each of them adds is measured on the block before that, from its call to the next call and back.
+    """
+
+    KEPT = 3
+
+    def __init__(self, model: nn.Module, run: Run, counter: FlopCount, live: LiveBytes) -> None:
+        self._run, self._counter, self._live = run, counter, live
+        self._marks: list[tuple[float, ...]] = []  # FLOPs, bytes held, the most since the mark before, large bytes
+        blocks = map(model.get_submodule, run.kept[-2:])
+        self.hooks = [block.register_forward_pre_hook(self._called, with_kwargs=True) for block in blocks]
+
+    def _called(self, block: nn.Module, args: Any, kwargs: Any) -> None:
+        self._mark()
+        trained = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.requires_grad]
+        for x in trained[:1]:
+            x.register_hook(self._mark)
+
+    def _mark(self, *_: object) -> None:
+        self._marks.append((self._counter.flops, self._live.held, self._live.recent, self._live.held_large))
+        self._live.recent = self._live.held
+
+    def whole(self, seen: Profile, samples: int) -> Profile:
+        """Raises:
+        UserError: the blocks were not each run once, forward and back.
+        """
+        if len(self._marks) != 4:
+            raise UserError("its blocks do not stand for each other", key="model")
+        (flops, held, _, large), (later_flops, later_held, _, later_large) = self._marks[:2]
+        (back, _, inside, _), (later_back, *_) = self._marks[2:]
+        count, last = len(self._run.removed), f"{self._run.kept[-1]}."
+        own = [name.removeprefix(last) for name in seen.ready_order if name.startswith(last)]
+        at = next((k for k, name in enumerate(seen.ready_order) if name.startswith(last)), 0)
+        more = [f"{path}.{name}" for path in reversed(self._run.removed) for name in own]
+        return replace(
+            seen,
+            forward_flops=seen.forward_flops + count * (later_flops - flops) / samples,
+            backward_flops=seen.backward_flops + count * (later_back - back) / samples,
+            ready_order=(*seen.ready_order[:at], *more, *seen.ready_order[at:]),
+            pass_bytes=max(seen.pass_bytes, inside + count * (later_held - held)),
+            large_bytes=seen.large_bytes + count * (later_large - large),
+        )
+
+
+def as_graph(model: nn.Module, seen: Profile, *, share: float = 1.0, elsewhere: int = 0) -> OpGraph:
+    """The model and its loss as one operator, for planners that cut nothing.
+
+    Args:
+        share: of the device's FLOP/s that the model was measured to attain.
+        elsewhere: trainable parameters that the device need not hold.
+    """
+    parameters = list(model.parameters())
+    spared = elsewhere * parameters[0].element_size()
+    op = Op(
+        name=WHOLE,
+        kind="loss",
+        value=Value(per_sample=0.0, fixed=1.0),
+        parameters=seen.ready_order,
+        forward_flops=seen.forward_flops / share,
+        backward_flops=seen.backward_flops / share,
+        parameter_numel=sum(p.numel() for p in parameters) - elsewhere,
+        parameter_bytes=sum(p.nbytes for p in parameters) - spared,
+        trainable_numel=sum(p.numel() for p in parameters if p.requires_grad) - elsewhere,
+        buffer_bytes=sum(map(_nbytes, model.buffers())),
+        saved_fixed_bytes=seen.pass_bytes,
+        largest_bytes=round(seen.large_bytes),
+    )
+    return OpGraph(ops=(op,), loss=op.name, weight=op.name, layers=(group([op], op.name),))
+
+
+def check_tables(rows: Mapping[str, int], largest: int) -> None:
+    """Raises:
+    UserError: a table of the model, by its rows, has none for the `largest` id of the data.
+    """
+    for name, count in rows.items():
+        if count <= largest:
+            problem = f"the data has token ids up to {largest}, and the model's {name} has {count} rows"
+            mend = "make it larger; a factory's parameter called vocab is filled in where the job does not set it"
+            raise UserError(problem, key="model.args", mend=mend)
+
+
+@contextmanager
+def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...]) -> Iterator[None]:
+    """Meanwhile a table that is asked for ids of the batch must have a row for `largest`, too, which may come later.
+
+    Raises:
+        UserError: it has none.
+    """
+    ids = {t.untyped_storage()._cdata for t in batch[:1] if t.layout == torch.strided}  # not the positions
+
+    def check(name: str, table: nn.Embedding, asked: tuple[Any, ...]) -> None:
+        if any(
+            isinstance(x, Tensor) and x.layout == torch.strided and x.untyped_storage()._cdata in ids for x in asked
+        ):
+            check_tables({name: table.num_embeddings}, largest)
+
+    hooks = [
+        module.register_forward_pre_hook(partial(check, name))
+        for name, module in model.named_modules()
+        if isinstance(module, nn.Embedding) and module.num_embeddings <= largest
+    ]
+    try:
+        yield
+    finally:
+        for hook in hooks:
+            hook.remove()
+
+
+def _nbytes(x: Tensor) -> int:
+    """Of a sparse tensor those of its values, and of two places for each."""
+    return x._nnz() * (x.element_size() + 16) if "sparse" in str(x.layout) else x.nbytes
+
+
+def _note(order: list[str], name: str) -> Callable[[Tensor], None]:
+    return lambda _: order.append(name)
+
+
+class LiveBytes(TorchDispatchMode):
+    """The bytes of what is made while it is entered and not yet freed.
+
+    Memory in the shape of a parameter does not depend on the number of samples: a gradient before it is added, a
+    parameter in another precision. All else is taken to be in proportion to it.
+
+    Args:
+        lasting: tensors that are there anyway.
+        parameters: their shapes are those of what does not grow.
+        samples: of the pass that is watched.
+        aim: samples for which `most` is wanted.
+        large: memory in the shape of a parameter, of so many bytes or more, counts in `most_large` instead.
+    """
+
+    def __init__(
+        self,
+        lasting: Iterable[Tensor],
+        parameters: Iterable[Tensor],
+        *,
+        samples: int,
+        aim: int,
+        large: float = math.inf,
+    ) -> None:
+        super().__init__()
+        self._lasting = [
+            t.untyped_storage() for t in lasting if t.layout == torch.strided
+        ]  # kept, so that no memory is taken for another
+        self._known = {memory._cdata for memory in self._lasting}
+        self._stay, self._counts = frozenset(self._known), True
+        self._shapes = {shape for p in parameters for shape in (p.shape, p.shape[::-1])}
+        self._factor = aim / samples
+        self._large = large
+        self.held = self.most = self.held_large = self.most_large = 0.0
+        self._mapped = self.most_mapped = 0.0
+        """Of `most`, the bytes in tensors of at least `MAPPED_BYTES`."""
+        self.recent = 0.0
+        """As `most`, but the caller may reset it."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        out = func(*args, **(kwargs or {}))
+        for made in tree_leaves(out):
+            if isinstance(made, Tensor) and made.layout == torch.strided:
+                self._take(made)
+        return out
+
+    @contextmanager
+    def without_saved(self) -> Iterator[None]:
+        """What autograd saves meanwhile does not count until the backward pass asks for it."""
+
+        def save(tensor: Tensor) -> Tensor:
+            if tensor.layout != torch.strided or tensor.untyped_storage()._cdata in self._stay:
+                return tensor
+            before, self._counts = self._counts, False
+            try:
+                return tensor.detach().clone()
+            finally:
+                self._counts = before
+
+        def get(saved: Tensor) -> Tensor:
+            stays = saved.layout != torch.strided or saved.untyped_storage()._cdata in self._stay
+            return saved if stays else saved.clone()
+
+        with torch.autograd.graph.saved_tensors_hooks(save, get):
+            yield
+
+    def _take(self, made: Tensor) -> None:
+        if not self._counts:
+            return
+        memory = made.untyped_storage()
+        key = memory._cdata
+        if key in self._known:
+            return
+        fixed = made.shape in self._shapes and made.ndim > 1
+        nbytes = memory.nbytes() * (1.0 if fixed else self._factor)
+        nbytes, large = (0.0, nbytes) if fixed and nbytes >= self._large else (nbytes, 0.0)
+        self._known.add(key)
+        self.held, self.held_large = self.held + nbytes, self.held_large + large
+        self.most_large = max(self.most_large, self.held_large)
+        self._mapped += nbytes * (nbytes >= MAPPED_BYTES)
+        self.most_mapped = self._mapped if self.held > self.most else self.most_mapped
+        self.most, self.recent = max(self.most, self.held), max(self.recent, self.held)
+        weakref.finalize(memory, self._gone, key, nbytes, large)
+
+    def _gone(self, key: int, nbytes: float, large: float) -> None:
+        self._known.discard(key)
+        self.held, self.held_large = self.held - nbytes, self.held_large - large
+        self._mapped -= nbytes * (nbytes >= MAPPED_BYTES)

@@ -1,0 +1,106 @@
+"""What was learned of one operator, as plain numbers: whoever plans needs no library for it, and all get the same."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import cached_property
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from shoal.cluster import roofline_s
+from shoal.core.durations.sizes import Sizes
+
+SLACK = 1.1
+"""By so much a size may be beyond all that were measured."""
+ROOT = math.sqrt(3.0)
+
+
+class _Table(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+
+class Side(_Table):
+    """One pass of an operator.
+
+    Args:
+        seconds: measured, at each of the curve's sizes.
+        level, weights, lengths: a Gaussian process of the logarithm of measured over expected seconds: its mean, and
+            how much each of the sizes counts at what distance.
+        error, error_95: by which it is off at sizes that it has not seen, as a share: the median, and the 95th
+            percentile.
+    """
+
+    seconds: tuple[float, ...]
+    level: float
+    weights: tuple[float, ...]
+    lengths: tuple[float, ...]
+    error: float = Field(ge=0)
+    error_95: float = Field(ge=0)
+
+    def factor(self, at: Sizes, known: Sequence[Sequence[float]]) -> float:
+        """Measured over expected seconds at these sizes."""
+        logs, total = at.logs, self.level
+        for weight, point in zip(self.weights, known, strict=True):
+            far = ROOT * math.dist(
+                [a / each for a, each in zip(logs, self.lengths, strict=True)],
+                [a / each for a, each in zip(point, self.lengths, strict=True)],
+            )
+            total += weight * (1.0 + far) * math.exp(-far)
+        return math.exp(total)
+
+
+class Curve(_Table):
+    """An operator on one kind of device, in one dtype.
+
+    Args:
+        flops_per_s, bytes_per_s: the device's speed in large matrix products and large copies.
+        start_s: what the shortest call took.
+        sizes: logarithms of those that were measured.
+        backward: None where nothing comes back.
+    """
+
+    operator: str
+    kind: str
+    dtype: str
+    flops_per_s: float = Field(gt=0)
+    bytes_per_s: float = Field(gt=0)
+    start_s: float = Field(gt=0)
+    sizes: tuple[tuple[float, float, float], ...] = Field(min_length=1)
+    forward: Side
+    backward: Side | None = None
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        return self.operator, self.kind, self.dtype
+
+    @cached_property
+    def _measured(self) -> list[tuple[float, float]]:
+        """The least and the most of each of `Sizes.amounts`."""
+        known = [Sizes(*map(math.exp, each)).amounts for each in self.sizes]
+        return [(min(column) / SLACK, max(column) * SLACK) for column in zip(*known, strict=True)]
+
+    def covers(self, at: Sizes) -> bool:
+        """Is this within what was measured?"""
+        return all(low <= amount <= high for amount, (low, high) in zip(at.amounts, self._measured, strict=True))
+
+    @cached_property
+    def least(self) -> tuple[float, float]:
+        """What the shortest calls took."""
+        return min(self.forward.seconds), 0.0 if self.backward is None else min(self.backward.seconds)
+
+    def seconds(self, at: Sizes) -> tuple[float, float] | None:
+        """(forward, backward) on the device that was measured; None outside of what was."""
+        if not self.covers(at):
+            return None
+        expected = self.start_s + expected_s(self.operator, at, self.flops_per_s, self.bytes_per_s)
+        forward = expected * self.forward.factor(at, self.sizes)
+        return forward, 0.0 if self.backward is None else expected * self.backward.factor(at, self.sizes)
+
+
+def expected_s(operator: str, at: Sizes, flops_per_s: float, bytes_per_s: float) -> float:
+    """What the device's speeds promise, roughly: what is learned is how far that is off."""
+    elements, products = at.rows * at.width, at.rows * at.width * at.depth
+    if operator == "embedding":  # its gradient is as large as the table
+        elements, products = elements + at.width * at.depth, 0.0
+    return roofline_s(2.0 * products, 8.0 * elements, flops_per_s, bytes_per_s)

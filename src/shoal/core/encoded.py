@@ -1,0 +1,14 @@
+"""Tensors on their way in a codec."""
+
+from __future__ import annotations
+
+from torch import Generator, Tensor
+
+from shoal.compress import Codec
+from shoal.core.world import Payload
+
+
+def encode(codec: Codec, x: Tensor, generator: Generator | None = None) -> Payload:
+    """What `codec` makes of `x`, ready to be sent; call it inside a computation."""
+    packet = codec.encode(x, generator)
+    return Payload(packet.parts, packet.nbytes, codec.name)

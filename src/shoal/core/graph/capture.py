@@ -1,0 +1,292 @@
+"""From any exportable ``nn.Module`` and its loss to an operator graph, and from the graph to programs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, fx, nn
+
+from shoal.core.graph import chain, layers, measure, trace
+from shoal.core.graph.export import Loss, export
+from shoal.core.graph.opaque import Opaque
+from shoal.core.graph.opgraph import End, Kind, LinearMap, Op, OpGraph, Value
+from shoal.core.graph.parts import in_parts
+from shoal.core.graph.program import Compiler, Program
+from shoal.core.graph.regions import Regions
+from shoal.core.graph.splitting import split
+from shoal.core.graph.trace import Trace
+from shoal.errors import UserError
+
+
+@dataclass(frozen=True, kw_only=True)
+class Captured:
+    """A model's training pass: what there is to compute (`graph`), and the means to compute parts of it."""
+
+    graph: OpGraph
+    _trace: Trace = field(repr=False)
+    _programs: dict[tuple[tuple[str, ...], tuple[str, ...], torch.device], Program] = field(
+        repr=False, default_factory=dict
+    )
+    _split: dict[tuple[tuple[str, tuple[int, ...]], ...], Captured] = field(repr=False, default_factory=dict)
+
+    def program(self, ops: Sequence[str], outputs: Sequence[str], *, device: torch.device) -> Program:
+        """A program that computes `ops` and hands out `outputs`; the same one for equal arguments."""
+        key = (tuple(ops), tuple(outputs), device)
+        if key not in self._programs:
+            self._programs[key] = Compiler(self._trace, self.graph, ops, outputs, device).program()
+        return self._programs[key]
+
+    def behind(self, outputs: Iterable[str], ops: Sequence[str]) -> list[str]:
+        """Those of `ops` that `outputs` need."""
+        trace, needed = self._trace, set(outputs)
+        for name in reversed(list(trace.nodes)):
+            if name in needed:
+                needed.update(node.name for node in trace.nodes[name].all_input_nodes)
+                needed.update(trace.after.get(name, ()))
+        return [op for op in ops if op in needed or op not in trace.ops]
+
+    def split(self, splits: Mapping[str, tuple[int, ...]]) -> Captured:
+        """The same pass with regions in parts; `graph` is what `shoal.core.graph.split` makes of this one's.
+
+        Raises:
+            UserError: there is no such region, or its parts are not all of it.
+        """
+        key = tuple(sorted((name, tuple(sizes)) for name, sizes in splits.items()))
+        if not key:
+            return self
+        if key not in self._split:
+            graph = split(self.graph, splits)
+            assert isinstance(self.graph.regions, Regions)
+            traced = in_parts(self._trace, self.graph, self.graph.regions.found, graph)
+            self._split[key] = Captured(graph=graph, _trace=traced)
+        return self._split[key]
+
+    def shape(self, op: str, samples: int) -> tuple[int, ...]:
+        """The shape of an operator's value."""
+        node = self._trace.nodes.get(op)
+        if node is None:  # a variable
+            lifted = next(n for n, p in self._trace.parameters.items() if p == op)
+            node = self._trace.nodes[lifted]
+        return tuple(trace.evaluate(size, samples) for size in node.meta["val"].shape)
+
+    def check_batch(self, batch: Sequence[Tensor]) -> None:
+        """Raises:
+        UserError: its samples have another shape than those that were captured.
+        """
+        for name, place in self._trace.batch.items():
+            captured, found = tuple(map(int, self._trace.nodes[name].meta["val"].shape[1:])), batch[place].shape[1:]
+            if captured != found:
+                problem = f"samples of shape {tuple(found)} came, and the operator graph is for {captured}"
+                hint = 'pad all samples to one length, or write plan.execution = "modules"'
+                raise UserError(problem, key="data", mend=hint)
+
+    def tables(self) -> dict[str, int]:
+        """What is looked up by the token ids, the first tensor of the batch, → how many rows it has."""
+        found = {}
+        for node in self._trace.nodes.values():
+            if str(node.target) == "aten.embedding.default":
+                table, ids = (argument.name for argument in node.args[:2] if isinstance(argument, fx.Node))
+                if self._trace.batch.get(ids) == 0 and table in self._trace.parameters:
+                    name = self._trace.parameters[table].removesuffix(".weight")
+                    found[name] = int(self._trace.nodes[table].meta["val"].shape[0])
+        return found
+
+    def linear_maps(self) -> tuple[LinearMap, ...]:
+        """Those that the loss learns by, and whose rows are so many for each sample."""
+        found, learning = [], {self.graph.loss}
+        for op in reversed(self.graph.ops):
+            if op.name not in learning or not op.value.gradient:
+                continue
+            learning.update(op.inputs)
+            if op.target != "aten.linear.default" or op.value.fixed or op.trainable_numel != op.parameter_numel:
+                continue
+            x, weight = self._trace.nodes[op.name].args[:2]
+            assert isinstance(x, fx.Node) and isinstance(weight, fx.Node)
+            name, held = self._trace.parameters.get(weight.name, ""), weight.meta["val"]
+            rows = [math.prod(self.shape(op.name, samples)[:-1]) for samples in (1, 2)]
+            if name in op.parameters and len(weight.users) == 1 and held.ndim == 2 and rows[1] == 2 * rows[0]:
+                sizes = {"outputs": int(held.shape[0]), "inputs": int(held.shape[1]), "item_bytes": held.element_size()}
+                layer = self.graph.layer_of[op.name]
+                found.append(LinearMap(op=op.name, layer=layer, weight=name, reads=x.name, rows=rows[0], **sizes))
+        return tuple(found[::-1])
+
+    def parameters(self, ops: Iterable[str]) -> set[str]:
+        """The names of the parameters that belong to these operators; a variable's is its own."""
+        return {name for op in ops for name in self.graph.by_name[op].parameters}
+
+    def buffers(self, ops: Iterable[str]) -> set[str]:
+        """The names of the buffers that these operators need."""
+        return {name for op in ops for name in self.graph.by_name[op].buffers}
+
+    @cached_property
+    def random(self) -> frozenset[str]:
+        """Operators that draw random numbers."""
+        return frozenset(name for name in self._trace.ops if trace.is_random(self._trace.nodes[name]))
+
+
+def capture(
+    model: nn.Module,
+    loss: Loss,
+    batch: tuple[Tensor, ...],
+    *,
+    autocast: bool = False,
+    in_a_row: Sequence[str] | None = None,
+) -> Captured:
+    """Capture one training pass of `model`, valid for micro-batches of any size. `model` is untouched.
+
+    Args:
+        loss: gives (summed loss, number of targets), see `shoal.models`.
+        batch: at least two samples.
+        autocast: its values are in bfloat16 where autocast makes them so.
+        in_a_row: modules that the model applies one after the other, each of which becomes one operator; None looks
+            into them, with ``torch.export``. See `shoal.core.graph.chain`.
+
+    Raises:
+        UserError: it cannot be captured; names the place and the way out.
+    """
+    if in_a_row is not None and hasattr(loss, "apart"):
+        problem = "parts that learn by losses of their own are found in the captured graph alone"
+        raise UserError(problem, key="plan.layers", value=list(in_a_row), mend="leave it out, or model.local")
+    if in_a_row is None:
+        traced = trace.sort_nodes(export(model, loss, batch), model)
+        costs, modules = measure.measure(traced, model, autocast=autocast), layers.module_layers(model)
+    else:
+        modules = chain.expand(model, in_a_row)
+        traced, costs = chain.compose(model, loss, batch, modules, autocast=autocast)
+    maker = _GraphMaker(traced, costs, model)
+    ops = maker.ops()
+    outside = {name for name in traced.ops if not trace.in_model(traced.nodes[name])}
+    together = maker.together()
+    found = layers.split_layers(ops, modules, together, outside=outside)
+    ends = tuple(End(*end) for end in traced.ends)
+    graph = OpGraph(ops=ops, loss=traced.loss, weight=traced.weight, layers=found, ends=ends)
+    return Captured(graph=replace(graph, regions=Regions(traced, graph, model, together)), _trace=traced)
+
+
+class _GraphMaker:
+    def __init__(self, traced: Trace, costs: dict[str, measure.Cost], model: nn.Module) -> None:
+        self._trace, self._costs = traced, costs
+        self._parameters = dict(model.named_parameters())
+        self._buffers = dict(model.named_buffers())
+        self._users = self._parameter_users()
+
+    def _parameter_users(self) -> dict[str, list[str]]:
+        """Parameter → the operators that use it, directly or prepared."""
+        users: dict[str, list[str]] = {}
+        for name in self._trace.nodes:
+            if name in self._trace.ops:
+                for parameter in dict.fromkeys(self._lifted(name, self._trace.parameters)):
+                    users.setdefault(parameter, []).append(name)
+        return users
+
+    def _lifted(self, name: str, kind: dict[str, str] | object) -> list[str]:
+        needs = self._trace.prepared_for[name]
+        return [kind[n] for n in self._trace.nodes if n in needs and n in kind]  # type: ignore[index, operator]
+
+    def ops(self) -> tuple[Op, ...]:
+        t = self._trace
+        used = {k for name in t.ops for n in t.prepared_for[name] if (k := t.batch.get(n)) is not None}
+        out = [_placeholder(name, t) for name, k in t.batch.items() if k in used]
+        out += [self._variable(name) for name, users in self._users.items() if len(users) > 1]
+        return (*out, *(self._op(name) for name in t.nodes if name in t.ops))
+
+    def _variable(self, name: str) -> Op:
+        p = self._parameters[name]
+        value = Value(
+            per_sample=0.0,
+            fixed=float(p.numel()),
+            dtype=str(p.dtype).removeprefix("torch."),
+            gradient=p.requires_grad,
+            per_step=True,
+        )
+        return Op(
+            name=name,
+            kind="variable",
+            module=name.rpartition(".")[0],
+            value=value,
+            parameters=(name,),
+            **held_by([p]),
+        )
+
+    def _op(self, name: str) -> Op:
+        t, node = self._trace, self._trace.nodes[name]
+        cost = self._costs.get(name, measure.Cost())
+        lifted = dict.fromkeys(self._lifted(name, t.parameters))
+        own = tuple(p for p in lifted if len(self._users[p]) == 1)
+        variables = [p for p in lifted if len(self._users[p]) > 1]
+        batch = dict.fromkeys(n for n in t.nodes if n in t.prepared_for[name] and n in t.batch)
+        buffers = tuple(dict.fromkeys(self._lifted(name, t.buffers)))
+        losses = {t.loss, *(loss for loss, *_ in t.ends)}
+        needing = sum(self._costs[other].gradient for other in t.direct_ops(name) if other in self._costs)
+        weights = any(self._parameters[p].requires_grad and self._parameters[p].ndim > 1 for p in lifted)
+        kind: Kind = "loss" if name in losses else "parametric" if own else "non-parametric"
+        return Op(
+            name=name,
+            kind=kind,
+            target=str(node.target),
+            module=trace.module_of(node),
+            inputs=tuple(dict.fromkeys((*batch, *variables, *t.direct_ops(name)))),
+            value=Value(
+                per_sample=cost.elements[0],
+                fixed=cost.elements[1],
+                dtype=cost.dtype or "float32",
+                gradient=cost.gradient,
+            ),
+            parameters=own,
+            buffers=buffers,
+            forward_flops=cost.flops,
+            backward_flops=cost.flops * measure.backward_share(node, gradients=needing + weights),
+            weight_flops=0.0 if isinstance(node.target, Opaque) else cost.flops * weights,  # made with the others
+            touched_bytes=cost.touched_bytes,
+            **held_by([self._parameters[p] for p in own]),
+            buffer_bytes=sum(self._buffers[b].nbytes for b in buffers),
+            saved_bytes=cost.saved_bytes,
+            saved_fixed_bytes=cost.saved_fixed_bytes,
+            saved_at=cost.saved_at,
+            passing_bytes=cost.passing_bytes,
+            deferred_bytes=cost.deferred_bytes,
+        )
+
+    def together(self) -> list[tuple[str, str]]:
+        """Pairs that one device must compute: what is unpacked, and what is written in place or after it. Between what
+        a part of the model makes and what it hands on are its head and its loss."""
+        t = self._trace
+        pairs: list[tuple[str, str]] = [(t.loss, t.weight)]  # whoever has the loss counts its targets
+        pairs += [(t.direct_ops(value)[0], value) for _, _, value in t.ends]
+        writers: dict[str, str] = {}
+        for name in t.nodes:
+            if name not in t.ops:
+                continue
+            node = t.nodes[name]
+            direct = t.direct_ops(name)
+            if trace.base_name(node) == "getitem":
+                pairs.append((direct[0], name))
+            pairs += [(other, name) for other in t.after.get(name, ()) if other in t.ops]
+            pairs += [(w.name, name) for w in trace.written_by(node) if w.name in t.ops]
+            for buffer in self._lifted(name, {n: b for n, b in t.buffers.items() if n in t.written}):
+                if buffer in writers:
+                    pairs.append((writers[buffer], name))
+                writers[buffer] = name
+        return pairs
+
+
+def held_by(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
+    """What an operator says of the parameters that are its own."""
+    trained = [p for p in parameters if p.requires_grad]
+    return {
+        "parameter_numel": sum(p.numel() for p in parameters),
+        "parameter_bytes": sum(p.nbytes for p in parameters),
+        "trainable_numel": sum(p.numel() for p in trained),
+        "largest_bytes": max((p.nbytes for p in trained), default=0),
+    }
+
+
+def _placeholder(name: str, t: Trace) -> Op:
+    found = t.nodes[name].meta["val"]
+    numel, dtype = math.prod(map(int, found.shape[1:])), str(found.dtype).removeprefix("torch.")
+    return Op(name=name, kind="placeholder", value=Value(per_sample=float(numel), dtype=dtype, gradient=False))

@@ -1,0 +1,95 @@
+"""Which graph of a model planners get: its operators, or its modules."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Literal
+
+from torch import Tensor, nn
+
+from shoal.core.graph import boundaries, fake_tensors
+from shoal.core.graph.capture import Captured, capture
+from shoal.core.graph.deep import traced_quickly
+from shoal.core.graph.fidelity import Deviation, deviation
+from shoal.core.graph.loss import Loss
+from shoal.core.graph.modules import ModuleGraph, module_graph
+from shoal.errors import Notice, UserError
+
+Graph = Captured | ModuleGraph
+Preference = Literal["modules", "any", "operators", "only modules", "only operators"]
+"""``"any"`` is the operator graph, which is finer, without a notice where the module graph must stand in for it."""
+
+_WHOLE = 'train it whole: plan.name = "data-parallel"'
+
+
+def graph_of(
+    model: nn.Module,
+    loss: Loss,
+    batch: tuple[Tensor, ...],
+    *,
+    prefer: Preference,
+    autocast: bool = False,
+    in_a_row: Sequence[str] | None = None,
+    most_flops: float = math.inf,
+) -> Graph:
+    """The preferred graph, unless it would not train what the model trains. Unless only operators are wanted, it has
+    the cuts at which stages can run the model's own modules.
+
+    Args:
+        batch: two samples or more, with their values.
+        in_a_row: as for `capture`.
+        most_flops: as for `boundaries.trace`.
+
+    Raises:
+        UserError: no graph is true to the model; names the cause.
+    """
+    like = fake_tensors.like(batch, model)
+    if in_a_row is not None or hasattr(loss, "apart"):
+        return capture(model, loss, like, autocast=autocast, in_a_row=in_a_row)
+    traced = None
+    if prefer != "only operators":
+        trace = partial(boundaries.trace, model, loss, batch, autocast=autocast, most_flops=most_flops)
+        traced = traced_quickly(model, trace)
+    modules = None if traced is None else module_graph(traced, model)
+    if modules is not None and len(modules.graph.layers) < 2:
+        modules = None
+    if modules is not None and prefer in ("modules", "only modules"):
+        return modules
+    if prefer == "only modules":
+        problem = "between any two of the model's layers, more is passed on than the arguments of the next one"
+        raise UserError(problem, key="plan.execution", value="modules", mend=f"leave it out, or {_WHOLE}")
+    try:
+        _check_fidelity(model, loss, like, lenient=prefer == "only operators")
+        captured = capture(model, loss, like, autocast=autocast)
+    except Exception as error:
+        if modules is None:
+            raise
+        if prefer == "operators":
+            why = error.problem if isinstance(error, UserError) else f"it cannot be captured ({type(error).__name__})"
+            warnings.warn(f"the model is cut between its layers only: {why}", Notice, stacklevel=2)
+        return modules
+    return captured if traced is None else replace(captured, graph=replace(captured.graph, cuts=traced.cuts))
+
+
+def _check_fidelity(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], *, lenient: bool) -> None:
+    """Args:
+    lenient: the job asks for the operator graph, so a difference in evaluation alone is only pointed out.
+    """
+    found: Deviation | None = None
+    with suppress(RuntimeError):  # it branches on values that it does not have: the capture will say where
+        found = deviation(model, loss, batch)
+    if found is None:
+        return
+    problem = f"the model {found.cause}, which an operator graph would not reproduce"
+    if lenient and not found.training:
+        warnings.warn(f"held-out losses are those of training mode: {problem}", Notice, stacklevel=2)
+    elif lenient:
+        raise UserError(problem, key="plan.execution", value="graph", mend='write "auto"')
+    else:
+        hint = f'name the modules that it applies in a row: plan.layers = ["embed", "blocks.*", "head"], or {_WHOLE}'
+        raise UserError(problem, key="model.factory", mend=hint)

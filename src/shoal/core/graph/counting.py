@@ -1,0 +1,66 @@
+"""Counts the floating-point operations of whatever runs, by torch's own formulas."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
+
+from shoal.core.graph.fake_tensors import TooLarge
+from shoal.utils.placeholders import multiplicity
+
+
+class FlopCount(TorchDispatchMode):
+    """Adds up torch's formulas for every operator that runs.
+
+    torch's own `FlopCounterMode` would do, but it leaves out attention on the CPU, and importing the compiler on its
+    behalf takes seconds that a person waits for.
+
+    Args:
+        most: of floating-point operations; more raise `TooLarge`.
+    """
+
+    def __init__(self, most: float = math.inf) -> None:
+        super().__init__()
+        self.flops, self._most = 0.0, most
+        self.touched_bytes = 0.0  # read and written by operators that are not mere views
+        self.most_bytes = 0.0  # by a single one of them
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        out = func(*args, **(kwargs or {}))
+        if func.namespace == "prim":  # fake tensors ask for their device all the time
+            return out
+        packet, times = func._overloadpacket, multiplicity.get()
+        formula = _ATTENTION.get(packet)
+        if formula is not None:
+            self.flops += times * formula(*args)
+        elif packet in flop_registry:
+            self.flops += times * flop_registry[packet](*args, **(kwargs or {}), out_val=out)
+        if self.flops > self._most:
+            raise TooLarge
+        if not func.is_view and func is not torch.ops.aten._unsafe_view.default:  # a view, too, whatever it says
+            tensors = [t for t in tree_leaves((args, kwargs, out)) if isinstance(t, Tensor)]
+            touched = float(sum(t.numel() * t.element_size() for t in tensors))
+            self.touched_bytes += times * touched
+            self.most_bytes = max(self.most_bytes, touched)
+        return out
+
+
+_ATTENTION: dict[Any, Callable[..., float]] = {
+    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu: lambda q, k, v, *_: float(
+        sdpa_flop_count(q.shape, k.shape, v.shape)
+    ),
+    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward: lambda g, q, k, v, *_: float(
+        sdpa_backward_flop_count(g.shape, q.shape, k.shape, v.shape)
+    ),
+}

@@ -1,0 +1,270 @@
+"""Runs one stage of a model with the model's own code, for batches of any shape.
+
+The stage calls the whole model. Layers of earlier stages compute nothing and return NaNs of the right shape, so the
+code between the layers still makes masks and positions. When the first layer of this stage is called, the activations
+that arrived are written into its arguments; when the first layer of the next stage is called, the pass ends with that
+call's arguments. Anything else that leaked across a cut would turn the loss into NaN rather than into a wrong number.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.utils._python_dispatch import _disable_current_modes
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
+
+from shoal.core.graph.spans import Span
+from shoal.errors import UserError
+from shoal.utils.copies import deep_copy
+from shoal.utils.tensors import is_stand_in, stand_in
+
+_KEPT_SHAPES = 1024
+_PLAIN = (bool, int, float, str, type(None))
+_MISSING = object()
+_OTHER_PATH = 'keep these layers in one stage, or write plan.name = "data-parallel"'
+
+
+class WrongShape(ValueError):
+    """The activation at `position` of those that arrived does not fit the batch."""
+
+    def __init__(self, position: int, got: Sequence[int], expected: Sequence[int]) -> None:
+        super().__init__(f"got {tuple(got)}, expected {tuple(expected)}")
+        self.position = position
+
+
+class _Stop(BaseException):
+    """Ends the pass at the next stage. No error, so that the model's own code does not catch it."""
+
+
+def keep_only(model: nn.Module, parameters: Collection[str], buffers: Collection[str], device: torch.device) -> None:
+    """Unregister all other parameters and persistent buffers of `model`. They stay as plain attributes, parameters
+    without their memory, since the code between the layers may look at them."""
+    named = (*model.named_parameters(), *model.named_buffers())
+    stay = {id(tensor) for name, tensor in named if name in parameters or name in buffers}
+    for module in model.modules():
+        for name, p in list(module._parameters.items()):
+            if p is not None and id(p) not in stay:
+                del module._parameters[name]
+                vars(module)[name] = stand_in(p, device)
+        for name, b in list(module._buffers.items()):
+            if b is not None and id(b) not in stay and name not in module._non_persistent_buffers_set:
+                del module._buffers[name]
+                vars(module)[name] = b.to(device)
+
+
+@contextmanager
+def borrowing(model: nn.Module, span: Span, values: Mapping[str, Tensor]) -> Iterator[None]:
+    """Meanwhile `model` computes with these values of the parameters that other stages train."""
+    with ExitStack() as stack:
+        for name, aliases in span.borrowed.items():
+            for alias in aliases:
+                path, _, leaf = alias.rpartition(".")
+                stack.enter_context(_attribute(model.get_submodule(path), leaf, values[name]))
+        yield
+
+
+@contextmanager
+def _attribute(module: nn.Module, name: str, value: Any) -> Iterator[None]:
+    """An instance attribute, which hides a parameter or a method of that name."""
+    attributes = vars(module)
+    before, attributes[name] = attributes.get(name, _MISSING), value
+    try:
+        yield
+    finally:
+        if before is _MISSING:
+            del attributes[name]
+        else:
+            attributes[name] = before
+
+
+class Runner:
+    """Runs `span` of a model, or of copies of it."""
+
+    def __init__(self, span: Span) -> None:
+        self._span, self._signatures = span, dict[str, int | None]()
+        self._kinds: dict[Hashable, int] = {}
+        self._outputs: dict[Hashable, Any] = {}
+
+    def __call__(
+        self,
+        model: nn.Module,
+        compute: Callable[[], Any],
+        taken: Sequence[Tensor],
+        seed: Callable[[str], None],
+    ) -> Any:
+        """The activations for the next stage; in the last stage what `compute` returns.
+
+        Args:
+            compute: calls the model, once.
+            taken: the activations of the stage before.
+            seed: called with a name before random numbers may be drawn.
+
+        Raises:
+            WrongShape: one of `taken` is not of this batch.
+            UserError: the model takes another path through its layers than when it was planned.
+        """
+        span, given, calls = self._span, list[Tensor](), Counter[str]()
+        begun, depth = not span.takes, 0
+
+        def hooks(path: str) -> tuple[Callable[..., None], Callable[..., None]]:
+            def enter(_: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+                nonlocal begun, depth
+                depth += 1
+                if depth > 1:
+                    return
+                if not begun and path not in span.before:
+                    begun = True
+                    skipping.close()
+                    _fill(_arguments(path, args, kwargs, span.takes), taken)
+                if path in span.after:
+                    given.extend(_arguments(path, args, kwargs, span.gives))
+                    raise _Stop
+                calls[path] += 1
+                if path in span.cuts:
+                    seed(f"{path} {calls[path]}")
+
+            def leave(*_: Any) -> None:
+                nonlocal depth
+                depth -= 1
+                if not depth and path in span.cuts:
+                    seed(f"{path} {calls[path]} done")
+
+            leave.shoal_passive = True  # type: ignore[attr-defined]
+            return enter, leave
+
+        with ExitStack() as stack, ExitStack() as skipping:
+            for path in (*span.before, *span.own, *span.after):
+                module, (enter, leave) = model.get_submodule(path), hooks(path)
+                if path in span.before and self._signature(path, module) is not None:
+                    skipping.enter_context(_attribute(module, "forward", self._stub(path, module)))
+                stack.enter_context(module.register_forward_pre_hook(enter, with_kwargs=True, prepend=True))
+                stack.enter_context(module.register_forward_hook(leave))
+            seed("")
+            try:
+                result = compute()
+            except _Stop:
+                return given
+        if not begun or span.after:
+            missed = span.after[0] if begun else span.own[0]
+            raise UserError(f"the model did not call {missed}, where a stage begins", key="plan.name", mend=_OTHER_PATH)
+        return result
+
+    def _signature(self, path: str, module: nn.Module) -> int | None:
+        """Equal for layers that give outputs of equal shapes; None for one without parameters, which is not skipped."""
+        if path not in self._signatures:
+            parts = [(type(m), m.extra_repr(), *_settings(m)) for m in module.modules()]
+            has_parameters = any(_weights(m) for m in module.modules())
+            self._signatures[path] = self._kinds.setdefault(tuple(parts), len(self._kinds)) if has_parameters else None
+        return self._signatures[path]
+
+    def _stub(self, path: str, module: nn.Module) -> Callable[..., Any]:
+        forward = vars(module).get("forward", _MISSING)
+
+        def stub(*args: Any, **kwargs: Any) -> Any:
+            leaves, layout = tree_flatten((args, kwargs))
+            told = tuple(map(_described, leaves))
+            key = (self._signatures[path], module.training, torch.is_autocast_enabled(_device(leaves).type), told)
+            if key not in self._outputs:
+                if len(self._outputs) >= _KEPT_SHAPES:
+                    self._outputs.clear()
+                self._outputs[key] = _output_like(module, forward, leaves, layout)
+            found, layout = self._outputs[key]
+            return tree_unflatten([leaf() if isinstance(leaf, _Blank) else leaf for leaf in found], layout)
+
+        return stub
+
+
+class _Blank:
+    """Makes tensors that are laid out like one that was seen, without values."""
+
+    def __init__(self, like: Tensor) -> None:
+        self._layout = tuple(like.shape), tuple(like.stride())
+        self._dtype, self._device = like.dtype, like.device
+
+    def __call__(self) -> Tensor:
+        shape, stride = self._layout
+        options: dict[str, Any] = {"dtype": self._dtype, "device": self._device}
+        made = torch.empty(shape, **options) if 0 in stride else torch.empty_strided(shape, stride, **options)
+        return made.fill_(torch.nan if made.is_floating_point() else 0)
+
+
+def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout: Any) -> tuple[list[Any], Any]:
+    """What `module` would return, flattened, with `_Blank` for tensors. A copy without weights finds it out: on fake
+    tensors, or by computing where it branches on values.
+
+    Args:
+        forward: the module's own instance attribute of that name, if it had one.
+    """
+    device = _device(leaves)
+
+    def run() -> tuple[list[Any], Any]:
+        args, kwargs = tree_unflatten(tree_map_only(Tensor, torch.zeros_like, list(leaves)), layout)
+        found, structure = tree_flatten(copy.forward(*args, **kwargs))
+        return [_Blank(leaf) if isinstance(leaf, Tensor) else leaf for leaf in found], structure
+
+    def copied() -> nn.Module:
+        with _attribute(module, "forward", None if forward is _MISSING else forward):
+            weights = [weight for part in module.modules() for weight in _weights(part).values()]
+            made = deep_copy(module, {id(w): nn.Parameter(stand_in(w, device), requires_grad=False) for w in weights})
+        for part, other in zip(module.modules(), made.modules(), strict=True):
+            other._parameters.update({name: vars(other).pop(name) for name in _weights(part) if name in vars(other)})
+        if forward is _MISSING:
+            del vars(made)["forward"]
+        return made
+
+    with _disable_current_modes(), torch.no_grad():
+        copy = copied()
+        with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
+            return run()
+        copy = copied()
+        return run()
+
+
+def _weights(module: nn.Module) -> Mapping[str, Tensor]:
+    """Its own parameters, those that `keep_only` has taken away included."""
+    gone = {name: value for name, value in vars(module).items() if is_stand_in(value)}
+    return {name: p for name, p in module._parameters.items() if p is not None} | gone
+
+
+def _settings(module: nn.Module) -> Iterator[Hashable]:
+    yield from (tuple(weight.shape) for weight in _weights(module).values())
+    for name, value in vars(module).items():
+        if isinstance(value, _PLAIN) and name not in ("training", "layer_idx"):
+            yield name, value
+
+
+def _described(leaf: Any) -> Hashable:
+    if isinstance(leaf, Tensor):
+        return tuple(leaf.shape), leaf.dtype
+    return leaf if isinstance(leaf, _PLAIN) else type(leaf)
+
+
+def _device(leaves: Sequence[Any]) -> torch.device:
+    return next((leaf.device for leaf in leaves if isinstance(leaf, Tensor)), torch.device("cpu"))
+
+
+def _arguments(path: str, args: tuple[Any, ...], kwargs: dict[str, Any], positions: Sequence[int]) -> list[Tensor]:
+    """The activations that cross a cut."""
+    leaves = tree_leaves((args, kwargs))
+    found = [leaves[k] for k in positions if k < len(leaves) and isinstance(leaves[k], Tensor)]
+    if len(found) != len(positions):
+        problem = f"the model calls {path} with other arguments than when the run was planned"
+        raise UserError(problem, key="plan.name", mend=_OTHER_PATH)
+    return found
+
+
+def _fill(arguments: Sequence[Tensor], taken: Sequence[Tensor]) -> None:
+    """In place, since the model's code may hold them under other names too: a residual, a skip connection."""
+    for position, (argument, value) in enumerate(zip(arguments, taken, strict=True)):
+        if argument.shape != value.shape:
+            raise WrongShape(position, value.shape, argument.shape)
+        base = argument if argument._base is None else argument._base
+        if base.grad_fn is not None:  # of parameters that this device holds for another stage
+            base.detach_()
+        argument.copy_(value)

@@ -1,0 +1,108 @@
+"""A model and its loss through ``torch.export``, with errors that name the place in the model's own code."""
+
+from __future__ import annotations
+
+import io
+import re
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+import torch
+from torch import Tensor, fx, nn
+from torch.export import Dim, ExportedProgram
+
+from shoal.core.graph.loss import Loss, total_and_weight
+from shoal.errors import UserError
+
+WAY_OUT = (
+    'name the modules that it applies in a row: plan.layers = ["embed", "blocks.*", "head"], '
+    'or leave it whole: plan.name = "data-parallel"'
+)
+LEAST_SAMPLES = 2
+"""A batch of one sample would be taken for a constant of the model."""
+_PLACE = re.compile(r'File "([^"]+)", line (\d+), in (\w+)')
+_OURS = ("/torch/", "/shoal/graph/", "<eval_with_key>", "<string>")
+
+
+class _WithLoss(nn.Module):
+    """What is exported: the batch in, the summed loss and the number of targets out; and then, for each part that
+    learns by a loss of its own, that loss, its number of targets, and the value that the part hands on."""
+
+    def __init__(self, model: nn.Module, loss: Loss) -> None:
+        super().__init__()
+        self.model, self._loss = model, loss
+
+    def forward(self, *batch: Tensor) -> tuple[Tensor, ...]:
+        apart = getattr(self._loss, "apart", None)
+        if apart is None:
+            total, weight = total_and_weight(self._loss, self.model, batch)
+            return total, weight_tensor(weight)
+        total, weight, ends = apart(self.model, batch)
+        told = [(own, weight_tensor(count), value) for own, count, value in ends]
+        return total, weight_tensor(weight), *(tensor for end in told for tensor in end)
+
+
+def weight_tensor(weight: Any) -> Tensor:
+    """The number of targets, which a loss function may give as a number."""
+    return weight if isinstance(weight, Tensor) else torch.ones(()) * weight
+
+
+PREFIX = "model."
+"""Of every name of the model's modules and parameters in the exported program."""
+
+
+def export(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> ExportedProgram:
+    """Export one training pass, valid for any number of samples. `model` is untouched, its mode kept.
+
+    Args:
+        batch: at least two samples along the first dimension of every tensor; values do not matter.
+
+    Raises:
+        UserError: the model cannot be captured; names the file and line where it branches on a value.
+    """
+    if not batch or batch[0].shape[0] < LEAST_SAMPLES:
+        raise UserError("capturing a model needs a batch of two samples or more", key="data", mend="give more data")
+    shapes = tuple({0: Dim("samples", min=LEAST_SAMPLES)} for _ in batch)
+    try:
+        with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):  # it prints half a graph when it fails
+            program = torch.export.export(_WithLoss(model, loss), batch, dynamic_shapes={"batch": shapes}, strict=False)
+    except UserError:
+        raise
+    except Exception as error:
+        raise _refusal(error) from error
+    _drop_assertions(program.graph_module)
+    return program
+
+
+def _drop_assertions(root: fx.GraphModule) -> None:
+    """Of dtypes and devices, also within ``no_grad`` regions: the graph will run under autocast, and on GPUs."""
+    for module in root.modules():
+        if isinstance(module, fx.GraphModule):
+            for node in module.graph.find_nodes(
+                op="call_function", target=torch.ops.aten._assert_tensor_metadata.default
+            ):
+                module.graph.erase_node(node)
+            module.recompile()
+
+
+def _refusal(error: Exception) -> UserError:
+    """What went wrong, and where in the person's own code: the innermost frame that is neither torch's nor ours."""
+    text = str(error)
+    places = [m for m in _PLACE.findall(text) if not any(part in m[0] for part in _OURS)]
+    trace = error.__traceback__
+    while trace is not None:
+        code = trace.tb_frame.f_code
+        if not any(part in code.co_filename for part in _OURS):
+            places.append((code.co_filename, str(trace.tb_lineno), code.co_name))
+        trace = trace.tb_next
+    where = f" at {places[-1][0]}:{places[-1][1]}, in {places[-1][2]}" if places else ""
+    first = next((line.strip() for line in text.splitlines() if line.strip()), type(error).__name__)
+    if "specialized" in text or "Constraints violated" in text:
+        first = "it fixes the number of samples"
+    if type(error).__name__ == "GuardOnDataDependentSymNode":
+        first = "it branches on a value of the data"
+    return UserError(
+        f"the model cannot be captured as a graph{where}: {first}",
+        key="model.factory",
+        mend=f"{WAY_OUT}, or compute without branching on values there",
+    )

@@ -1,0 +1,128 @@
+"""Large models without their memory: tensors that have a shape and nothing else (torch's fake tensors).
+
+What torch loads for that takes longer than the whole plan of a small model. So a model is built and run as it is, until
+it turns out to be large.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.nn.parameter import is_lazy
+
+from shoal.utils import placeholders
+
+LARGE_BYTES = 64 * 2**20
+"""Of parameters."""
+LARGE_FLOPS = 3e10
+"""Of a pass: half a second."""
+
+
+class TooLarge(BaseException):
+    """Not an error, so that nobody's own code catches it."""
+
+
+@contextmanager
+def only_small() -> Iterator[None]:
+    """Raises:
+    TooLarge: the model that is built meanwhile has more than `LARGE_BYTES`.
+    """
+    seen, total = set[Tensor](), 0
+
+    def count(module: nn.Module, name: str, parameter: Any) -> None:
+        nonlocal total
+        if isinstance(parameter, Tensor) and not is_lazy(parameter) and parameter not in seen:
+            seen.add(parameter)
+            total += parameter.nbytes
+            if total > LARGE_BYTES:
+                raise TooLarge
+
+    hook = register_module_parameter_registration_hook(count)
+    try:
+        yield
+    finally:
+        hook.remove()
+
+
+@contextmanager
+def collecting_later() -> Iterator[None]:
+    """Python looks for garbage afterwards: a capture makes a million objects that stay, and none that is heavy."""
+    before = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if before:
+            gc.enable()
+
+
+@contextmanager
+def mode() -> Iterator[None]:
+    """What is made meanwhile has no memory."""
+    with FakeTensorMode(allow_non_fake_inputs=True), _converting():
+        yield
+
+
+@contextmanager
+def _converting() -> Iterator[None]:
+    """``module.to(…)`` works, too, which torch refuses where there is no memory. What is tied stays tied."""
+    usual = nn.Module._apply
+
+    def convert(module: nn.Module, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> nn.Module:
+        for child in module.children() if recurse else ():
+            child._apply(fn)
+        for parameter in module._parameters.values():
+            if parameter is not None:
+                parameter.data = fn(parameter.data)
+        module._buffers.update({name: b if b is None else fn(b) for name, b in module._buffers.items()})
+        return module
+
+    nn.Module._apply = convert  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        nn.Module._apply = usual  # type: ignore[method-assign]
+
+
+def mode_of(model: nn.Module) -> AbstractContextManager[Any]:
+    """In which `model` was built; it can only be run there."""
+    return next((p.fake_mode for p in model.parameters() if isinstance(p, FakeTensor)), nullcontext())
+
+
+def is_weightless(model: nn.Module) -> bool:
+    """Was it built in `mode`, or has it placeholders?"""
+    return any(isinstance(p, FakeTensor) for p in model.parameters())
+
+
+def strip(model: nn.Module) -> None:
+    """Drop the values that a model with placeholders does have, such as adapters, so that it can be run in its mode."""
+    fake = placeholders.mode().from_tensor
+    placeholders.replace(model, lambda p: p if isinstance(p, FakeTensor) else fake(p, static_shapes=True))  # type: ignore[arg-type, return-value]
+    for module in model.modules():
+        module._buffers.update({n: fake(b, static_shapes=True) for n, b in module._buffers.items() if b is not None})
+
+
+def needs_values(error: BaseException) -> bool:
+    """Did `error` arise because code read the values of a tensor that has none?"""
+    kinds = ("DataDependent", "DynamicOutputShape", "UnsupportedOperator")
+    texts = ("tensor subclass", "data pointer", "meta tensor", "data-dependent")
+    return any(kind in type(error).__name__ for kind in kinds) or any(text in str(error) for text in texts)
+
+
+def like(batch: tuple[Tensor, ...], model: nn.Module) -> tuple[Tensor, ...]:
+    """`batch`, as `model` can take it."""
+    within = mode_of(model)
+    return tuple(within.from_tensor(t) for t in batch) if isinstance(within, FakeTensorMode) else batch
+
+
+def cast(model: nn.Module, dtype: torch.dtype) -> nn.Module:
+    """``model.to(dtype)``, also where it has no memory."""
+    with _converting() if is_weightless(model) else nullcontext():
+        return model.to(dtype)

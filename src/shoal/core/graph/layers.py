@@ -1,0 +1,109 @@
+"""Which operators a planner keeps together: the repeated modules of a model, and what lies between them.
+
+A model is opened up as far as its repeated parts (transformer blocks, residual blocks) and their siblings; those are
+layers. Operators that no such module owns (a residual sum, a tied output map) make a layer of their own if they have
+anything to compute, and otherwise belong to what comes before them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from torch import nn
+
+from shoal.core.graph.opgraph import Layer, Op, grouped
+
+LOSS = "loss"
+
+
+def module_layers(model: nn.Module) -> tuple[str, ...]:
+    """Paths of the modules that are layers, in the model's order."""
+    found: list[str] = []
+    _open("", model, found, root=True)
+    return tuple(found)
+
+
+def repeated(model: nn.Module) -> list[nn.Module]:
+    """The repeated parts of a model, in its order: transformer blocks, residual blocks."""
+    if _repeated(model):
+        return list(model.children())
+    return [part for child in model.children() for part in repeated(child)]
+
+
+def split_layers(
+    ops: Sequence[Op], modules: Collection[str], together: Sequence[tuple[str, str]], *, outside: Collection[str]
+) -> tuple[Layer, ...]:
+    """Cut `ops` (in the order of execution) into layers.
+
+    Args:
+        modules: paths of the modules that are layers.
+        together: pairs of operators that no cut may part.
+        outside: operators that the loss function calls, not the model.
+    """
+    runs: list[tuple[str, list[Op]]] = []
+    for op in ops:
+        if op.kind in ("placeholder", "variable"):
+            continue
+        name = LOSS if op.name in outside else _owner(op.module, modules)
+        if runs and (name == runs[-1][0] or (not name and op.forward_flops == 0.0)):
+            runs[-1][1].append(op)
+        else:
+            runs.append((name, [op]))
+    runs = _join(runs, together)
+    return grouped(_named(runs), ops)
+
+
+def _open(path: str, module: nn.Module, found: list[str], *, root: bool = False) -> None:
+    children = [(f"{path}.{name}".removeprefix("."), child) for name, child in module.named_children()]
+    if _repeated(module):
+        found += [name for name, _ in children]
+    elif children and (root or _is_container(module) or any(_repeated(m) for m in module.modules())):
+        for name, child in children:
+            _open(name, child, found)
+    else:
+        found.append(path)
+
+
+def _is_container(module: nn.Module) -> bool:
+    return isinstance(module, nn.Sequential | nn.ModuleList | nn.ModuleDict)
+
+
+def _repeated(module: nn.Module) -> bool:
+    """Two or more modules of one class that have parts of their own."""
+    children = list(module.children())
+    alike = len(children) > 1 and len(set(map(type, children))) == 1
+    return _is_container(module) and alike and next(children[0].children(), None) is not None
+
+
+def _owner(path: str, modules: Collection[str]) -> str:
+    while path and path not in modules:
+        path = path.rpartition(".")[0]
+    return path
+
+
+def _join(runs: list[tuple[str, list[Op]]], together: Sequence[tuple[str, str]]) -> list[tuple[str, list[Op]]]:
+    """Merge the runs between any two operators that must stay together."""
+    place = {op.name: k for k, (_, ops) in enumerate(runs) for op in ops}
+    follows: set[int] = set()  # runs that belong to the one before
+    for a, b in together:
+        if a in place and b in place:
+            low, high = sorted((place[a], place[b]))
+            follows.update(range(low + 1, high + 1))
+    out: list[tuple[str, list[Op]]] = []
+    for k, (name, ops) in enumerate(runs):
+        if k in follows:
+            out[-1][1].extend(ops)
+        else:
+            out.append((name, list(ops)))
+    return out
+
+
+def _named(runs: Sequence[tuple[str, list[Op]]]) -> list[tuple[str, list[Op]]]:
+    """Unique names: a module that is called twice is two layers, and nameless runs are called after an operator."""
+    times: dict[str, int] = {}
+    out = []
+    for name, ops in runs:
+        name = name or max(ops, key=lambda op: op.forward_flops).name
+        times[name] = times.get(name, 0) + 1
+        out.append((name if times[name] == 1 else f"{name} ({times[name]})", ops))
+    return out

@@ -1,0 +1,270 @@
+"""Some operators of a captured pass as one callable: what a device computes of a model.
+
+Values from other devices, parameters, buffers and the batch are its arguments, so many workers can share one program.
+Every random operator is seeded by its own name first, so a dropout mask depends neither on where the model is cut nor
+on whether it is drawn again for a recomputation.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, fx, nn
+from torch.fx.node import map_aggregate, map_arg
+
+from shoal.core.graph import deferred, trace
+from shoal.core.graph.opaque import Opaque
+from shoal.core.graph.opgraph import OpGraph
+from shoal.core.graph.trace import Trace
+from shoal.errors import UserError
+
+
+@dataclass(slots=True, kw_only=True)
+class Pass:
+    """How one micro-batch is computed.
+
+    Args:
+        samples: its size.
+        seed: called with a random operator's name before it draws.
+        training: if not, dropout is off, and norms use their running statistics and leave them alone.
+        later: the weight gradients of linear maps are not made in the backward pass but put here, to be made later;
+            None makes them at once.
+        factors: ``id`` of the weight of a linear map → who is told its input and the gradient of its output.
+    """
+
+    samples: int
+    seed: Callable[[str], None]
+    training: bool = True
+    later: list[deferred.Weights] | None = None
+    factors: Mapping[int, Callable[[Tensor, Tensor], None]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """Args:
+    inputs: operators outside whose values it needs, variables of other devices included; in the graph's order.
+    outputs: operators inside whose values it hands out.
+    parameters, buffers: names of the model's that it needs; a variable that is computed here is a parameter.
+    batch: places in the batch that it reads.
+    written: the buffers that a training pass writes.
+    """
+
+    inputs: tuple[str, ...]
+    outputs: tuple[str, ...]
+    parameters: tuple[str, ...]
+    buffers: tuple[str, ...]
+    batch: tuple[int, ...]
+    written: frozenset[str]
+    _constants: tuple[Tensor, ...] = field(repr=False)
+    _sizes: tuple[Any, ...] = field(repr=False)
+    _module: fx.GraphModule = field(repr=False)
+
+    def __call__(
+        self,
+        how: Pass,
+        *,
+        values: Mapping[str, Tensor],
+        parameters: Mapping[str, Tensor],
+        buffers: Mapping[str, Tensor],
+        batch: Sequence[Tensor],
+    ) -> dict[str, Tensor]:
+        """The values of `outputs`. Gradients flow to `values` and `parameters`."""
+        found = self._module(
+            how,
+            *(values[name] for name in self.inputs),
+            *(parameters[name] for name in self.parameters),
+            *(buffers[name] for name in self.buffers),
+            *(batch[place] for place in self.batch),
+            *self._constants,
+            *(trace.evaluate(size, how.samples) for size in self._sizes),
+        )
+        return dict(zip(self.outputs, found, strict=True))
+
+
+class Compiler:
+    """Makes the program of `ops` (names of `graph`) that hands out `outputs`.
+
+    Raises:
+        UserError: an operator of another segment writes in place what these read.
+    """
+
+    def __init__(
+        self, traced: Trace, graph: OpGraph, ops: Sequence[str], outputs: Sequence[str], device: torch.device
+    ) -> None:
+        self._trace, self._graph, self._device = traced, graph, device
+        self._outputs = tuple(outputs)
+        self._variables = {op.name: op.parameters[0] for op in graph.ops if op.kind == "variable"}
+        self._own_variables = {name for name in ops if name in self._variables}
+        self._inside = {name for name in ops if name in traced.ops}
+        self._needed = self._closure()
+        self._fx = fx.Graph()
+        self._made: dict[str, fx.Node] = {}
+        self._run: fx.Node | None = None
+
+    def _closure(self) -> list[str]:
+        """Everything to compute or to take in, in the order of execution."""
+        needed: set[str] = set()
+        for name in self._inside:
+            needed |= self._trace.prepared_for[name]
+            for other in self._trace.after.get(name, ()):
+                if other in self._trace.ops and other not in self._inside:
+                    raise UserError(
+                        f"{name} needs what {other} has written in place", mend="keep both on one device", value=name
+                    )
+        return [name for name in self._trace.nodes if name in needed]
+
+    def program(self) -> Program:
+        t = self._trace
+        lifted = [name for name in self._needed if name in t.parameters]
+        variable_of = {parameter: name for name, parameter in self._variables.items()}
+        foreign = [n for n in lifted if variable_of.get(t.parameters[n]) not in (None, *self._own_variables)]
+        inputs = self._inputs([variable_of[t.parameters[n]] for n in foreign])
+        own = [n for n in lifted if n not in foreign]
+        handed_out = [self._variables[n] for n in self._outputs if n in self._own_variables]
+        parameters = tuple(dict.fromkeys((*(t.parameters[n] for n in own), *handed_out)))
+        buffers = [n for n in self._needed if n in t.buffers]
+        constants = [n for n in self._needed if n in t.constants]
+        batch = [n for n in self._needed if n in t.batch]
+        sizes = [n for n in self._needed if n in t.sizes]
+        self._run = self._fx.placeholder("run")
+        taken = {name: self._fx.placeholder(f"value_{k}") for k, name in enumerate(inputs)}
+        held = {name: self._fx.placeholder(f"parameter_{k}") for k, name in enumerate(parameters)}
+        for n in (*buffers, *batch, *constants, *sizes):
+            self._made[n] = self._fx.placeholder(n)
+        self._made |= {n: taken[variable_of[t.parameters[n]]] for n in foreign}
+        self._made |= {n: held[t.parameters[n]] for n in own}
+        self._made |= {n: node for n, node in taken.items() if n in t.ops}
+        root = nn.Module()
+        for name in self._needed:
+            if name not in self._made:
+                self._copy(t.nodes[name], root)
+        for name in self._own_variables & set(self._outputs):
+            self._made[name] = held[self._variables[name]]
+        self._fx.output(tuple(self._made[name] for name in self._outputs))
+        return Program(
+            inputs=inputs,
+            outputs=self._outputs,
+            parameters=parameters,
+            buffers=tuple(t.buffers[n] for n in buffers),
+            batch=tuple(t.batch[n] for n in batch),
+            written=frozenset(t.buffers[n] for n in buffers if n in t.written),
+            _constants=tuple(t.constants[n].to(self._device) for n in constants),
+            _sizes=tuple(t.nodes[n].meta["val"] for n in sizes),
+            _module=fx.GraphModule(root, self._fx),
+        )
+
+    def _inputs(self, variables: Sequence[str]) -> tuple[str, ...]:
+        wanted = {
+            other for name in self._inside for other in self._trace.direct_ops(name) if other not in self._inside
+        } | set(variables)
+        return tuple(op.name for op in self._graph.ops if op.name in wanted)
+
+    def _copy(self, node: fx.Node, root: nn.Module) -> None:
+        """Add `node`, as what must be called at run time."""
+        if node.op == "get_attr":
+            target = str(node.target)
+            setattr(root, target, self._moved(getattr(self._trace.root, target)))
+            self._made[node.name] = self._fx.get_attr(target)
+            return
+        args = map_arg(node.args, lambda n: self._made[n.name])
+        kwargs = map_arg(dict(node.kwargs), lambda n: self._made[n.name])
+        args, kwargs = self._placed_arguments(node, args, kwargs)
+        if isinstance(node.target, Opaque):
+            seeded = node.target.seeded or node.name
+            self._made[node.name] = self._fx.call_function(Whole(node.target), (self._run, seeded, *args))
+            return
+        wrapper = self._wrapper(node)
+        if wrapper is not None:
+            args = (self._run, node.name, node.target, *args)  # type: ignore[misc]
+        call = self._fx.call_function(wrapper or node.target, args, kwargs)  # type: ignore[arg-type]
+        self._made[node.name] = call
+
+    def _moved(self, attribute: Any) -> Any:
+        """An inner graph (a ``no_grad`` or autocast region) for this device."""
+        if not isinstance(attribute, fx.GraphModule):
+            return attribute
+        moved = copy.deepcopy(attribute)
+        for module in moved.modules():
+            if isinstance(module, fx.GraphModule):
+                for node in module.graph.nodes:
+                    node.args, node.kwargs = self._placed_arguments(node, node.args, node.kwargs)
+                module.recompile()
+        return moved
+
+    def _placed_arguments(self, node: fx.Node, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        if trace.base_name(node) == "wrap_with_autocast":
+            args = (self._device.type, *args[1:])
+        return map_aggregate(args, self._placed), map_aggregate(kwargs, self._placed)
+
+    def _placed(self, value: Any) -> Any:
+        """Tensors that the graph makes are made on this device, wherever it was captured."""
+        return self._device if isinstance(value, torch.device) else value
+
+    def _wrapper(self, node: fx.Node) -> Callable[..., Any] | None:
+        if trace.is_random(node):
+            return draw
+        if trace.is_training_norm(node):
+            return normalise
+        if any(n.name in self._trace.buffers for n in trace.written_by(node)):
+            return write
+        if node.target is torch.ops.aten.linear.default and self._is_parameter(node.args[1]):
+            return linear
+        return None
+
+    def _is_parameter(self, node: Any) -> bool:
+        return isinstance(node, fx.Node) and node.name in self._trace.parameters
+
+
+class Whole:
+    """A call of what has no operators of its own: a module, seeded like a random operator."""
+
+    def __init__(self, target: Opaque) -> None:
+        self._target = target
+        self.__name__ = self.__qualname__ = str(target)
+
+    def __call__(self, how: Pass, name: str, *args: Any) -> Any:
+        how.seed(name)
+        return self._target(*args, training=how.training)
+
+
+def draw(how: Pass, name: str, target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """A random operator, seeded; deterministic outside training where there is such a version of it."""
+    if how.training:
+        how.seed(name)
+        return target(*args, **kwargs)
+    kind = getattr(getattr(target, "overloadpacket", None), "__name__", "")
+    if kind in trace.DROPOUTS:
+        return target(args[0], args[1], False)
+    if kind == trace.ATTENTION:
+        args = (*args[:4], 0.0, *args[5:])
+        kwargs = {key: value for key, value in kwargs.items() if key != "dropout_p"}
+        return target(*args, **kwargs)
+    how.seed(name)
+    return target(*args, **kwargs)
+
+
+def normalise(how: Pass, _: str, target: Callable[..., Any], *args: Any) -> Any:
+    """A norm with running statistics."""
+    name = getattr(getattr(target, "overloadpacket", None), "__name__", "")
+    place = trace.TRAINING_ARGUMENT[name]
+    return target(*args[:place], how.training, *args[place + 1 :])
+
+
+def write(how: Pass, _: str, target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """An operator that writes a buffer: only while training."""
+    return target(*args, **kwargs) if how.training else args[0]
+
+
+def linear(how: Pass, _: str, target: Callable[..., Any], x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Any:
+    """A linear map, whose weight gradient may be made later, and whose factors somebody may want."""
+    later = how.later if how.training else None
+    made = target(x, weight, bias) if later is None else deferred.linear(x, weight, bias, later)
+    if id(weight) not in how.factors or not made.requires_grad:
+        return made
+    made.register_hook(partial(how.factors[id(weight)], x.detach()))
+    return made.clone()  # it may be a view, which loses its hooks when it is written in place

@@ -1,0 +1,244 @@
+"""Records one eager training pass: which memory every operator reads and writes, and what each layer costs.
+
+The pass is divided into *sections*: a new one begins whenever the model calls one of its layers for the first time.
+Tensors are told apart by their storage, so a view counts as the tensor that it shows.
+"""
+
+from __future__ import annotations
+
+import weakref
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from shoal.core.graph.counting import FlopCount
+from shoal.core.graph.trace import tensors_in
+
+_SHAPE_ONLY = frozenset(
+    {"empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like"}
+    | {"new_empty", "new_empty_strided", "new_zeros", "new_ones", "new_full"}
+)
+_ESCAPES = (torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape)
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """One operator of the forward pass; storages by their numbers.
+
+    Args:
+        inside: it ran within a layer that has parameters, which later stages skip.
+        escapes: its result steers Python code, as a number or as a shape.
+    """
+
+    section: int
+    inside: bool
+    reads: tuple[int, ...]
+    writes: tuple[int, ...]
+    escapes: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Argument:
+    """A tensor that a layer is called with, and that fills its whole storage."""
+
+    position: int
+    shape: tuple[int, ...]
+    dtype: str
+    gradient: bool
+
+
+@dataclass(slots=True)
+class Section:
+    """Costs are of the whole batch. Bytes in the shape of a parameter do not grow with it, and are counted as `fixed`.
+
+    Args:
+        arguments: storage → the argument of the call that holds it.
+        recomputed: the model checkpoints the layer itself, so it is called again in the backward pass.
+        peak, fixed_peak: the most that was allocated at a time, beyond what earlier sections held.
+    """
+
+    module: str
+    arguments: dict[int, Argument] = field(default_factory=dict)
+    recomputed: bool = False
+    forward_flops: float = 0.0
+    backward_flops: float = 0.0
+    weight_flops: float = 0.0
+    touched_bytes: float = 0.0
+    deferred_bytes: float = 0.0
+    saved: dict[int, int] = field(default_factory=dict)
+    fixed_saved: dict[int, int] = field(default_factory=dict)
+    peak: int = 0
+    fixed_peak: int = 0
+    held: tuple[int, int] = (0, 0)
+
+
+class Recording(FlopCount):
+    """Entered for the forward and the backward pass; `watching` too.
+
+    Attributes:
+        visible: storages that layers returned.
+        unwritable: those of which autograd allows no view to be written in place.
+        tables: storages that are looked up by the first tensor of the batch: token ids.
+    """
+
+    def __init__(self, model: nn.Module, batch: Sequence[Tensor], most_flops: float) -> None:
+        super().__init__(most_flops)
+        self.sections, self.events = [Section("")], list[Event]()
+        self.visible, self.unwritable, self.tables = set[int](), set[int](), set[int]()
+        self._numbers, self._next = dict[int, int](), count()
+        self._model, self._section, self._backward = model, 0, False
+        self._calls: list[bool] = []  # of the layers that are running: has it parameters?
+        self._first_node = [0]  # autograd's sequence number at the start of each section
+        self._allocated: dict[int, tuple[bool, int]] = {}
+        self._live = [0, 0]  # bytes that grow with the batch, and fixed ones
+        self._shapes = {shape for p in model.parameters() if p.ndim > 1 for shape in (p.shape, p.shape[::-1])}
+        trained = [p.shape for p in model.parameters() if p.requires_grad and p.ndim == 2]
+        self._trained_shapes = {*trained, *(shape[::-1] for shape in trained)}
+        self._tokens = self.numbers(batch[:1])
+        self._lasting = set(self.numbers([*batch, *model.parameters(), *model.buffers()]))
+
+    def numbers(self, tensors: Iterable[Tensor]) -> tuple[int, ...]:
+        """Of their storages; no number is used twice."""
+        return tuple(self._number(tensor) for tensor in tensors if tensor.layout == torch.strided)
+
+    def _number(self, tensor: Tensor) -> int:
+        storage = tensor.untyped_storage()
+        key = storage._cdata
+        if key not in self._numbers:
+            self._numbers[key] = next(self._next)
+            weakref.finalize(storage, self._freed, key).atexit = False
+        return self._numbers[key]
+
+    def _freed(self, key: int) -> None:
+        self._release(self._numbers.pop(key))
+
+    def _release(self, number: int) -> None:
+        fixed, nbytes = self._allocated.pop(number, (False, 0))
+        self._live[fixed] -= nbytes
+
+    @contextmanager
+    def watching(self, layers: Iterable[str]) -> Iterator[None]:
+        """Hears the calls of these modules, and what autograd saves."""
+        with ExitStack() as stack:
+            for path in layers:
+                module = self._model.get_submodule(path)
+                stack.enter_context(
+                    module.register_forward_pre_hook(partial(self._enter, path), with_kwargs=True, prepend=True)
+                )
+                stack.enter_context(module.register_forward_hook(self._leave, always_call=True))
+            for p in self._model.parameters():
+                if p.requires_grad:
+                    stack.enter_context(p.register_hook(self._accumulated))
+            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(self._save, lambda tensor: tensor))
+            yield
+
+    def finish_forward(self, results: Iterable[Tensor]) -> None:
+        """What follows is the backward pass."""
+        self.events.append(Event(self._section, False, self.numbers(results), (), False))
+        self._backward = True
+
+    def _enter(self, path: str, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        known = next((section for section in self.sections if section.module == path), None)
+        if known is not None and self._backward:
+            known.recomputed = True
+        elif known is None and not self._calls and not self._backward:
+            section = Section(path, held=(self._live[0], self._live[1]))
+            for position, leaf in enumerate(tree_leaves((args, kwargs))):
+                if isinstance(leaf, Tensor) and _fills_storage(leaf):
+                    found = Argument(
+                        position, tuple(leaf.shape), str(leaf.dtype).removeprefix("torch."), leaf.requires_grad
+                    )
+                    known_argument = section.arguments.get(self._number(leaf))
+                    if known_argument is None or found.gradient > known_argument.gradient:
+                        section.arguments[self._number(leaf)] = found
+            self._section = len(self.sections)
+            self.sections.append(section)
+            self._first_node.append(torch._C._autograd._get_sequence_nr())  # type: ignore[attr-defined]
+        self._calls.append(next(module.parameters(), None) is not None)
+
+    def _leave(self, module: nn.Module, args: Any, output: Any) -> None:
+        self._calls.pop()
+        if not self._calls:
+            self.visible.update(self.numbers(x for x in tree_leaves(output) if isinstance(x, Tensor)))
+
+    _leave.shoal_passive = True  # type: ignore[attr-defined]
+
+    def _save(self, tensor: Tensor) -> Tensor:
+        for number in self.numbers([tensor]):
+            if number not in self._lasting and not self._backward:
+                section = self.sections[self._section]
+                kind = section.fixed_saved if tensor.shape in self._shapes else section.saved
+                kind[number] = tensor.untyped_storage().nbytes()
+        return tensor.detach()
+
+    def _accumulated(self, gradient: Tensor | None) -> None:
+        """In training a parameter's gradient is added to one that is there, and freed."""
+        for number in self.numbers([] if gradient is None else [gradient]):
+            self._release(number)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        flops, touched = self.flops, self.touched_bytes
+        out = super().__torch_dispatch__(func, types, args, kwargs)
+        made = list(tensors_in(out))
+        if func.is_view:
+            self.unwritable.update(self.numbers(made) if len(made) > 1 else ())
+            return out
+        if func.namespace == "prim":
+            return out
+        read = list(tensors_in([*args, *(kwargs or {}).values()]))
+        if self._backward:
+            self._count_backward(self.flops - flops, read, made)
+        else:
+            self.sections[self._section].forward_flops += self.flops - flops
+            self.sections[self._section].touched_bytes += self.touched_bytes - touched
+            self._note(func, args, read, made)
+        self._allocate(made, {*self.numbers(read)})
+        return out
+
+    def _note(self, func: Any, args: Sequence[Any], read: Sequence[Tensor], made: Sequence[Tensor]) -> None:
+        name = func.overloadpacket.__name__
+        written = [a for a, said in zip(args, func._schema.arguments, strict=False) if said.is_write]
+        if "batch_norm" in name:  # its schema does not say that it writes the running statistics
+            written += args[3:5]
+        reads = self.numbers([] if name in _SHAPE_ONLY else read)
+        escapes = not made or any(tag in func.tags for tag in _ESCAPES)
+        writes = self.numbers([*made, *tensors_in(written)])
+        if not name.startswith("_assert"):
+            self.events.append(Event(self._section, any(self._calls), reads, writes, escapes and name != "index"))
+        if name == "embedding" and reads[-1] in self._tokens:
+            self.tables.add(reads[0])
+
+    def _count_backward(self, flops: float, read: Sequence[Tensor], made: Sequence[Tensor]) -> None:
+        node = torch._C._current_autograd_node()
+        if node is not None and not hasattr(node, "variable"):  # accumulators have no place in the order
+            self._section = bisect_right(self._first_node, node._sequence_nr()) - 1
+        section = self.sections[self._section]
+        section.backward_flops += flops
+        if flops and made[0].shape in self._trained_shapes:
+            section.weight_flops += flops
+            section.deferred_bytes += sum(tensor.nbytes for tensor in read)
+
+    def _allocate(self, made: Iterable[Tensor], known: set[int]) -> None:
+        for tensor in made:
+            for number in self.numbers([tensor]):
+                if number not in known and number not in self._allocated and number not in self._lasting:
+                    fixed, nbytes = tensor.shape in self._shapes, tensor.untyped_storage().nbytes()
+                    self._allocated[number] = fixed, nbytes
+                    self._live[fixed] += nbytes
+        section = self.sections[self._section]
+        section.peak = max(section.peak, self._live[0] - section.held[0])
+        section.fixed_peak = max(section.fixed_peak, self._live[1] - section.held[1])
+
+
+def _fills_storage(tensor: Tensor) -> bool:
+    if tensor.layout != torch.strided or tensor.nbytes != tensor.untyped_storage().nbytes():
+        return False
+    return all(stride or size == 1 for size, stride in zip(tensor.shape, tensor.stride(), strict=True))

@@ -1,0 +1,47 @@
+"""A deep model with only a few of its equal blocks, for measurements that hold for each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import groupby
+
+from torch import nn
+
+from shoal.core.graph.layers import repeated
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """Consecutive blocks with equal parameter shapes: the paths of those that are `kept`, and of the later ones."""
+
+    kept: tuple[str, ...]
+    removed: tuple[str, ...]
+
+
+@contextmanager
+def shortened(model: nn.Module, keep: int) -> Iterator[list[Run]]:
+    """Meanwhile `model` has only the first `keep` blocks of each run, under their own names. Yields the runs that were
+    longer. A model that looks its blocks up by number cannot be run so."""
+    blocks, runs = {*repeated(model)}, list[Run]()
+    parents = {path: m for path, m in model.named_modules() if any(child in blocks for child in m.children())}
+    before = {parent: dict(parent._modules) for parent in parents.values()}
+    for path, parent in parents.items():
+        for _, run in groupby(before[parent].items(), key=lambda named: _shapes(named[1])):
+            names = [name for name, _ in run]
+            paths = tuple(f"{path}.{name}".removeprefix(".") for name in names)
+            runs += [Run(paths[:keep], paths[keep:])] if paths[keep:] else []
+            for name in names[keep:]:
+                del parent._modules[name]
+    try:
+        yield runs
+    finally:
+        for parent, modules in before.items():
+            parent._modules.clear()
+            parent._modules.update(modules)
+
+
+def _shapes(block: nn.Module | None) -> Hashable:
+    named = () if block is None else block.named_parameters()
+    return tuple((name, tuple(p.shape), p.dtype, p.requires_grad) for name, p in named)

@@ -1,0 +1,156 @@
+"""Which codec each link between pipeline stages uses, as the job's ``[compress]`` table says."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
+from itertools import permutations
+from statistics import median_low
+
+from shoal import compress
+from shoal.cluster import Cluster
+from shoal.compress import Codec, Link
+from shoal.compress._policy import adaptive_rotated
+from shoal.core.graph import OpGraph
+from shoal.core.graph.opgraph import ITEM_BYTES, Value
+from shoal.core.plan import Route
+from shoal.job import AUTO, Job
+from shoal.utils import registry
+
+FAST_BYTES_PER_S = 125e6
+"""Under ``"auto"``, a link of 1 Gbit/s is exact. That is also what Shoal assumes of a network that nobody described."""
+NEGLIGIBLE_S = 5e-3
+NEGLIGIBLE_SHARE = 0.05
+"""So is a link whose exact transfer of a micro-batch takes less than this time, or this share of a stage's compute."""
+SLOW_SHARE = 0.2
+"""Gradients get 4 bits where 8 would still take this share of a stage's compute time."""
+
+Choose = Callable[[Mapping[Link, float]], Mapping[Link, tuple[Codec, Codec]]]
+"""From each link's uncompressed bytes per micro-batch to its codecs for activations and for gradients."""
+
+
+def policy(job: Job) -> compress.Policy:
+    """The policy that chooses the codecs of the links between stages, for a job that names a codec."""
+    if job.compress.policy == "adaptive" and job.compress.name == "rotated":
+        return partial(adaptive_rotated, factor=job.compress.factor)
+    if job.compress.policy == "adaptive":
+        values = compress.values_of(job.options)
+        return partial(compress.by_slowness, factor=job.compress.factor, values=values)
+    codec = registry.strategy("compress", job.compress.name)(job.options.get("compress") or registry.NoOptions())
+    return lambda _, nbytes: compress.uniform(codec, nbytes)
+
+
+def gradient_codec(job: Job) -> Codec | None:
+    """The codec that the job names for the gradients between stages, if any.
+
+    Raises:
+        UserError: it does not exist.
+    """
+    if job.compress.gradients is None:
+        return None
+    try:
+        return compress.parse(job.compress.gradients)
+    except ValueError as error:
+        mend = 'write one of `shoal list compress`, with its options: "int4/64/random"'
+        raise job.error("compress.gradients", str(error), mend=mend) from error
+
+
+def codecs(
+    job: Job, cluster: Cluster, routes: Sequence[Route], micro: int, graph: OpGraph | None = None
+) -> dict[str, str]:
+    """Link → codec name, for `Plan.codecs`; exact links are left out. The gradient codec applies to links that carry no
+    activations.
+
+    Args:
+        graph: needed for ``compress.name = "auto"``.
+    """
+    loads = [route.link_bytes(min(micro, route.share)) for route in routes]
+    if job.compress.name != AUTO:  # a policy compares the links of all routes
+        loads = [{link: n for load in loads for link, n in load.items()}]
+    choose, ahead = _chooser(job, cluster, graph), activation_links(routes)
+    chosen = {link: pair[link not in ahead] for load in loads for link, pair in choose(load).items()}
+    return {">".join(link): codec.name for link, codec in sorted(chosen.items()) if not codec.lossless}
+
+
+def coded_bytes(
+    job: Job, cluster: Cluster, graph: OpGraph
+) -> Callable[[Mapping[Link, float]], Callable[..., float]] | None:
+    """The size of messages after compression, for `Problem.codecs`; None: every link is exact."""
+    if gradient_codec(job) is None and _always_exact(job, cluster, graph):
+        return None
+    choose = _chooser(job, cluster, graph)
+    itemsize = ITEM_BYTES[_typical_activation(graph).dtype] if job.compress.name == AUTO else 4
+
+    def codecs_for(dense: Mapping[Link, float]) -> Callable[..., float]:
+        chosen = choose(dense)
+
+        def coded(link: Link, nbytes: float, back: bool = False, /) -> float:
+            return float(chosen[link][bool(back)].nbytes(round(nbytes / itemsize), itemsize))
+
+        return coded
+
+    return codecs_for
+
+
+def _always_exact(job: Job, cluster: Cluster, graph: OpGraph) -> bool:
+    if job.compress.name == AUTO:
+        rates = (cluster.link(*link).bandwidth_bytes_per_s for link in permutations(cluster.peers, 2))
+        return graph.whole or all(rate >= FAST_BYTES_PER_S for rate in rates)
+    anywhere = ("", "")
+    return policy(job)({anywhere: 1.0}, {anywhere: 4.0})[anywhere].lossless
+
+
+def _chooser(job: Job, cluster: Cluster, graph: OpGraph | None) -> Choose:
+    back = gradient_codec(job)
+    if job.compress.name == AUTO:
+        assert graph is not None
+        return _automatic(cluster, graph, back)
+    named = policy(job)
+
+    def choose(dense: Mapping[Link, float]) -> dict[Link, tuple[Codec, Codec]]:
+        seconds = {link: n / cluster.link(*link).bandwidth_bytes_per_s for link, n in dense.items()}
+        return {link: (codec, back or codec) for link, codec in named(seconds, dense).items()}
+
+    return choose
+
+
+def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None) -> Choose:
+    """Compares a sample's transfer with its compute time in one stage of a balanced pipeline over the links' devices.
+    That depends on no cut, so the planner's estimates and the final plan agree."""
+    exact, eight, four = map(compress.parse, ("none", "rotated/8", "rotated/4"))
+    activation = _typical_activation(graph)
+    eight_bytes = eight.nbytes(activation.numel(1), ITEM_BYTES[activation.dtype])
+
+    @cache
+    def samples_per_s(device: str) -> float:
+        seconds = sum(cluster.device(device).seconds(*layer.cost(kind, 1)) for layer in graph.layers for kind in "FB")
+        return 1 / max(seconds, 1e-12)
+
+    def choose(dense: Mapping[Link, float]) -> dict[Link, tuple[Codec, Codec]]:
+        throughput = sum(map(samples_per_s, sorted({device for link in dense for device in link})))
+        chosen = {}
+        for link, nbytes in dense.items():
+            rate = cluster.link(*link).bandwidth_bytes_per_s
+            negligible = nbytes / rate < NEGLIGIBLE_S or activation.nbytes(1) * throughput < NEGLIGIBLE_SHARE * rate
+            if rate >= FAST_BYTES_PER_S or negligible:
+                chosen[link] = exact, back or exact
+            else:
+                chosen[link] = eight, back or (four if eight_bytes * throughput >= SLOW_SHARE * rate else eight)
+        return chosen
+
+    return choose
+
+
+def _typical_activation(graph: OpGraph) -> Value:
+    """The median in size of what one layer hands to another and gets a gradient for."""
+    layer_of = {op: layer.name for layer in graph.layers for op in layer.ops}
+    handed = {name for op in graph.ops for name in op.inputs if layer_of.get(name) != layer_of.get(op.name)}
+    values = [op.value for op in graph.ops if op.name in handed and op.value.gradient and not op.value.per_step]
+    by_size = {value.nbytes(1): value for value in values}
+    return by_size[median_low(value.nbytes(1) for value in values)] if values else Value(per_sample=0.0)
+
+
+def activation_links(routes: Sequence[Route]) -> set[Link]:
+    """The links that carry activations."""
+    ways = ((route.segments, edge) for route in routes for edge in route.edges if edge.coded)
+    return {(segments[edge.source].device, segments[k].device) for segments, edge in ways for k in edge.targets}

@@ -1,0 +1,379 @@
+"""What a job names, loaded: the model, its loss and the corpus. The same call gives every peer the same ingredients,
+and the planner, which measures them, those that workers train."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from shoal import data, memory, models
+from shoal.core.costs import Loss
+from shoal.core.graph import fake_tensors
+from shoal.core.graph.layers import module_layers
+from shoal.data.packing import Packed
+from shoal.data.tokenizer import file_of, load_tokenizer
+from shoal.data.tokens import cache_folder
+from shoal.errors import Notice, ShoalError, UserError
+from shoal.job import Job, published
+from shoal.job.model import PRETRAINED
+from shoal.models import hugging_face, lean, local, lora, weight_files
+from shoal.models.compact import compact
+from shoal.models.losses import IGNORE, masked_token
+from shoal.models.partial import if_partial
+from shoal.models.trained import digests
+from shoal.utils import cgroups, hub, placeholders, registry
+from shoal.utils.imports import call, explained, resolve
+from shoal.utils.tensors import is_dense, is_given, pieces, plain, sketch
+
+if TYPE_CHECKING:
+    from shoal.core.graph.capture import Captured
+    from shoal.core.graph.choice import Graph, Preference
+
+T = TypeVar("T")
+
+DTYPES = {"float32": torch.float32, "bfloat16": torch.float32, "float64": torch.float64}
+"""Dtype of parameters by ``run.precision``; bfloat16 means float32 parameters under autocast."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ingredients:
+    """Args:
+    frozen: the files of the weights beside which an adapter is trained, by their names, with their digests.
+    most_flops: of a pass to see what the model costs; one of more need not be tried, and raises `TooLarge`.
+    """
+
+    model: nn.Module
+    loss: Loss
+    corpus: data.Corpus
+    frozen: Mapping[str, str] = field(default_factory=dict)
+    most_flops: float = math.inf
+
+
+def load(
+    job: Job, *, device: torch.device | None = None, within: AbstractContextManager[object] | None = None
+) -> Ingredients:
+    """Load what `job` names. Weights depend on ``run.seed`` alone.
+
+    Args:
+        within: entered while the model is made.
+
+    Raises:
+        UserError: the factory, the loss or the data cannot be used; names the job's key.
+    """
+    made = skeleton(job, within=within)
+    placeholders.materialize(made.model, lambda tensor: tensor.to(device))
+    return made if device is None else replace(made, model=made.model.to(device))
+
+
+def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None, weights: bool = True) -> Ingredients:
+    """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.utils.placeholders`.
+
+    Args:
+        weights: they will be read, so those of a model on the Hub must be downloaded.
+    """
+    return _with_model(published.pinned(job, weights=weights), load_corpus(job), within)
+
+
+def unloaded(job: Job, *, weights: bool = True) -> Ingredients:
+    """For whoever needs only some tensors at a time: a `skeleton`, or a model built in files if it is large."""
+    within = None if _has_placeholders(job) else memory.spilling(cache_folder(), fake_tensors.LARGE_BYTES)
+    return skeleton(job, within=within, weights=weights)
+
+
+def look(job: Job, find: Callable[[Ingredients], T]) -> T:
+    """What `find` finds in the ingredients, where values do not matter.
+
+    A large model has no memory then. If its code needs values, it is built after a notice, provided that it fits.
+
+    Raises:
+        UserError: as `load`, and as `find`.
+    """
+    corpus, lazy = load_corpus(job), _has_placeholders(job)
+    seen, nbytes = None, 0
+    with suppress(fake_tensors.TooLarge):
+        with fake_tensors.collecting_later():  # imports, too, make many objects that stay
+            first = _with_model(job, corpus, None if lazy else fake_tensors.only_small())
+        if not lazy or (_bytes_of(first.model) <= fake_tensors.LARGE_BYTES and _has_weights(job)):
+            placeholders.materialize(first.model)
+            return find(replace(first, most_flops=fake_tensors.LARGE_FLOPS))
+        seen = first
+    try:
+        with fake_tensors.collecting_later():
+            seen = seen or _with_model(job, corpus, None if lazy else fake_tensors.mode())
+            if lazy:
+                fake_tensors.strip(seen.model)
+            nbytes = _bytes_of(seen.model)
+            return find(seen)
+    except Exception as error:
+        cause = _first_cause(error)
+        if isinstance(cause, ShoalError):
+            raise
+        if (
+            lazy
+            and (nbytes > fake_tensors.LARGE_BYTES or not _has_weights(job))
+            and not fake_tensors.needs_values(cause)
+        ):
+            raise
+        _announce_building(job, nbytes, cause)
+    return find(load(job))
+
+
+def _announce_building(job: Job, nbytes: int, cause: BaseException) -> None:
+    """Say that the whole model will be built for planning. `nbytes` is 0 where its size is unknown.
+
+    Raises:
+        UserError: its weights are not here, or it would take more than half of this machine's memory.
+    """
+    why = f"{type(cause).__name__}: {str(cause).strip().partition(chr(10))[0][:160]}"
+    problem = f"the model cannot be planned from its shapes alone ({why})"
+    if _has_placeholders(job) and not _has_weights(job):
+        mend = "download its weights first: `shoal train` does, for a name on the Hub"
+        raise UserError(problem, key="model.pretrained", value=job.model.pretrained, mend=mend) from cause
+    if nbytes > cgroups.memory_bytes() / 2:
+        mend = "plan on a machine with more memory, or remove what reads tensor values in Python"
+        raise UserError(f"{problem}, and its {nbytes / 1e9:.3g} GB do not fit here", key="model", mend=mend) from cause
+    if not 0 < nbytes <= fake_tensors.LARGE_BYTES:
+        size = f" ({nbytes / 1e9:.3g} GB)" if nbytes else ""
+        warnings.warn(f"{problem}, so all of it is built{size}", Notice, stacklevel=3)
+
+
+def _bytes_of(model: nn.Module) -> int:
+    return sum(p.numel() * p.element_size() for p in model.parameters())
+
+
+def _has_placeholders(job: Job) -> bool:
+    return job.model.factory == PRETRAINED and job.model.pretrained is not None
+
+
+def _has_weights(job: Job) -> bool:
+    return hub.has_weights(published.model_folder(job))
+
+
+def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> Ingredients:
+    context: dict[str, Any] = {"vocab": corpus.vocab, "sequence": job.data.sequence}
+    args, begun = dict(job.model.args), job.base / job.model.weights if job.model.weights else None
+    if job.model.pretrained is not None:
+        _check_tokens(job, corpus)
+        begun = published.model_folder(job, weights=job.model.factory != PRETRAINED)
+        args["folder"], context["fresh"] = begun, job.model.fresh
+        if _has_placeholders(job):
+            context["skeleton"] = True
+        else:
+            context["as_saved"] = job.model.adapt.frozen not in ("published", "float32")
+    if job.model.local.wanted:
+        context["tied"] = False  # the first part and the last would share the embedding
+    with explained(job.model.factory, key="model.factory"):
+        model = models.build(
+            job.model.factory,
+            args,
+            seed=job.run.seed,
+            base=job.base,
+            context={name: value for name, value in context.items() if value is not None},
+            within=within,
+            then=partial(_begin, job, corpus, _labelled(corpus)),
+        )
+    model = fake_tensors.cast(model, torch.float64) if job.run.precision == "float64" else model
+    model.train()
+    loss = models.load_loss(job.model.loss, base=job.base)
+    if loss is masked_token and isinstance(corpus.train, Packed):
+        problem = "masked tokens are of windows full of text, and records do not fill theirs"
+        mend = 'write loss = "shoal.models.losses:next_token", or source = "files" for plain texts'
+        raise UserError(problem, key="model.loss", mend=mend)
+    frozen = digests(begun) if begun and job.model.adapt.name != "none" else {}
+    loss = local.LocalLoss(loss) if job.model.local.wanted else loss
+    return Ingredients(model=model, loss=loss, corpus=corpus, frozen=frozen)
+
+
+def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> nn.Module:
+    """`model` with the weights, the adapters and the heads that the job names."""
+    if job.model.weights is not None and not fake_tensors.is_weightless(model):
+        models.load_into(model, job.base / job.model.weights, fresh=job.model.fresh or ())
+    adapt = job.model.adapt
+    if adapt.name == "lora":
+        settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets"})
+        model = lora.adapt(model, **settings, freeze_a=adapt.average == "frozen-a")
+        plain_float = not _has_placeholders(job) or job.run.precision == "float64" or _may_slice(job)
+        if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
+            placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
+            model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
+    if job.model.local.wanted:
+        _make_heads(job, corpus, model)
+    fused = job.model.pretrained is not None and job.model.kernels == "lean" and not _may_slice(job)
+    lean.apply(model, fused=fused, labelled=labelled)
+    return model
+
+
+def _labelled(corpus: data.Corpus) -> float:
+    """The share of positions that have a target, in some windows from all over the corpus."""
+    if not isinstance(windows := corpus.train, Packed):
+        return 1.0
+    targets = windows.batch(range(0, len(windows), -(-len(windows) // 64)))[1].numpy()
+    return float((targets != IGNORE).mean())
+
+
+def _may_slice(job: Job) -> bool:
+    """Whether the planner divides weights among devices, which it can do only in torch's own float operators."""
+    known = job.plan.name in registry.names("planners")
+    said = known and getattr(registry.load("planners", job.plan.name), "slices_weights", False)
+    return bool(said(job.options["planners"]) if callable(said) else said)
+
+
+def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
+    """For the parts of `model` that learn by losses of their own."""
+    asked = job.model.local
+    make = resolve(asked.head, key="model.local.head", base=job.base)
+
+    def head(value: Tensor, output: Tensor) -> nn.Module:
+        made: nn.Module = call(make, {}, key="model.local.head", context={"value": value, "output": output})
+        return made
+
+    after = asked.after or local.ends(module_layers(model), asked.parts)
+    loss = models.load_loss(job.model.loss, base=job.base)
+    local.attach(model, loss, fake_tensors.like(corpus.train.batch([0]), model), after, head)
+
+
+def _check_tokens(job: Job, corpus: data.Corpus) -> None:
+    """Refuse text in the tokens of another tokenizer than the pretrained model's."""
+    folder, named = published.model_folder(job), job.data.tokenizer
+    if corpus.vocab is None or named == job.model.pretrained or not file_of(folder).is_file():
+        return
+    own = load_tokenizer(str(folder), job.base)
+    if own.vocab != corpus.vocab and "vocab_size" not in job.model.args:
+        problem = f"text comes in {corpus.vocab} tokens, and the pretrained model has learnt {own.vocab} others"
+        raise UserError(problem, key="data.tokenizer", value=named, mend="leave it out, to use the model's own")
+
+
+def _first_cause(error: BaseException) -> BaseException:
+    while (cause := error.__cause__ or error.__context__) is not None:
+        error = cause
+    return error
+
+
+_captured: dict[str, Any] = {}  # of the last job: a simulation's workers share it
+
+
+def capture(job: Job, loaded: Ingredients) -> Graph:
+    """The graph of the job's model and loss that its planner cuts. Made once in a process for equal models.
+
+    Raises:
+        UserError: the model cannot be cut.
+    """
+    from shoal.core.graph.choice import graph_of  # torch.export takes a second to import
+
+    key = _graph_key(job, loaded, prefer := _preference(job))
+    if key not in _captured:
+        how = {"autocast": job.run.precision == "bfloat16", "in_a_row": job.plan.layers, "prefer": prefer}
+        found = graph_of(loaded.model, loaded.loss, _trial_batch(job, loaded), most_flops=loaded.most_flops, **how)
+        _captured.clear()
+        _captured[key] = found
+    return _captured[key]
+
+
+def capture_operators(job: Job, loaded: Ingredients) -> Captured:
+    """The operator graph, for stages that were planned on it and do not run the model's own modules."""
+    from shoal.core.graph import capture as capturing
+
+    planned, key = _captured.get(_graph_key(job, loaded, _preference(job))), _graph_key(job, loaded, "run")
+    if isinstance(planned, capturing.Captured):
+        return planned
+    if key not in _captured:
+        batch, autocast = fake_tensors.like(_trial_batch(job, loaded), loaded.model), job.run.precision == "bfloat16"
+        found = capturing.capture(loaded.model, loaded.loss, batch, autocast=autocast, in_a_row=job.plan.layers)
+        _captured.clear()
+        _captured[key] = found
+    return _captured[key]
+
+
+def _preference(job: Job) -> Preference:
+    """Published models are planned by modules, which is quick, unless the planner looks inside layers."""
+    if job.plan.execution != "auto":
+        return "only modules" if job.plan.execution == "modules" else "only operators"
+    known = job.plan.name in registry.names("planners")
+    if not known or getattr(registry.load("planners", job.plan.name), "cuts_inside_layers", False):
+        return "operators"
+    return "any" if job.model.pretrained is None else "modules"
+
+
+def _graph_key(job: Job, loaded: Ingredients, purpose: str) -> str:
+    told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
+    described = job.model_dump(mode="json", include=told)
+    return json.dumps([fake_tensors.is_weightless(loaded.model), _may_slice(job), purpose, described], sort_keys=True)
+
+
+def _trial_batch(job: Job, loaded: Ingredients) -> tuple[Tensor, ...]:
+    samples = loaded.corpus.train
+    batch = samples.batch([k % len(samples) for k in range(max(2, min(3, len(samples))))])
+    return tuple(t.to(DTYPES[job.run.precision]) if t.is_floating_point() else t for t in batch)
+
+
+def load_corpus(job: Job) -> data.Corpus:
+    """The corpus of `job`, checked to hold at least one global batch's worth of variety.
+
+    Raises:
+        UserError: the corpus cannot be loaded or has no samples.
+    """
+    settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
+    with explained(job.data.source, key="data.source"):
+        corpus = data.load(**settings, base=job.base)
+    if len(corpus.train) == 0:
+        raise UserError("no training samples", key="data", mend="give more data or a shorter data.sequence")
+    return corpus
+
+
+def describe(model: nn.Module, checkpoint: str = "") -> list[tuple[str, str]]:
+    """(name, description) of every parameter and buffer, in order: shape, dtype, "given" or "fixed" unless it is
+    trained, a `sketch` of floating-point values, and a digest of the values.
+
+    Args:
+        checkpoint: the digest of the files that placeholders read, which stands for their values.
+    """
+
+    def one(t: Tensor) -> str:
+        kind = "" if t.requires_grad else "given" if is_given(t) else "fixed"
+        values = (checkpoint,) if placeholders.is_placeholder(t) else (sketch(t), digest_of([t]))
+        return " ".join(filter(None, (str(tuple(t.shape)), str(t.dtype), kind, *values)))
+
+    return [(name, one(t)) for name, t in (*model.named_parameters(), *model.named_buffers())]
+
+
+def checkpoint_digest(job: Job) -> str:
+    """A digest of the files that the placeholders of the job's `skeleton` read; empty if it has none.
+
+    Raises:
+        UserError: they are missing or damaged.
+    """
+    if not _has_placeholders(job):
+        return ""
+    folder = published.model_folder(job)
+    if (known := if_partial(folder)) is not None:
+        return known.checkpoint
+    if not (sources := hugging_face.sources_in(folder)):
+        raise hugging_face.no_weights(folder)
+    return weight_files.digest(sources)
+
+
+def digest_of(tensors: list[Tensor]) -> str:
+    """A digest of the tensors' bytes: equal digests mean equal to the bit."""
+    h = hashlib.sha256()
+    for piece in (piece for t in tensors for piece in ([t] if is_dense(t) else pieces(t))):
+        flat = plain(piece).cpu().contiguous()
+        h.update(flat.reshape(-1).view(torch.uint8).numpy().data if flat.numel() else b"")
+        memory.evict(piece)
+    return h.hexdigest()[:16]
+
+
+def model_digest(model: nn.Module) -> str:
+    """One digest over names, shapes and dtypes of all parameters and buffers: what a plan is for."""
+    named = [*model.named_parameters(), *model.named_buffers()]
+    told = [(name, tuple(t.shape), str(t.dtype)) for name, t in named]
+    return hashlib.sha256(repr(told).encode()).hexdigest()[:16]

@@ -1,0 +1,98 @@
+"""What the networks of packets and of bursts have in common: connections that send messages one after the other."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from typing import Generic, TypeVar
+
+from shoal.cluster import Cluster
+from shoal.core.network.interface import Watcher
+from shoal.core.network.underlay import ways
+
+PACKET = 1500
+"""Bytes."""
+
+QUEUE_S = 0.2
+"""Seconds that a full queue takes to empty, as in the lab."""
+
+SHORTEST = 64
+"""Packets for which every queue has room."""
+
+C = TypeVar("C")
+
+
+class MessageNetwork(ABC, Generic[C]):
+    """A `Network` with a connection `C` from each device to each other one.
+
+    Args:
+        packet: bytes of a packet.
+    """
+
+    def __init__(self, cluster: Cluster, *, packet: int = PACKET) -> None:
+        self.cluster = cluster
+        self._packet = packet
+        self._now = 0.0
+        self._connections: dict[tuple[str, str], C] = {}
+        self._carrier: dict[int, C] = {}  # of each message under way
+        self._ended: list[int] = []  # not yet told
+
+    def __len__(self) -> int:
+        """Transfers under way."""
+        return len(self._carrier)
+
+    def latency(self, src: str, dst: str) -> float:
+        """As `Network.latency`."""
+        return self.cluster.link(src, dst).latency_s
+
+    def jitter(self, src: str, dst: str) -> float:
+        """As `Network.jitter`."""
+        return self.cluster.link(src, dst).jitter_s
+
+    def bandwidth(self, src: str, dst: str) -> float:
+        """As `Network.bandwidth`."""
+        return min(ways(self.cluster, src, dst).values(), default=math.inf)
+
+    def start(self, flow: int, src: str, dst: str, nbytes: float, now: float, watcher: Watcher | None = None) -> None:
+        """As `Network.start`. Messages have no rates that a watcher could be told."""
+        if watcher is not None:
+            raise ValueError("messages have no rates to watch: send those of a collective one by one")
+        self._move(now)
+        if (src, dst) not in self._connections:
+            self._connections[src, dst] = self._connect(src, dst)
+        connection = self._carrier[flow] = self._connections[src, dst]
+        self._post(connection, flow, nbytes)
+
+    @abstractmethod
+    def next_completion(self, until: float = math.inf) -> float:
+        """As `Network.next_completion`. Lets time pass until a message ends, but not beyond `until`."""
+
+    def advance(self, now: float) -> list[int]:
+        """As `Network.advance`."""
+        ended: list[int] = []
+        while self.next_completion(now) <= now:
+            ended += self._ended
+            self._ended.clear()
+        self._now = now
+        return sorted(ended)
+
+    @abstractmethod
+    def _connect(self, src: str, dst: str) -> C:
+        """A connection that has sent nothing yet."""
+
+    @abstractmethod
+    def _post(self, connection: C, number: int, nbytes: float) -> None:
+        """`connection` has another message to send."""
+
+    def _end(self, number: int) -> None:
+        """A message has left."""
+        del self._carrier[number]
+        self._ended.append(number)
+
+    def _move(self, now: float) -> None:
+        if now < self._now or self.next_completion(now) < now:
+            raise ValueError(f"the network is at {self._now} s: advance to {now} s before changing flows")
+        self._now = now
+
+    def _round_trip(self, src: str, dst: str) -> float:
+        return self.latency(src, dst) + self.latency(dst, src)

@@ -1,0 +1,11 @@
+"""What a peer owns: blocks (flat pieces of parameters, their gradients and optimizer), the gate, and checkpoints."""
+
+from shoal.core.state.block import Block
+from shoal.core.state.construction import make_blocks
+from shoal.core.state.gate import Gate
+from shoal.core.state.gradient_hooks import Watch
+from shoal.core.state.layout import plan_blocks
+from shoal.core.state.lending import LentBlock, ShardBlock
+from shoal.core.state.team import Team
+
+__all__ = ["Block", "Gate", "LentBlock", "ShardBlock", "Team", "Watch", "make_blocks", "plan_blocks"]

@@ -1,0 +1,401 @@
+"""A block: the flat piece of parameters that becomes ready, is agreed on, updated, sent and stored together.
+
+Each block has one base tensor for its parameters and one for its gradient, and the model's parameters are views into
+the first, so an update, a message or an average of the whole block is one operation. Views hide writes from autograd:
+changing `x` between a forward and its backward pass would give wrong gradients without a word. So a block is *closed*
+while passes may read it and *open* for its one writer afterwards, and it refuses to be stepped while closed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.plan import BlockSpec
+from shoal.core.state.layout import DTYPES, Layout, gradient_dtype, local_shape, slice_key
+from shoal.core.state.local_optimizer import LocalOptimizer, OptimizerFactory, Value
+from shoal.core.state.matrices import as_matrix
+from shoal.core.state.storage import Home, Vectors, home_of
+from shoal.core.world import Key, Owners, Peer
+from shoal.errors import Race, UserError
+from shoal.utils.tensors import held
+
+UPDATE_BYTES_PER_ELEMENT = 32.0
+"""Memory traffic of an Adam-like update in float32: it reads four vectors and writes four."""
+
+
+class Block:
+    """Handed to a mixing. Tensors are touched only inside `World.run`, by one writer at a time.
+
+    `x` holds the parameters and is what the next forward pass reads. `g` holds the sum of gradients over this worker's
+    samples, scaled by a constant that is the same on all peers; `wire` is `g` followed by what must be summed with it:
+    the weight (this worker's share of the step's samples, about 1.0) and, per parameter, the weight that used it, so
+    that all leave alone what none of them used. After `wire` was summed over peers, ``g / weight()`` is the mean
+    gradient over all their samples.
+
+    `g` has the parameters' dtype, or float32 where that has 16 bits. `mixing_state` is for vectors [numel], and
+    0-dimensional tensors, that a mixing must find again after a resume; they go into the checkpoint with the
+    optimizer's. What a vector holds in the padding between parameters is not kept.
+
+    `owners` may be replaced between steps: nothing else of a block knows who has copies of it.
+
+    Args:
+        params: the parameters of ``spec.slices``, in that order. None of them in timing mode: then there are sizes and
+            meta tensors, and no values.
+        optimizer: builds the optimizer of the flat vector. None: a training loop of one's own lends the parameters and
+            steps them; gradients stay where autograd and that loop put them, and `wire` holds what is copied into it.
+        home: where the parameters live between uses; None: see `home_of`. Strides are kept.
+        update_bytes_per_element: memory traffic of one update, for the time it takes.
+        hidden: names of parameters that are hidden matrices, for an optimizer that treats those in its own way.
+
+    Raises:
+        UserError: a parameter differs from its slice in shape, dtype or device.
+    """
+
+    def __init__(
+        self,
+        spec: BlockSpec,
+        owners: Owners,
+        params: Sequence[nn.Parameter],
+        optimizer: OptimizerFactory | None,
+        *,
+        home: Home | None = None,
+        update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
+        hidden: Collection[str] = (),
+    ) -> None:
+        parts = [held(p) for p in params]
+        if parts:
+            _check_params(spec, parts)
+        dtype, device = DTYPES[spec.dtype], parts[0].device if parts else torch.device("meta")
+        self.key: Key = (spec.name,)
+        self.spec, self.owners, self.layout = spec, owners, Layout.of(spec)
+        self.numel = self.layout.numel
+        self._home = home or home_of(params)
+        self.x = self._home.zeros(self.numel, dtype, device)  # [numel]
+        # Zeros that take no memory, until there is a gradient to be written.
+        self.wire = torch.zeros(1, dtype=gradient_dtype(dtype), device=device).expand(self.numel + 1 + len(spec.slices))
+        self.g = self.wire[: self.numel]  # [numel]
+        self.nbytes = self.numel * self.x.element_size()  # of `x` on the wire
+        self.wire_nbytes = self.wire.numel() * self.wire.element_size()
+        self.update_bytes = self.numel * update_bytes_per_element
+        self.mixing_state: dict[str, Tensor] = Vectors(self._home.keep)
+        self.met = 0
+        """How often what all owners hold alike has changed; its mixing counts. Equal numbers mean equal bits."""
+        self.merged: dict[Peer, int] = {}
+        """Worker → its steps that are in what others hold, where its mixing has to remember them."""
+        self.stepped_here = True
+        """If not, another owner steps it for all, and no optimizer state is loaded; its mixing says so."""
+        self._factors: list[list[tuple[Tensor, Tensor]]] = [[] for _ in params]
+        self.heard: Callable[[Block, int], None] | None = None  # told of every gradient; see `Watch`
+        self.params = tuple(params)
+        self._strides = [_strides(part) for part in parts]
+        self._used = [False] * len(params)
+        self._open = True
+        self._version = 0
+        self._places = [self._view(self.x, k) for k in range(len(parts))]
+        self._home.take_in(params, self._places, lent=optimizer is None)
+        self.fetch()
+        self.stepper: LocalOptimizer | None = None
+        options: dict[str, Any] = {}
+        self.group: Callable[[], dict[str, Any]] = lambda: options
+        """Gives the optimizer's own options, as they are now; whose optimizer it is sets this."""
+        if optimizer is not None:
+            self.make_room()
+            for k, p in enumerate(params):
+                gradient = self._view(self.g, k)
+                p.grad = self._home.grad(p, gradient)
+                p.register_post_accumulate_grad_hook(partial(self._accept, k, gradient))
+            matrices = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, parts, strict=True)]
+            self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, matrices, self._home.keep)
+            self.group = lambda: stepper.group
+
+    @classmethod
+    def shape_only(
+        cls, spec: BlockSpec, owners: Owners, *, update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT
+    ) -> Block:
+        """A block for timing mode: sizes and meta tensors, no values, no optimizer."""
+        return cls(spec, owners, (), None, update_bytes_per_element=update_bytes_per_element)
+
+    def fetch(self) -> None:
+        """`x` is to hold the parameters, which somebody has written in their home."""
+        self._home.fetch(self._places)
+
+    def make_room(self) -> None:
+        """Give `wire` memory of its own, if it has none yet."""
+        if not self.wire.stride(0):
+            self.wire = self._home.zeros(len(self.wire), self.wire.dtype, self.wire.device)
+            self.g = self.wire[: self.numel]
+
+    def _view(self, flat: Tensor, k: int) -> Tensor:
+        """Parameter `k`'s part of `flat` [numel], in the parameter's own shape and strides."""
+        return flat.as_strided(local_shape(self.spec.slices[k]), self._strides[k], self.layout.starts[k])
+
+    def _accept(self, k: int, gradient: Tensor, p: Tensor) -> None:
+        """Autograd has added to ``p.grad``. Bring it home if it is not the block's own memory, and note the use."""
+        found = p.grad
+        if found is None or found is gradient:  # None: it is made later; see `shoal.core.graph.deferred`
+            self._note(k)
+            return
+        if found.grad_fn is not None:
+            raise UserError(
+                f"backward(create_graph=True) reached parameter {self.spec.slices[k].name!r}",
+                key="model.loss",
+                mend="use torch.autograd.grad for the inner gradient",
+            )
+        p.grad = self._home.grad(p, gradient)
+        self._home.add(gradient, found, partial(self._note, k))
+
+    def _note(self, k: int) -> None:
+        """The block has a gradient of parameter `k`."""
+        self._used[k] = True
+        if self.heard is not None:
+            self.heard(self, k)
+
+    def note_factors(self, k: int, x: Tensor, g: Tensor) -> None:
+        """Weight `k` gets the gradient ``gᵀ x``, of g [..., out] and x [..., in]; only where the spec has `rows`."""
+        self._factors[k].append((x.reshape(-1, x.shape[-1]), g.reshape(-1, g.shape[-1])))
+
+    def take_factors(self) -> list[list[tuple[Tensor, Tensor]]]:
+        """What was noted of each weight, which the block forgets."""
+        found, self._factors = self._factors, [[] for _ in self._factors]
+        return found
+
+    def close(self) -> None:
+        """From now on forward and backward passes may read `x`; nobody writes it until `seal`."""
+        self._open = False
+        self._version = self.x._version
+
+    def seal(self, weight: float) -> None:
+        """The gradient is complete: write the weight and the use counts into `wire`, and open the block.
+
+        Raises:
+            Race: somebody wrote `x` while passes could read it.
+        """
+        if not self._open and self.x._version != self._version:
+            raise Race(f"{self.spec.name}: parameters were written during a forward or backward pass")
+        self.make_room()
+        self.count(weight, self._used)
+        self._used = [False] * len(self._used)
+        self.own_sum = self.g.sum()  # before a reduction overwrites it
+        self._open = True
+
+    def count(self, weight: float, used: Sequence[bool]) -> None:
+        """Write into `wire` what is summed with the gradient, which holds something of the parameters `used`."""
+        start = self.numel
+        for value, group in groupby((weight, *(weight if is_used else 0.0 for is_used in used))):
+            stop = start + sum(1 for _ in group)
+            self.wire[start:stop].fill_(value)  # on a GPU a copy would wait for the backward pass
+            start = stop
+
+    def weight(self) -> float:
+        """The weight in `wire`: mine after `seal`, the sum over peers after a reduction."""
+        return float(self.wire[self.numel])
+
+    def square_norm(self) -> float:
+        """Sum of squares of the mean gradient ``g / weight()``; NaN or infinite exactly if the gradient is."""
+        weight = self.weight()
+        if weight == 0.0:
+            return 0.0
+        norm = float(torch.linalg.vector_norm(self.g))
+        if norm == float("inf"):  # the squares may have overflowed in float32
+            norm = float(torch.linalg.vector_norm(self.g, dtype=torch.float64))
+        mean = norm / weight
+        return mean * mean
+
+    def own_gradient_finite(self) -> bool:
+        """Was this worker's own gradient finite when it was sealed, whatever a reduction added to it since?"""
+        return bool(self.own_sum.isfinite())
+
+    def step(self, base: Tensor | None = None, scale: float = 1.0, only: Tensor | None = None) -> None:
+        """``x <- base`` (if given), then the local optimizer's step with gradient ``scale * g / weight()``, in place;
+        then `wire` is zero. A scale of 0.0 means: leave the gradient out (``x <- base`` only).
+
+        A parameter that nobody used keeps its value and its optimizer state, weight decay and momentum included; so do
+        elements where `only` [numel], of bools, is false.
+
+        Raises:
+            Race: the block is closed.
+        """
+        self._step(base, scale, None if self.stepper is None else partial(self.stepper.step, only=only))
+
+    def try_step(self, scale: float = 1.0) -> None:
+        """Move `x` as `step` would, and forget it: the optimizer's state stays as it is.
+
+        Raises:
+            Race: the block is closed.
+        """
+        self._step(None, scale, None if self.stepper is None else self.stepper.try_step)
+
+    def _step(self, base: Tensor | None, scale: float, move: Callable[[Tensor, list[bool]], None] | None) -> None:
+        if not self._open:
+            raise Race(f"{self.spec.name}: stepped while a forward or backward pass may read it")
+        if base is None and move is None:
+            return
+        with torch.no_grad():
+            if base is not None:
+                self.x.copy_(base)
+            if move is not None:
+                weight, *uses = self.wire[self.numel :].tolist()
+                if scale != 0.0 and any(uses):
+                    factor = scale / weight
+                    if factor != 1.0:
+                        self.g.mul_(factor)
+                    move(self.g, [use > 0.0 for use in uses])
+                self.wire.zero_()
+            self._home.store(self._places)
+
+    def drop(self) -> None:
+        """The step is broken off: forget what there is of its gradient."""
+        if self.wire.stride(0):
+            self.wire.zero_()
+        self.take_factors()
+        self._used = [False] * len(self._used)
+        self._open = True
+
+    def take_back(self, sealed: Tensor) -> None:
+        """My gradient is again what it was when `sealed` was copied from `wire`, and more may be added."""
+        self.wire.copy_(sealed)
+        self._used = [use > 0.0 for use in sealed[self.numel + 1 :].tolist()]
+        self._open = True
+
+    def forget(self) -> None:
+        """The local optimizer starts anew, with the learning rate that it has."""
+        if self.stepper is not None:
+            self.stepper.restore([{} for _ in self.spec.slices])
+
+    @property
+    def lr(self) -> float:
+        """The optimizer's learning rate, set by the worker before each step."""
+        return float(self.optimizer_options["lr"])
+
+    @lr.setter
+    def lr(self, lr: float) -> None:
+        self.group()["lr"] = lr
+
+    @property
+    def optimizer_options(self) -> Mapping[str, Any]:
+        """The optimizer's options (``betas``, ``weight_decay`` …), for a mixing that takes its place."""
+        return {name: value for name, value in self.group().items() if name != "params"}
+
+    def state(self) -> dict[str, dict[str, Value]]:
+        """What must be kept, per parameter: slice name → field → value.
+
+        Fields are ``"model"``, ``"optimizer.NAME"``, ``"mixing.NAME"`` and, for a mixing's 0-dimensional tensors,
+        ``"mixing-number.NAME"``. Vectors have the parameter's shape, so that another layout, bucket size or memory
+        format can read them. Views, not copies: use them before the next step.
+        """
+        out: dict[str, dict[str, Value]] = {}
+        states = [{}] * len(self.spec.slices) if self.stepper is None else self.stepper.export()
+        for k, (piece, state) in enumerate(zip(self.spec.slices, states, strict=True)):
+            fields: dict[str, Value] = {"model": self._view(self.x, k)}
+            for name, value in state.items():
+                fields[f"optimizer.{name}"] = self._shaped(k, value) if _is_vector(value) else value
+            for name, value in self.mixing_state.items():
+                if value.ndim:
+                    fields[f"mixing.{name}"] = self._view(value, k)
+                else:
+                    fields[f"mixing-number.{name}"] = value
+            out[slice_key(piece)] = fields
+        return out
+
+    def pieces(self, flat: Tensor) -> Iterator[tuple[str, Tensor]]:
+        """Views of `flat` [numel], a vector like `x`, by parameter: (name, tensor in the parameter's shape)."""
+        for k, piece in enumerate(self.spec.slices):
+            yield piece.name, self._view(flat, k)
+
+    def load(self, state: Mapping[str, Mapping[str, Value]]) -> None:
+        """Take over what `state` gave, for any of this block's slices. Values are copied.
+
+        Raises:
+            UserError: a field is missing for one parameter, has another shape, or is not a block's.
+        """
+        local: list[dict[str, Value]] = [{} for _ in self.spec.slices]
+        mixing: dict[str, Tensor] = Vectors(self._home.keep)
+        self.fetch()
+        with torch.no_grad():
+            for k, piece in enumerate(self.spec.slices):
+                for field, value in state.get(slice_key(piece), {}).items():
+                    kind, _, name = field.partition(".")
+                    if kind == "optimizer" and name:
+                        local[k][name] = self._flattened(k, value) if _is_vector(value) else value
+                    elif kind == "mixing" and name:
+                        assert isinstance(value, Tensor)
+                        if name not in mixing:
+                            mixing[name] = torch.zeros_like(self.x, dtype=value.dtype)
+                        self._write(mixing[name], k, value)
+                    elif kind == "mixing-number" and name:
+                        assert isinstance(value, Tensor)
+                        mixing[name] = value.to(self.x.device, copy=True)
+                    elif field == "model":
+                        self._write(self.x, k, value)
+                    else:
+                        raise UserError(f"checkpoint: {piece.name}: unknown field", value=field)
+            _check_fields(self.spec, local)
+            if self.stepper is not None and self.stepped_here:
+                self.stepper.restore(local)
+            self._home.store(self._places)
+        self.mixing_state = mixing
+
+    def _shaped(self, k: int, vector: Value) -> Tensor:
+        """A state vector [size] in the shape of parameter `k`; a number's has shape (1,), to tell it from a scalar."""
+        assert isinstance(vector, Tensor)
+        return vector.as_strided(local_shape(self.spec.slices[k]) or (1,), self._strides[k] or (1,))
+
+    def _flattened(self, k: int, value: Value) -> Tensor:
+        """The vector of parameter `k` in the block's memory order."""
+        assert isinstance(value, Tensor)
+        self._check_shape(k, value, local_shape(self.spec.slices[k]) or (1,))
+        out = torch.empty(self.layout.sizes[k], dtype=value.dtype, device=self.x.device)
+        self._shaped(k, out).copy_(value)
+        return out
+
+    def _write(self, flat: Tensor, k: int, value: Value) -> None:
+        assert isinstance(value, Tensor)
+        self._check_shape(k, value, local_shape(self.spec.slices[k]))
+        self._view(flat, k).copy_(value)
+
+    def _check_shape(self, k: int, value: Tensor, shape: tuple[int, ...]) -> None:
+        if tuple(value.shape) != shape:
+            raise UserError(
+                f"checkpoint: {self.spec.slices[k].name}: shape {tuple(value.shape)}, this model has {shape}",
+                mend="resume with the model that was saved",
+            )
+
+
+def _check_params(spec: BlockSpec, params: Sequence[Tensor]) -> None:
+    for piece, p in zip(spec.slices, params, strict=True):
+        if tuple(p.shape) != local_shape(piece) or p.dtype != DTYPES[piece.dtype] or piece.dtype != spec.dtype:
+            raise UserError(
+                f"parameter {piece.name!r} is {tuple(p.shape)} {p.dtype}; "
+                f"the plan says {local_shape(piece)} {piece.dtype} in a block of {spec.dtype}",
+                mend="make the plan from this model",
+            )
+        if p.device != params[0].device:
+            raise UserError(
+                f"parameter {piece.name!r} is on {p.device}, others of its block on {params[0].device}",
+                mend="put the model on one device",
+            )
+
+
+def _check_fields(spec: BlockSpec, states: Sequence[Mapping[str, Value]]) -> None:
+    """A parameter has no optimizer state (it was never used) or all that the others have."""
+    expected = set().union(*states)
+    for piece, state in zip(spec.slices, states, strict=True):
+        missing = sorted(expected - state.keys())
+        if state and missing:
+            raise UserError(f"checkpoint: {piece.name}: no optimizer state {missing[0]!r}")
+
+
+def _strides(p: Tensor) -> tuple[int, ...]:
+    """The strides that `p` keeps inside a block: its own if it is dense in memory, else contiguous ones."""
+    return torch.empty_like(p, device="meta", memory_format=torch.preserve_format).stride()
+
+
+def _is_vector(value: Value) -> bool:
+    """A parameter's vector, as opposed to a step count."""
+    return isinstance(value, Tensor) and value.ndim > 0

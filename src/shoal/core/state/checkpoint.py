@@ -1,0 +1,392 @@
+"""Checkpoints on disk: whole or absent, whatever the power does.
+
+    checkpoints/step-00000100/
+      PEER.safetensors      one shard per peer: tensors, and scalars in the file's metadata
+      manifest.json         written last: what the checkpoint consists of, with sizes and digests
+
+Every peer writes its own shard aside, flushes it to the disk and renames it (`write_shard`). When all of them have
+told the leader that theirs is on disk, the leader writes the manifest in the same way (`commit`). A folder without a
+manifest is no checkpoint; one whose files differ from its manifest is damaged, and `latest` falls back to the one
+before. The folder is shared by all peers. Nothing is ever unpickled.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from io import BufferedReader
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import safetensors
+import safetensors.torch
+from torch import Tensor
+
+from shoal.core.world import Peer
+from shoal.errors import UserError
+from shoal.utils.files import sync, write_whole, writing
+from shoal.utils.tensors import plain
+
+FORMAT = 1
+MANIFEST = "manifest.json"
+_OS_ERROR = re.compile(r"\(os error (\d+)\)")
+_STEP = re.compile(r"step-(\d{8,})")
+
+Scalar = int | float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShardInfo:
+    """One peer's file, as the peer found it on disk. It travels to the leader as the peer's confirmation."""
+
+    peer: Peer
+    file: str
+    nbytes: int
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Found:
+    """A committed checkpoint. `notes` says why newer ones were passed over; `meta` is what `commit` was given."""
+
+    path: Path
+    step: int
+    shards: Mapping[Peer, ShardInfo]
+    meta: Mapping[str, Any]
+    notes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Shard:
+    """What one peer had written."""
+
+    tensors: dict[str, Tensor]
+    scalars: dict[str, Scalar]
+    meta: Mapping[str, Any]
+
+
+class DamagedError(UserError):
+    """A committed checkpoint whose files are not what its manifest says."""
+
+
+def step_folder(folder: Path, step: int) -> Path:
+    """Where the checkpoint of `step` lives under `folder`."""
+    return folder / f"step-{step:08d}"
+
+
+def shard_name(peer: Peer) -> str:
+    return f"{quote(peer, safe='')}.safetensors"
+
+
+class Copy:
+    """Another peer's shard, written piece by piece into `folder`. It gets its name when it is complete and verified."""
+
+    def __init__(self, folder: Path, info: ShardInfo) -> None:
+        self._file, self._info, self._digest, self._nbytes = folder / info.file, info, hashlib.sha256(), 0
+
+    def append(self, piece: Tensor) -> None:
+        """Raises:
+        OSError: it cannot be written.
+        DamagedError: the shard has another digest.
+        """
+        aside, raw = self._file.with_name(f".{self._file.name}.part"), piece.cpu().numpy().data
+        aside.parent.mkdir(parents=True, exist_ok=True)
+        with aside.open("ab" if self._nbytes else "wb") as content:
+            self._nbytes += content.write(raw)
+        self._digest.update(raw)
+        if self._nbytes >= self._info.nbytes:
+            if self._digest.hexdigest() != self._info.sha256:
+                raise DamagedError(f"shard {self._info.file} has another digest")
+            sync(aside)
+            aside.replace(self._file)
+
+
+def scalars_in(file: Path) -> dict[str, Scalar]:
+    """Those of a verified shard, without mapping its tensors."""
+    with file.open("rb") as content:
+        header = content.read(int.from_bytes(content.read(8), "little"))
+    return json.loads(json.loads(header)["__metadata__"]["scalars"])
+
+
+def write_shard(
+    folder: Path,
+    step: int,
+    peer: Peer,
+    tensors: Mapping[str, Tensor],
+    scalars: Mapping[str, Scalar],
+    meta: Mapping[str, Any],
+) -> ShardInfo:
+    """Write one peer's shard; return when it is on the disk. An older checkpoint of the same step is withdrawn first.
+
+    Args:
+        folder: the run's checkpoint folder.
+        meta: anything JSON can hold; read back by `read_shard`.
+
+    Raises:
+        OSError: the disk is full or the folder cannot be written.
+    """
+    path = step_folder(folder, step)
+    path.mkdir(parents=True, exist_ok=True)
+    sync(folder)
+    (path / MANIFEST).unlink(missing_ok=True)
+    name = shard_name(peer)
+    texts = {"scalars": json.dumps(dict(scalars)), "meta": json.dumps(dict(meta)), "step": str(step), "peer": peer}
+    with writing(path / name, durable=True) as aside:
+        try:
+            safetensors.torch.save_file({key: _own(t) for key, t in tensors.items()}, aside, metadata=texts)
+        except safetensors.SafetensorError as error:
+            number = _OS_ERROR.search(str(error))
+            raise (OSError(int(number[1]), os.strerror(int(number[1]))) if number else OSError(str(error))) from error
+        return ShardInfo(peer=peer, file=name, nbytes=aside.stat().st_size, sha256=_digest(aside))
+
+
+def commit(folder: Path, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path:
+    """Make the checkpoint of `step` exist: write its manifest. Called by the leader when every peer has confirmed.
+
+    Returns:
+        The checkpoint's own folder.
+    """
+    path = step_folder(folder, step)
+    shards = {info.peer: asdict(info) for info in sorted(infos, key=lambda info: info.peer)}
+    body = json.loads(json.dumps({"format": FORMAT, "step": step, "shards": shards, "meta": dict(meta)}))
+    write_whole(path / MANIFEST, json.dumps({"sha256": _body_digest(body), **body}, indent=1), durable=True)
+    return path
+
+
+def latest(folder: Path, *, peers: Sequence[Peer]) -> Found | None:
+    """The newest whole checkpoint of `folder`: every shard is there with the size and digest of the manifest.
+
+    Unfinished checkpoints count as absent, damaged ones are passed over with a note.
+
+    Returns:
+        None if no checkpoint was ever committed.
+
+    Raises:
+        UserError: checkpoints were committed but all are damaged, or the newest whole one is of other peers.
+    """
+    notes: list[str] = []
+    for step in reversed(_steps(folder)):
+        path = step_folder(folder, step)
+        if not (path / MANIFEST).is_file():
+            notes.append(f"{path.name}: unfinished, it has no manifest")
+            continue
+        try:
+            found = find(folder, step)
+            _verify_shards(found)
+        except DamagedError as error:
+            notes.append(f"{path.name}: {error.problem}")
+            continue
+        if sorted(found.shards) != sorted(peers):
+            theirs, ours = ", ".join(sorted(found.shards)), ", ".join(sorted(peers))
+            raise UserError(
+                f"checkpoint {path.name} is of {theirs}; this run has {ours}",
+                file=str(path),
+                mend="resume on the same devices",
+            )
+        return Found(path=path, step=step, shards=found.shards, meta=found.meta, notes=tuple(notes))
+    if committed(folder):
+        raise DamagedError("no checkpoint is whole: " + "; ".join(notes), file=str(folder), mend="start a new run")
+    return None
+
+
+def newest(folder: Path) -> Found | None:
+    """The newest committed checkpoint, whoever its peers are; its shards are verified when they are read.
+
+    Raises:
+        UserError: its manifest is damaged.
+    """
+    steps = committed(folder)
+    return find(folder, steps[-1]) if steps else None
+
+
+def committed(folder: Path) -> list[int]:
+    """Steps of all committed checkpoints, the newest last."""
+    return [step for step in _steps(folder) if (step_folder(folder, step) / MANIFEST).is_file()]
+
+
+def offers(folder: Path, *, peers: Sequence[Peer], mine: Peer) -> list[int]:
+    """Steps that `mine` can go on from, oldest first: all whose manifest and shards are undamaged.
+
+    Of a checkpoint of these peers only the shard of `mine` is looked at. Where they do not share a disk, each vouches
+    for its own; they resume from the newest step that all offer.
+    """
+    steps: list[int] = []
+    for step in _steps(folder):
+        with suppress(DamagedError):
+            found = find(folder, step)
+            _verify_shards(found, only=[mine] if sorted(found.shards) == sorted(peers) else None)
+            steps.append(step)
+    return steps
+
+
+def damages(folder: Path, *, after: int = -1) -> list[str]:
+    """What is wrong with each committed checkpoint that is newer than that of step `after`, the newest first."""
+    notes: list[str] = []
+    for step in reversed(committed(folder)):
+        if step <= after:
+            break
+        name = step_folder(folder, step).name
+        try:
+            _verify_shards(find(folder, step))
+            notes.append(f"{name}: not all workers have it")
+        except DamagedError as error:
+            notes.append(f"{name}: {error.problem}")
+    return notes
+
+
+def find(folder: Path, step: int) -> Found:
+    """The committed checkpoint of `step`; its manifest is verified, its shards are not yet read.
+
+    Raises:
+        DamagedError: the manifest is missing, cut short or altered.
+    """
+    path = step_folder(folder, step)
+    file = path / MANIFEST
+    try:
+        raw = json.loads(file.read_bytes())
+        sha256 = raw.pop("sha256")
+        if sha256 != _body_digest(raw) or raw["step"] != step:
+            raise DamagedError("the manifest was altered", file=str(file))
+        if raw["format"] != FORMAT:
+            raise UserError(f"checkpoint format {raw['format']}, this version reads {FORMAT}", file=str(file))
+        shards = {peer: ShardInfo(**info) for peer, info in raw["shards"].items()}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise DamagedError(f"the manifest cannot be read ({type(error).__name__})", file=str(file)) from error
+    return Found(path=path, step=step, shards=shards, meta=raw["meta"])
+
+
+def read_shard(found: Found, peer: Peer) -> Shard:
+    """`peer`'s shard, verified. Its tensors are mapped from the file: they take memory as they are read, and what has
+    been read may leave it again.
+
+    Raises:
+        UserError: `peer` has no shard here, or it is damaged.
+    """
+    with safetensors.safe_open(shard_file(found, peer), framework="pt") as file:
+        texts, tensors = file.metadata(), {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
+    return Shard(tensors=tensors, scalars=json.loads(texts["scalars"]), meta=json.loads(texts["meta"]))
+
+
+def shard_file(found: Found, peer: Peer) -> Path:
+    """The safetensors file of `peer`'s shard, verified.
+
+    Raises:
+        UserError: `peer` has no shard here, or it is damaged.
+    """
+    if peer not in found.shards:
+        raise UserError(f"no shard of {peer}", file=str(found.path), mend="resume on the same devices")
+    _verify_shards(found, only=(peer,))
+    return found.path / found.shards[peer].file
+
+
+def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
+    """Delete all but the newest `keep` committed checkpoints, and unfinished ones older than the newest whole one.
+
+    Steps are ordered as numbers. The newest whole checkpoint stays whatever `keep` says; files that are not ours stay.
+
+    Args:
+        mine: the peer that asks. Where peers do not share a disk, a checkpoint is whole here if its shard is, and all
+            others that are here; and two are kept at least, since another may not have heard of the newest yet.
+
+    Returns:
+        The steps deleted, oldest first.
+    """
+    steps = _steps(folder)
+    if {*steps} <= {*committed(folder)[-max(keep, 1) :]}:  # nothing could go, so no shard need be hashed
+        return []
+    whole = next((step for step in reversed(steps) if _is_whole(folder, step, mine)), None)
+    if whole is None:
+        return []
+    newest_whole = find(folder, whole)
+    apart = len(_here(newest_whole)) < len(newest_whole.shards)
+    stay = {whole, *committed(folder)[-max(keep, 1 + apart) :]}
+    gone = [step for step in steps if step < whole and step not in stay]
+    for step in gone:
+        withdraw(folder, step)
+    return gone
+
+
+def withdraw(folder: Path, step: int) -> None:
+    """Delete what there is of the checkpoint of `step`: its manifest first, so that what is left of an interrupted
+    deletion is no checkpoint.
+    """
+    path = step_folder(folder, step)
+    try:
+        ours = {info.file for info in find(folder, step).shards.values()}
+    except UserError:
+        ours = {file.name for file in path.glob("*.safetensors")}
+    (path / MANIFEST).unlink(missing_ok=True)
+    for file in list(path.glob("*")):
+        if file.name in ours or file.name.endswith((".safetensors.part", f"{MANIFEST}.part")):
+            file.unlink(missing_ok=True)
+    with suppress(OSError):  # another peer was quicker, or there are files that are not ours
+        path.rmdir()
+
+
+def _own(t: Tensor) -> Tensor:
+    """As a file wants it: contiguous, with nothing put off, and no step count shared by several parameters."""
+    t = plain(t).contiguous()
+    return t if t.ndim else t.clone()
+
+
+def _is_whole(folder: Path, step: int, mine: Peer | None) -> bool:
+    try:
+        found = find(folder, step)
+        _verify_shards(found, only=None if mine is None else {mine, *_here(found)})
+    except UserError:
+        return False
+    return True
+
+
+def _here(found: Found) -> list[Peer]:
+    """Whose shards are on this disk."""
+    return [peer for peer, info in found.shards.items() if (found.path / info.file).exists()]
+
+
+def _steps(folder: Path) -> list[int]:
+    """Of all folders that may hold a checkpoint, the newest last."""
+    found = [path for path in folder.iterdir() if path.is_dir()] if folder.is_dir() else []
+    steps = sorted({int(match[1]) for path in found if (match := _STEP.fullmatch(path.name))})
+    return [step for step in steps if step_folder(folder, step) in found]
+
+
+def _verify_shards(found: Found, *, only: Collection[Peer] | None = None) -> None:
+    for info in found.shards.values():
+        if only is not None and info.peer not in only:
+            continue
+        with _open_shard(found, info) as stream:
+            sha256 = hashlib.file_digest(stream, "sha256").hexdigest()
+            _check(found, info, stream.tell(), sha256)
+
+
+def _open_shard(found: Found, info: ShardInfo) -> BufferedReader:
+    file = found.path / info.file
+    try:
+        return file.open("rb")
+    except OSError as error:
+        raise DamagedError(f"shard {info.file} cannot be read ({type(error).__name__})", file=str(file)) from error
+
+
+def _check(found: Found, info: ShardInfo, nbytes: int, sha256: str) -> None:
+    if nbytes != info.nbytes:
+        why = f"has {nbytes} bytes instead of {info.nbytes}"
+    elif sha256 != info.sha256:
+        why = "has another digest"
+    else:
+        return
+    raise DamagedError(f"shard {info.file} {why}", file=str(found.path / info.file))
+
+
+def _digest(file: Path) -> str:
+    with file.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
+
+
+def _body_digest(body: Mapping[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()

@@ -1,0 +1,65 @@
+"""From a model and the blocks of a plan to blocks that hold the model's parameters."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import nn
+
+from shoal.core.plan import BlockSpec
+from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT, Block
+from shoal.core.state.matrices import hidden_matrices
+from shoal.core.state.sharing import refuse_shared
+from shoal.core.state.storage import Home
+from shoal.core.world import Owners
+from shoal.errors import UserError
+
+
+def make_blocks(
+    model: nn.Module,
+    specs: Sequence[BlockSpec],
+    owners: Owners | Mapping[tuple[str, ...] | None, Owners],
+    optimizer: Callable[[nn.Parameter, bool], torch.optim.Optimizer],
+    *,
+    update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
+    home: Callable[[BlockSpec], Home | None] = lambda spec: None,
+) -> list[Block]:
+    """Move the trainable parameters of `model` into blocks, one per spec, in that order.
+
+    A parameter that is a slice of a larger one must have the slice's shape here. Gradients of
+    ``nn.Embedding(sparse=True)`` are accumulated densely.
+
+    Args:
+        owners: of all blocks, or by ``BlockSpec.owners``.
+        optimizer: ``optimizer(flat, decay)`` builds a block's optimizer, with weight decay if `decay`.
+        home: of a block, as `Block` takes it.
+
+    Raises:
+        UserError: the specs do not cover the trainable parameters exactly once, or differ from them; or something else
+            of the model lies in their memory.
+    """
+    trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    named = Counter(piece.name for spec in specs for piece in spec.slices)
+    for name, times in named.items():
+        if name not in trainable or times > 1:
+            why = "more than one block holds parameter" if name in trainable else "the plan holds an unknown parameter"
+            raise UserError(why, value=name, mend="make the plan from this model")
+    for name in trainable:
+        if name not in named:
+            raise UserError("no block holds parameter", value=name, mend="make the plan from this model")
+    refuse_shared(model, trainable, key="model.factory")
+    hidden = hidden_matrices(model)
+    return [
+        Block(
+            spec,
+            owners if isinstance(owners, Owners) else owners[spec.owners],
+            [trainable[piece.name] for piece in spec.slices],
+            lambda flat, decay=spec.decay: optimizer(flat, decay),
+            home=home(spec),
+            update_bytes_per_element=update_bytes_per_element,
+            hidden=hidden,
+        )
+        for spec in specs
+    ]

@@ -1,0 +1,161 @@
+"""The gate: what needs the gradients of all blocks at once (clipping by the global norm, refusal of NaN), and who sent
+something that no block can use.
+
+With a gate in use no update starts before the last block of the step has its gradient; traffic may travel meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial, reduce
+
+import torch
+
+from shoal.core.decisions import settle
+from shoal.core.state.block import Block
+from shoal.core.world import Key, Peer, Tag, Work, World
+from shoal.errors import Diverged, Late, ShoalError
+
+DEADLINE_S = 600.0
+
+
+@dataclass(slots=True)
+class _Round:
+    """One step's blocks on their way through the gate."""
+
+    squares: dict[Key, float] = field(default_factory=dict)
+    opened: asyncio.Event = field(default_factory=asyncio.Event)
+    timer: asyncio.TimerHandle | None = None
+    scale: float = 1.0
+    error: ShoalError | None = None
+
+
+class Gate:
+    """Decides, once per step and for all `blocks` alike, the factor of their gradients.
+
+    The norm is over the mean gradients of all blocks of this worker; squares are added in the order of `blocks`, so
+    neither arrival order nor bucket size decides who is clipped. Steps are never mixed: each has its own sum.
+
+    Args:
+        blocks: all blocks of this worker; each asks once per step.
+        clip: the largest allowed norm; longer gradients are scaled by ``clip / (norm + 1e-6)``, as
+            `torch.nn.utils.clip_grad_norm_` does. None: no clipping.
+        refuse_nonfinite: a step whose gradients hold NaN or infinity is left out for all blocks, with an event
+            ``nonfinite(step, mine)``; `mine` says that this worker's own gradient was at fault, not only the sum.
+        max_bad_steps: after so many refused steps in a row the run has diverged.
+        deadline_s: how long a block waits without any other block of its step coming in.
+        route: the devices that hold the other blocks of the same model, me included; the norm is over all of theirs,
+            and all of them decide alike.
+        copies: all owners of a block are in `route`, and hold the same gradient: only the first one's counts.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        blocks: Sequence[Block],
+        *,
+        clip: float | None = None,
+        refuse_nonfinite: bool = True,
+        max_bad_steps: int = 10,
+        deadline_s: float = DEADLINE_S,
+        route: Sequence[Peer] = (),
+        copies: bool = False,
+    ) -> None:
+        self._route = tuple(sorted(route)) or (world.me,)
+        self._counted = [block.key for block in blocks if not copies or block.owners.peers[0] == world.me]
+        self._world, self._blocks = world, tuple(blocks)
+        self._clip, self._refuse = clip, refuse_nonfinite
+        self._max_bad_steps, self._deadline_s = max_bad_steps, deadline_s
+        self._rounds: dict[int, _Round] = {}
+        self._bad_steps = 0
+        self.refused: dict[Peer, str] = {}
+        """Whose contributions a mixing has left out, and why the first of them."""
+        self.decided: tuple[int, float] | None = None
+        """The last step that all blocks have asked about, and the factor of its gradients."""
+
+    def refuse(self, peer: Peer, t: int, why: str) -> None:
+        """What `peer` has sent for step `t` cannot be used: log it, once for each peer."""
+        if peer not in self.refused:
+            self.refused[peer] = why
+            self._world.event("refused", step=t, source=peer, why=why)
+
+    async def scale(self, block: Block, t: int, *, square: float | None = None) -> float:
+        """The factor for `block`'s gradient at step `t`: 1.0, a clipping factor, or 0.0 if the step must be skipped.
+
+        Returns when all blocks of the step have asked, if the gate needs them all; at once otherwise. A mixing that
+        steps with the workers' summed gradient asks when `block` has it: the norm is to be that of what is applied.
+
+        Args:
+            square: `Block.square_norm` of that, if it is known already, or only somebody else has the sum.
+
+        Raises:
+            Diverged: too many steps in a row were refused.
+            Late: the other blocks of the step do not come.
+        """
+        if self._clip is None and not self._refuse:
+            return 1.0
+        if square is None:
+            work = Work("norm", touched_bytes=float(block.wire_nbytes), lane="update")
+            square = await self._world.run(block.square_norm, work, timing=0.0)
+        round_ = self._rounds.setdefault(t, _Round())
+        if block.key in round_.squares:
+            raise ValueError(f"{block.spec.name} asked twice at step {t}")
+        round_.squares[block.key] = square
+        if round_.timer is not None:
+            round_.timer.cancel()
+        if len(round_.squares) == len(self._blocks):
+            del self._rounds[t]
+            await self._close(round_, t)
+        else:
+            loop = asyncio.get_running_loop()
+            round_.timer = loop.call_later(self._deadline_s, self._give_up, round_, t)
+            await round_.opened.wait()
+        if round_.error is not None:
+            raise round_.error
+        return round_.scale
+
+    async def attend(self, t: int) -> None:
+        """Take part in the decision of step `t` for the route's sake, without a block of my own."""
+        if self._clip is not None or self._refuse:
+            await self._close(_Round(), t)
+
+    async def _close(self, round_: _Round, t: int) -> None:
+        """All blocks have asked."""
+        square = sum(round_.squares[key] for key in self._counted)
+        try:
+            self._decide(round_, t, math.sqrt(await self._over_route(square, t)))
+        except ShoalError as error:
+            round_.error = error
+            round_.opened.set()
+            raise
+
+    async def _over_route(self, square: float, t: int) -> float:
+        """The sum over the route's devices, in their order."""
+        if len(self._route) == 1:
+            return square
+        mine = torch.tensor([square], dtype=torch.float64)
+        return float(await settle(self._world, self._route, Tag("norm", t), mine, partial(reduce, torch.add)))
+
+    def _decide(self, round_: _Round, t: int, norm: float) -> None:
+        if math.isfinite(norm) or not self._refuse:
+            self._bad_steps = 0
+            if self._clip is not None:
+                round_.scale = min(1.0, self._clip / (norm + 1e-6))
+        else:
+            self._bad_steps += 1
+            round_.scale = 0.0
+            mine = not all(block.own_gradient_finite() for block in self._blocks)
+            self._world.event("nonfinite", step=t, mine=mine)
+            if self._bad_steps >= self._max_bad_steps:
+                why = f"gradients were not finite in {self._bad_steps} steps in a row"
+                round_.error = Diverged(f"peer {self._world.me!r} at step {t}: {why}")
+        self.decided = t, round_.scale
+        round_.opened.set()
+
+    def _give_up(self, round_: _Round, t: int) -> None:
+        missing = [block.spec.name for block in self._blocks if block.key not in round_.squares]
+        round_.error = Late(self._world.me, t, f"no gradient of {', '.join(missing)} for {self._deadline_s:g} s")
+        round_.opened.set()

@@ -1,0 +1,114 @@
+"""What goes to and fro between the parameters that a loop lends and the blocks that mixings know.
+
+Gradients stay where autograd and the loop put them, so ``zero_grad``, clipping, scaling and accumulation mean what they
+mean in a plain loop; a mixing that exchanges gradients gets a copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from shoal.core.plan import BlockSpec
+from shoal.core.state.block import Block
+from shoal.core.state.storage import Shards
+from shoal.core.world import Owners
+from shoal.errors import UserError
+from shoal.utils.tensors import held
+
+lent = WeakTensorKeyDictionary()
+"""The parameters of wrappers that are open; nobody else may train them."""
+
+
+@torch.no_grad()
+def gather(block: Block, weight: float) -> None:
+    """Copy the loop's gradients into ``block.g``, times `weight`, and write the weight and the uses into its `wire`.
+
+    A parameter without gradient is not used; with a weight of 0 none is, whatever its gradient (a mean over no samples
+    is NaN).
+    """
+    block.make_room()
+    used = [p.grad is not None and weight > 0.0 for p in block.params]
+    if not all(used):
+        block.g.zero_()
+    for p, (_, piece), is_used in zip(block.params, block.pieces(block.g), used, strict=True):
+        if p.grad is not None and is_used:
+            found = p.grad.detach()
+            piece.copy_(found.to_dense() if found.is_sparse else found)
+    if weight not in (0.0, 1.0):
+        block.g.mul_(weight)
+    block.count(weight, used)
+
+
+@torch.no_grad()
+def scatter(block: Block, *, sparse: bool) -> None:
+    """Hand the mean gradient ``g / weight()`` to the parameters that anybody used; others have none.
+
+    Where mine is sparse, so is the mean: it has the rows that are not zero.
+
+    Args:
+        sparse: it is to be in any case.
+    """
+    weight, *uses = block.wire[block.numel :].tolist()
+    factor = 1.0 / (weight or 1.0)
+    for p, (_, total), use in zip(block.params, block.pieces(block.g), uses, strict=True):
+        if not use:
+            p.grad = None
+        elif sparse or (p.grad is not None and p.grad.is_sparse):
+            p.grad = (total * factor).to_sparse(1)
+        else:
+            if p.grad is None or p.grad.grad_fn is not None:
+                p.grad = torch.empty_like(p)
+            torch.mul(total, factor, out=p.grad)
+
+
+class LentBlock(Block):
+    """``Block(spec, owners, params, None)``, with memory for gradients from the beginning if `gradients`."""
+
+    sparse = False
+    """Whether the loop's optimizer takes sparse gradients only."""
+
+    def __init__(self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], *, gradients: bool) -> None:
+        super().__init__(spec, owners, params, None)
+        self._memory: Sequence[Tensor] = self._places
+        if gradients:
+            self.make_room()
+
+    def gather(self, weight: float) -> None:
+        """See the function `gather`, which takes any block."""
+        gather(self, weight)
+
+    def scatter(self) -> None:
+        """See the function `scatter`, which takes any block."""
+        scatter(self, sparse=self.sparse)
+
+    def give_back(self) -> None:
+        """Let another wrapper train the parameters."""
+        for p in self.params:
+            lent.pop(p, None)
+
+    def check_lent(self) -> None:
+        """Check that the parameters are still in the memory that the block knows.
+
+        Raises:
+            UserError: one was moved or cast.
+        """
+        for piece, p, place in zip(self.spec.slices, map(held, self.params), self._memory, strict=True):
+            if p.data_ptr() != place.data_ptr() or p.dtype != self.x.dtype:
+                raise UserError(
+                    f"parameter {piece.name!r} has left its block: the model was moved or cast after it was wrapped",
+                    mend="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
+                )
+
+
+class ShardBlock(LentBlock):
+    """The same of parameters that stay where they are; `shards` are their parts in this process."""
+
+    def __init__(
+        self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], shards: Sequence[Tensor]
+    ) -> None:
+        Block.__init__(self, spec, owners, params, None, home=Shards(shards))
+        self._memory = tuple(shards)

@@ -1,0 +1,175 @@
+"""A checkpoint for other devices than wrote it: other cuts, another number of workers, another mixing.
+
+Shards name everything by parameter, so a device finds what it needs wherever it was written. Of parameters, buffers and
+the optimizer's vectors that several devices hold it takes what their `Role` says, as the mean model does: replicas that
+were equal stay as they are, to the bit. What a mixing keeps is about peers and steps of the old plan, and begins anew.
+Parameters that were written in slices are put together, and cut again where other slices are wanted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.state import checkpoint, snapshot
+from shoal.core.state.checkpoint import Found, Scalar, Shard
+from shoal.core.world import Peer
+from shoal.errors import UserError
+from shoal.models import weight_files
+from shoal.models.weight_files import Stored
+from shoal.utils import placeholders, slices
+from shoal.utils.tensors import Role, role_of
+
+KEPT = (snapshot.MODEL, "optimizer")
+"""What the fields begin with that another plan goes on with."""
+
+
+def names_of(tensors: Mapping[str, Tensor]) -> set[str]:
+    """The parameters and buffers in a shard."""
+    prefix = f"{snapshot.MODEL}/"
+    return {key.removeprefix(prefix) for key in tensors if key.startswith(prefix)}
+
+
+def merged(
+    found: Found,
+    names: Collection[str] | None = None,
+    *,
+    peers: Collection[Peer] | None = None,
+    fields: Collection[str] = KEPT,
+) -> tuple[dict[str, Tensor], dict[str, Scalar]]:
+    """Tensors and scalars of the parameters, slices and buffers `names`, as `snapshot.restore` takes them.
+
+    Means are taken in float64, in the order of peers; one shard is in memory at a time.
+
+    Args:
+        names: None: all that were written, whole.
+        peers: whose shards count; None: all.
+
+    Raises:
+        UserError: a shard is damaged or not on this disk, nobody has written one of `names`, or peers have written
+            unlike shapes of it.
+    """
+    shards = ((peer, checkpoint.read_shard(found, peer)) for peer in sorted(found.shards if peers is None else peers))
+    return _combined(str(found.path), shards, names, fields)
+
+
+def model_placeholders(found: Found, peers: Collection[Peer]) -> dict[str, nn.Parameter]:
+    """The model's tensors as `merged` gives them, as placeholders that each read and combine only their own part.
+
+    Raises:
+        UserError: a shard is damaged or not on this disk.
+    """
+    stored: dict[str, dict[Peer, dict[str, Stored]]] = {}
+    for peer in sorted(peers):
+        for key, tensor in weight_files.index(checkpoint.shard_file(found, peer)).items():
+            if is_wanted(key, None, (snapshot.MODEL,)):
+                stored.setdefault(slices.whole(key), {}).setdefault(peer, {})[key] = tensor
+
+    def combine(key: str, read: Callable[[Stored], Tensor]) -> Tensor | None:
+        shards = (
+            (peer, Shard(tensors={name: read(tensor) for name, tensor in held.items()}, scalars={}, meta={}))
+            for peer, held in stored[key].items()
+        )
+        return _combined(str(found.path), shards, None, (snapshot.MODEL,))[0].get(key)
+
+    result = {}
+    for key, held in stored.items():
+        outline = next(iter(held.values())).get(key)
+        outline = outline or combine(key, lambda t: torch.empty(t.shape, dtype=t.dtype, device="meta"))
+        if outline is not None:  # else a slice is missing
+            read: Any = partial(combine, key, Stored.read)
+            result[key] = placeholders.placeholder(outline.shape, outline.dtype, read)
+    return result
+
+
+def combined(pieces: Iterable[Mapping[str, Tensor | Scalar]], names: Collection[str]) -> dict[str, Tensor | Scalar]:
+    """As `merged`, of what several shards have of `names`."""
+
+    def shard(piece: Mapping[str, Tensor | Scalar]) -> Shard:
+        tensors = {key: value.cpu() for key, value in piece.items() if isinstance(value, Tensor)}
+        return Shard(tensors=tensors, scalars={k: v for k, v in piece.items() if not isinstance(v, Tensor)}, meta={})
+
+    tensors, scalars = _combined(None, (("a member", shard(piece)) for piece in pieces), names, KEPT)
+    return {**tensors, **scalars}
+
+
+def _combined(
+    where: str | None, shards: Iterable[tuple[Peer, Shard]], names: Collection[str] | None, fields: Collection[str]
+) -> tuple[dict[str, Tensor], dict[str, Scalar]]:
+    wanted = None if names is None else {*names, *map(slices.whole, names)}
+    means: dict[str, Tensor] = {}
+    apart: dict[str, Tensor] = {}  # the sum of what others differ by from the first, so the mean of equal ones is these
+    counts = Counter[str]()
+    scalars: dict[str, Scalar] = {}
+    for peer, shard in shards:
+        for key, tensor in shard.tensors.items():
+            if not is_wanted(key, wanted, fields):
+                continue
+            counts[key] += 1
+            first = means.setdefault(key, tensor)
+            if first is tensor:
+                continue
+            if tensor.shape != first.shape:
+                raise UserError(
+                    f"checkpoint: {key.partition('/')[2]} is {tuple(tensor.shape)} at {peer} and {tuple(first.shape)} "
+                    "at others: there is no mean of them",
+                    file=where,
+                    mend="go on with the devices that wrote it",
+                )
+            role = role_of(tensor)
+            if role is Role.AVERAGED:
+                apart[key] = _wide(tensor) - _wide(first) + apart.get(key, 0.0)
+            elif role is Role.LARGEST:
+                means[key] = torch.maximum(first, tensor)
+        for key, number in shard.scalars.items():
+            if is_wanted(key, wanted, fields):
+                scalars[key] = max(number, scalars.get(key, number))
+    for key, total in apart.items():
+        means[key] = (_wide(means[key]) + total / counts[key]).to(means[key].dtype)
+    means, scalars = _cut(means, names), _cut_scalars(scalars, names)
+    for name in sorted(names or ()):
+        if f"{snapshot.MODEL}/{name}" not in means:
+            mend = "resume with the model that was saved"
+            raise UserError(f"checkpoint: nobody has written {name}", file=where, mend=mend)
+    return means, scalars
+
+
+def _cut(tensors: dict[str, Tensor], names: Collection[str] | None) -> dict[str, Tensor]:
+    """`tensors` with the parameters whole, or in the slices that `names` wants."""
+    for key, pieces in slices.by_whole(tensors).items():
+        parts = [tensors.pop(piece.name) for piece in pieces]
+        ends = [0, *(piece.stop for piece in pieces)]
+        if [piece.start for piece in pieces] == ends[:-1]:  # else somebody's part is missing
+            tensors[key] = torch.cat(parts, pieces[0].dim) if parts[0].ndim else torch.stack(parts).amax()
+    for piece in filter(None, map(slices.parse, names or ())):
+        for key in [key for key in tensors if key.partition("/")[2] == piece.whole]:
+            values = tensors[key]
+            mine = values.narrow(piece.dim, piece.start, piece.stop - piece.start).clone() if values.ndim else values
+            tensors[f"{key.partition('/')[0]}/{piece.name}"] = mine
+    return tensors if names is None else {key: x for key, x in tensors.items() if key.partition("/")[2] in names}
+
+
+def _cut_scalars(scalars: Mapping[str, Scalar], names: Collection[str] | None) -> dict[str, Scalar]:
+    """A slice's numbers are its parameter's."""
+    found: dict[str, Scalar] = {}
+    for key, number in scalars.items():
+        found[slices.whole(key)] = max(number, found.get(slices.whole(key), number))
+    if names is None:
+        return found
+    fields = {key.partition("/")[0] for key in found}
+    mine = {f"{field}/{name}": f"{field}/{slices.whole(name)}" for field in fields for name in names}
+    return {key: found[whole] for key, whole in mine.items() if whole in found}
+
+
+def _wide(tensor: Tensor) -> Tensor:
+    return tensor.to(torch.complex128 if tensor.is_complex() else torch.float64)
+
+
+def is_wanted(key: str, names: Collection[str] | None, fields: Collection[str]) -> bool:
+    field, _, name = key.partition("/")
+    return (names is None or slices.whole(name) in names) and field.partition(".")[0] in fields

@@ -1,0 +1,169 @@
+"""What one owner of a block hands to another, who has missed it or is new.
+
+It names everything by parameter, as a checkpoint does, and travels as the bytes of a safetensors file. Of what several
+hand over, the mean is taken: as `shoal.core.state.merge` does, but weighted.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+
+import safetensors
+import safetensors.torch
+import torch
+from torch import Tensor, nn
+
+from shoal.core.state import snapshot
+from shoal.core.state.block import Block
+from shoal.core.state.layout import slice_key
+from shoal.core.state.local_optimizer import Value
+from shoal.core.world import Message, Payload, dense
+from shoal.errors import BadMessage, UserError
+from shoal.utils.tensors import Role, fill, is_dense, plain, role_of
+
+OPTIMIZER = "optimizer."
+State = Mapping[str, Value]
+"""``"FIELD/NAME"`` → value, as of `snapshot.capture`."""
+
+
+def told(block: Block, common: Sequence[str], *, equal: bool, whole: bool) -> dict[str, Value]:
+    """What of `block` another one needs. These are views: use them before the next step.
+
+    Args:
+        common: keys of its mixing state that all hold alike; parameters go on from the first of them that it has.
+        equal: all hold the same parameters and optimizer state.
+        whole: for somebody who has nothing.
+    """
+    known = [key for key in common if key in block.mixing_state]
+    wanted = {f"{kind}.{key}" for key in known for kind in ("mixing", "mixing-number")}
+    wanted |= {"optimizer"} if equal or whole else set()
+    wanted |= {snapshot.MODEL} if equal or not known else set()
+    return {
+        f"{field}/{name}": value
+        for name, state in block.state().items()
+        for field, value in state.items()
+        if field in wanted or field.partition(".")[0] in wanted
+    }
+
+
+def buffers(model: nn.Module) -> dict[str, Value]:
+    """Its persistent ones."""
+    kept = model.state_dict(keep_vars=True)
+    return {f"{snapshot.MODEL}/{name}": b.detach() for name, b in model.named_buffers() if name in kept and is_dense(b)}
+
+
+def pack(state: State) -> Payload:
+    """`state` on its way, in memory of its own."""
+    tensors = {key: _own(value) for key, value in state.items() if isinstance(value, Tensor)}
+    scalars = {key: value for key, value in state.items() if not isinstance(value, Tensor)}
+    raw = safetensors.torch.save(tensors, metadata={"scalars": json.dumps(scalars)})
+    return dense(torch.frombuffer(bytearray(raw), dtype=torch.uint8))
+
+
+def unpack(message: Message) -> dict[str, Value]:
+    """What `pack` was given.
+
+    Raises:
+        BadMessage: it is something else.
+    """
+    try:
+        (flat,) = message.body.tensors
+        raw = flat.cpu().numpy().tobytes()
+        found: dict[str, Value] = dict(safetensors.torch.load(raw))
+        header = json.loads(raw[8 : 8 + int.from_bytes(raw[:8], "little")])
+        scalars = json.loads(header["__metadata__"]["scalars"])
+        if not all(isinstance(value, int | float) for value in scalars.values()):
+            raise ValueError("a scalar is no number")
+        return found | scalars
+    except (safetensors.SafetensorError, ValueError, TypeError, KeyError, AttributeError) as error:
+        raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not readable ({error})") from error
+
+
+def mean(states: Sequence[tuple[float, State]]) -> dict[str, Value]:
+    """The mean of several, in their order; of counts and numbers the largest.
+
+    An optimizer's state is that of the one with the most weight: what it has accumulated belongs to its own count. What
+    only some mixings hold, an exchange that was under way, is left out.
+
+    Args:
+        states: with weights that sum to 1.
+
+    Raises:
+        ValueError: they hold unlike things.
+    """
+    if len(states) == 1:
+        return dict(states[0][1])
+    weights, each = [weight for weight, _ in states], [state for _, state in states]
+    most = each[weights.index(max(weights))]
+    found = {key: value for key, value in most.items() if key.startswith(OPTIMIZER)}
+    for key in sorted({key for state in each for key in state if not key.startswith(OPTIMIZER)}):
+        values = [state[key] for state in each if key in state]
+        if len(values) == len(each):
+            found[key] = _mean(key, values, weights)
+        elif not key.startswith("mixing"):
+            raise ValueError(f"{key} is not in all of them")
+    return found
+
+
+def _mean(key: str, values: Sequence[Value], weights: Sequence[float]) -> Value:
+    parts = [value for value in values if isinstance(value, Tensor)]
+    if not parts:
+        return max(value for value in values if not isinstance(value, Tensor))
+    like = parts[0]
+    if len(parts) < len(values) or any(part.shape != like.shape for part in parts):
+        raise ValueError(f"{key} has unlike shapes")
+    if like.ndim == 0 or role_of(like) is Role.LARGEST:
+        return torch.stack([part.to(like) for part in parts]).amax(0)
+    if role_of(like) is not Role.AVERAGED:
+        return parts[weights.index(max(weights))]
+    total = torch.zeros_like(like, dtype=torch.complex128 if like.is_complex() else torch.float64)
+    for weight, part in zip(weights, parts, strict=True):
+        total.add_(part.to(total), alpha=weight)
+    return total.to(like.dtype)
+
+
+def take(block: Block, state: State, common: Sequence[str], *, goes_on: bool) -> None:
+    """`block` goes on with `state`; what that does not say stays.
+
+    Args:
+        common: as of `told`. Where all hold them alike, the parameters follow the first of them.
+        goes_on: and keep the way that they have gone from there; else they are there.
+
+    Raises:
+        UserError: it is of another model.
+    """
+    mine = block.state()
+    origin = next((key for key in common if any(k.startswith(f"mixing.{key}/") for k in state)), None)
+    gone = {f"{kind}.{key}" for key in common for kind in ("mixing", "mixing-number")} if origin else ()
+    fields = {name: {field: v for field, v in kept.items() if field not in gone} for name, kept in mine.items()}
+    for key, value in state.items():
+        field, _, name = key.partition("/")
+        if name not in fields:
+            raise UserError(f"another model: {name} is not in {block.spec.name}", mend="start all peers from one job")
+        if field == f"mixing.{origin}" and f"{snapshot.MODEL}/{name}" not in state:
+            there = torch.as_tensor(value).to(block.x.device)
+            before = mine[name].get(field)
+            if goes_on and before is not None:
+                there = there + (torch.as_tensor(mine[name]["model"]) - torch.as_tensor(before))
+            fields[name]["model"] = there.to(block.x.dtype)
+        fields[name][field] = value
+    block.load({slice_key(piece): fields[slice_key(piece)] for piece in block.spec.slices})
+
+
+def take_buffers(model: nn.Module, state: State) -> None:
+    """The buffers of `model` become what `buffers` gave; so do frozen parameters that `state` has."""
+    mine = {**{name: p.detach() for name, p in model.named_parameters()}, **dict(model.named_buffers())}
+    for key, value in state.items():
+        name = key.partition("/")[2]
+        if name not in mine or not isinstance(value, Tensor):
+            raise UserError(f"another model: it has no buffer {name!r} here", mend="start all peers from one job")
+        if mine[name].shape == value.shape:
+            fill(mine[name], value)
+            continue
+        path, _, leaf = name.rpartition(".")  # one that grows
+        model.get_submodule(path)._buffers[leaf] = value.to(mine[name].device, copy=True)
+
+
+def _own(value: Tensor) -> Tensor:
+    return plain(value).cpu().contiguous().clone()

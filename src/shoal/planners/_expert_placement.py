@@ -1,0 +1,72 @@
+"""Where the experts of a model live."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from torch import nn
+
+from shoal.cluster import Cluster
+from shoal.core.plan import ExpertLayer, Experts
+from shoal.errors import UserError
+from shoal.models.mixture import Mixture
+from shoal.planners._protocol import Draft, Problem
+
+
+def spread(experts: Experts, model: nn.Module, cluster: Cluster) -> Experts:
+    """`experts` with the layers of `model`. A device that computes twice as fast holds twice as many.
+
+    Raises:
+        UserError: the model has none, or does not say where it needs them.
+    """
+    if not hasattr(model, "walk") or not any(_layers(model)):
+        mend = 'take "shoal.models.mixture_gpt:MixtureGPT", or leave plan.name out'
+        raise UserError("the model has no experts to share out", key="plan.name", value="experts", mend=mend)
+    if not all(p.requires_grad for _, layer in _layers(model) for p in layer.experts.parameters()):
+        mend = "train all of them, or leave plan.name out"
+        raise UserError("experts that are frozen cannot be shared out", key="plan.name", value="experts", mend=mend)
+    held = dict.fromkeys(cluster.peers, 0)
+
+    def home() -> str:
+        peer = min(held, key=lambda peer: ((held[peer] + 1) / cluster.device(peer).flops, held[peer], peer))
+        held[peer] += 1
+        return peer
+
+    layers = tuple(
+        ExpertLayer(
+            name=name,
+            homes=tuple(home() for _ in layer.experts),
+            chosen=layer.chosen,
+            numel=_numel(layer) // len(layer.experts),
+            token_bytes=layer.width * layer.gate.weight.element_size(),
+        )
+        for name, layer in _layers(model)
+    )
+    return replace(experts, layers=layers)
+
+
+def elsewhere(model: nn.Module, devices: int) -> int:
+    """Parameters of experts that one of so many devices does without."""
+    return sum(_numel(layer) for _, layer in _layers(model)) * (devices - 1) // devices
+
+
+def with_experts(problem: Problem, draft: Draft, experts: Experts, memory: Mapping[str, float]) -> dict[str, float]:
+    """`memory`, estimated for equal shares of the experts and one micro-batch at a time, for the experts that each
+    device really holds and the micro-batches that it has in flight."""
+    equal = sum(layer.numel * len(layer.homes) for layer in experts.layers) / len(problem.cluster.peers)
+    passing = problem.graph.layers[0].saved_fixed_bytes * (1.0 + problem.overhead.slack)
+    found = {}
+    for share, (stage,) in draft.routes:
+        own = sum(layer.numel * layer.homes.count(stage.device) for layer in experts.layers)
+        more = min(experts.ahead, -(-share // draft.micro)) - 1
+        found[stage.device] = memory[stage.device] + (own - equal) * problem.state_bytes_per_element + more * passing
+    return found
+
+
+def _layers(model: nn.Module) -> Iterator[tuple[str, Mixture]]:
+    return ((name, module) for name, module in model.named_modules() if isinstance(module, Mixture))
+
+
+def _numel(layer: Mixture) -> int:
+    return sum(p.numel() for p in layer.experts.parameters())

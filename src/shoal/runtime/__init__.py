@@ -1,0 +1,1 @@
+"""Runs a plan: the worker's training loop, the real `World` of processes and sockets, and the launcher."""

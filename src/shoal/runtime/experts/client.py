@@ -1,0 +1,110 @@
+"""Asks the peers that hold experts, and waits for none of them longer than it must.
+
+Once every token has `least` answers, the others have a time of grace; whoever is later is left out. Who has answered
+nothing for a while is taken for dead, and is not asked again before it has spoken: a peer that was only away still
+answers what it was asked, and so it is found again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from itertools import count
+from typing import Any
+
+from shoal.core.world import Payload, Peer, Tag, Task, World, patiently
+from shoal.runtime.experts.host import ANSWER, Ask, Host, check
+
+
+class Asking:
+    """Args:
+    host: answers for the experts that live here.
+    peers: who hold the others.
+    grace_s: what is waited, once there are answers enough.
+    expiry_s: of silence, after which a peer is taken for dead.
+    """
+
+    def __init__(self, world: World, host: Host, peers: Collection[Peer], *, grace_s: float, expiry_s: float) -> None:
+        self._world, self._host, self._peers = world, host, sorted(peers)
+        self._grace_s, self._expiry_s, self.turns = grace_s, expiry_s, host.turns
+        self._numbers = count()
+        self._open: defaultdict[Peer, dict[int, float]] = defaultdict(dict)  # questions without an answer: since when
+        self._heard: dict[Peer, float] = {}
+        self._tasks: list[Task[None]] = []
+
+    def alive(self, m: int) -> set[Peer]:
+        """Who can be asked in micro-batch `m`."""
+        there = sum(self._silent_s(peer) < self._expiry_s and 1 << n for n, peer in enumerate(self._peers))
+        there = self._world.decide(f"experts alive {m}", there)
+        return {peer for n, peer in enumerate(self._peers) if there >> n & 1}
+
+    def _silent_s(self, peer: Peer) -> float:
+        """For how long `peer` has owed me an answer without a word."""
+        since = max(min(self._open[peer].values(), default=self._world.now()), self._heard.get(peer, 0.0))
+        return self._world.now() - since
+
+    async def ask(
+        self, m: int, asks: Mapping[Peer, Ask], enough: Callable[[Collection[Peer]], bool], *, patient: bool = False
+    ) -> dict[Peer, Payload]:
+        """The answers of those who are in time, in the order of peers.
+
+        Args:
+            m: the micro-batch, which asks one thing at a time.
+            enough: are these so many that the others get the time of grace?
+            patient: wait for all who live.
+        """
+        answers, news = dict[Peer, Payload](), asyncio.Event()
+        self._tasks = [task for task in self._tasks if not task.done()]
+        for peer, ask in sorted(asks.items()):
+            self._spawn(self._one(m, peer, ask, answers, news))
+        until = self._world.now() + self._expiry_s
+        alarm = self._spawn(self._wake(self._expiry_s, news)) if asks.keys() - {self._world.me} else None
+        waits = patient
+        while len(answers) < len(asks) and self._world.now() < until:
+            if not waits and enough(answers):
+                waits, until = True, min(until, self._world.now() + self._grace_s)
+                self._spawn(self._wake(self._grace_s, news))
+            news.clear()
+            await news.wait()
+        if alarm is not None:
+            alarm.cancel()
+        came = sum(1 << n for n, peer in enumerate(sorted(asks)) if peer in answers)
+        came = self._world.decide(f"experts in time {m}", came)
+        in_time = [peer for n, peer in enumerate(sorted(asks)) if came >> n & 1]
+        while any(peer not in answers for peer in in_time):  # in a replay
+            news.clear()
+            await news.wait()
+        return {peer: answers[peer] for peer in in_time}
+
+    def close(self) -> None:
+        """Wait for nothing any more."""
+        for task in self._tasks:
+            task.cancel()
+
+    async def _one(self, m: int, peer: Peer, ask: Ask, answers: dict[Peer, Payload], news: asyncio.Event) -> None:
+        if peer == self._world.me:
+            (answers[peer],) = await self._host.answer([ask], urgency=m)
+        else:
+            answers[peer] = await self._send(peer, ask)
+        news.set()
+
+    async def _send(self, peer: Peer, ask: Ask) -> Payload:
+        number, world = next(self._numbers), self._world
+        self._open[peer][number] = world.now()
+        await world.send(peer, ask.tag(number), ask.body)
+        message = await patiently(lambda: world.recv(Tag(ANSWER, ask.t, (number,)), source=peer))
+        if world.numeric:
+            check(message, ask.tokens, 1)
+        del self._open[peer][number]
+        self._heard[peer] = world.now()
+        return message.body
+
+    async def _wake(self, seconds: float, news: asyncio.Event) -> None:
+        await self._world.sleep(seconds)
+        news.set()
+
+    def _spawn(self, coro: Coroutine[Any, Any, None]) -> Task[None]:
+        task = self._world.spawn(coro, "ask experts")
+        self._tasks.append(task)
+        return task

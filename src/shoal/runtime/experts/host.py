@@ -1,0 +1,245 @@
+"""The experts that live at one peer: they answer whoever asks, all that waits at once.
+
+An expert keeps nothing of a forward pass. For the backward pass it is told the inputs again, makes the forward pass
+anew, says what the gradient of the inputs is, and steps its optimizer at once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.priority_scheduler import Turns
+from shoal.core.state import Block
+from shoal.core.world import Message, Payload, Tag, Work, World, dense, only_bytes
+from shoal.errors import BadMessage, Late
+from shoal.optim import LearningRate
+from shoal.runtime.experts.passage import Asked
+from shoal.runtime.experts.placement import Name
+from shoal.utils.finite import finite
+
+ASK, ANSWER = "expert-ask", "expert-answer"
+MOST = 256
+"""Questions that are answered at once."""
+STILL, OTHERS = -2, -1
+"""Urgency of who wants to store the experts, and of what others ask. They wait longer than my own training does."""
+FORWARD_FLOPS, BACKWARD_FLOPS = 2.0, 6.0
+"""For each parameter and token. A backward pass makes the forward pass anew."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ask:
+    """What somebody who trains wants of the experts of one peer.
+
+    Args:
+        body: one row for each token, expert by expert; on the way `back` also the gradients of the answers.
+        weight: on the way back, by how much these are more than a mean over samples.
+    """
+
+    t: int
+    layer: int
+    asked: Asked
+    body: Payload
+    weight: float | None = None
+
+    def tag(self, number: int) -> Tag:
+        """Of the question that has this `number` among those that one peer asks."""
+        return Tag(ASK, self.t, (number, self.layer, "" if self.weight is None else self.weight.hex(), self.asked))
+
+    @property
+    def back(self) -> bool:
+        return self.weight is not None
+
+    @property
+    def tokens(self) -> int:
+        return sum(count for _, count in self.asked)
+
+    @property
+    def answer_bytes(self) -> int:
+        """An answer is as large as the inputs."""
+        return self.body.nbytes // (1 + self.back)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Expert:
+    """One that lives here. `module` and `blocks` are None and empty in timing mode.
+
+    Args:
+        numel: its parameters.
+    """
+
+    numel: int
+    module: nn.Module | None = None
+    blocks: tuple[Block, ...] = ()
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        assert self.module is not None
+        with torch.no_grad():
+            return self.module(inputs)
+
+    def backward(self, inputs: Tensor, gradients: Tensor, weight: float, lr: float, clip: float | None) -> Tensor:
+        """The gradient of `inputs`; the expert then takes a step.
+
+        Args:
+            weight: by which `gradients` are more than a mean.
+            clip: the largest norm of the mean gradient. One that is not finite is left out.
+        """
+        assert self.module is not None
+        for block in self.blocks:
+            block.close()
+        inputs = inputs.detach().requires_grad_()
+        with torch.enable_grad():
+            made = self.module(inputs)
+        made.backward(gradients.to(made.dtype))
+        for block in self.blocks:
+            block.seal(weight)
+        norm = math.sqrt(sum(block.square_norm() for block in self.blocks))
+        for block in self.blocks:
+            if math.isfinite(norm):
+                block.lr = lr
+                block.step(scale=1.0 if clip is None else min(1.0, clip / (norm + 1e-6)))
+            else:
+                block.drop()
+        return torch.zeros_like(inputs) if inputs.grad is None else inputs.grad
+
+
+class Host:
+    """Args:
+    experts: may change while nobody asks.
+    rate: the learning rate of a step.
+    within: entered for every pass.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        experts: Mapping[Name, Expert],
+        *,
+        rate: LearningRate,
+        clip: float | None,
+        within: Callable[[], AbstractContextManager[object]],
+    ) -> None:
+        self._world, self.experts = world, experts
+        self._rate, self._clip, self._within = rate, clip, within
+        self.turns = Turns(world)
+        """One computation after another, my own training's among them: an expert's next answer hangs on their order."""
+
+    def still(self) -> AbstractAsyncContextManager[None]:
+        """No expert changes while this is entered."""
+        return self.turns.turn(STILL)
+
+    @property
+    def blocks(self) -> list[Block]:
+        return [block for _, expert in sorted(self.experts.items()) for block in expert.blocks]
+
+    async def serve(self) -> None:
+        """Answer until this is cancelled."""
+        while True:
+            try:
+                waiting = [await self._world.recv_any(ASK)]
+            except Late:
+                continue
+            more = min(MOST - 1, len(self._world.inbox(ASK)))
+            more = self._world.decide("experts asked", more)
+            waiting += [await self._world.recv_any(ASK) for _ in range(more)]
+            answers = await self.answer([self._read(message) for message in waiting], urgency=OTHERS)
+            for message, body in zip(waiting, answers, strict=True):
+                tag = Tag(ANSWER, message.tag.step, message.tag.part[:1])
+                self._world.spawn(self._world.send(message.source, tag, body), ANSWER)
+
+    async def answer(self, asks: Sequence[Ask], *, urgency: int) -> list[Payload]:
+        """One for each of `asks`. Those of one expert are computed together."""
+        flops = sum(
+            count * self._numel(ask.layer, e) * (BACKWARD_FLOPS if ask.back else FORWARD_FLOPS)
+            for ask in asks
+            for e, count in ask.asked
+        )
+        work = Work("experts", flops=flops, touched_bytes=3.0 * sum(ask.body.nbytes for ask in asks))
+        async with self.turns.turn(urgency):
+            sizes = [only_bytes(ask.answer_bytes) for ask in asks]
+            return await self._world.run(partial(self._compute, asks), work, timing=sizes)
+
+    def _numel(self, layer: int, e: int) -> int:
+        return self.experts[layer, e].numel
+
+    def _compute(self, asks: Sequence[Ask]) -> list[Payload]:
+        with self._within():
+            found: list[dict[int, Tensor]] = [{} for _ in asks]
+            for back in (False, True):
+                wanted: dict[Name, list[int]] = {}
+                for n, ask in enumerate(asks):
+                    for e, _ in ask.asked if ask.back == back else ():
+                        wanted.setdefault((ask.layer, e), []).append(n)
+                for name, those in sorted(wanted.items()):
+                    made = self._together(name, [asks[n] for n in those])
+                    for n, part in zip(those, made, strict=True):
+                        found[n][name[1]] = part
+        return [
+            dense(torch.cat([parts[e] for e, _ in ask.asked]).to(ask.body.tensors[0].dtype))
+            for ask, parts in zip(asks, found, strict=True)
+        ]
+
+    def _together(self, name: Name, asks: Sequence[Ask]) -> Sequence[Tensor]:
+        """What the expert `name` makes of all that `asks` have for it."""
+        expert, e = self.experts[name], name[1]
+        inputs = torch.cat([_part(ask, e, 0) for ask in asks])
+        if not asks[0].back:
+            made = expert.forward(inputs)
+        else:
+            gradients = torch.cat([_part(ask, e, 1) for ask in asks])
+            weight = sum(ask.weight or 0.0 for ask in asks)
+            lr = self._rate(max(ask.t for ask in asks))
+            made = expert.backward(inputs, gradients, weight, lr, self._clip)
+        return made.split([dict(ask.asked)[e] for ask in asks])
+
+    def _read(self, message: Message) -> Ask:
+        """Raises:
+        BadMessage: it is no question for the experts that are here.
+        """
+        try:
+            _, layer, weight, asked = message.tag.part
+            ask = Ask(
+                t=message.tag.step,
+                layer=int(str(layer)),
+                asked=tuple((int(e), int(count)) for e, count in asked),  # type: ignore[union-attr]
+                body=message.body,
+                weight=float.fromhex(str(weight)) if weight else None,
+            )
+            if not ask.asked or any((ask.layer, e) not in self.experts or n < 1 for e, n in ask.asked):
+                raise ValueError
+        except (TypeError, ValueError) as error:
+            raise BadMessage(message.source, message.tag.step, f"{ASK}: not about the experts that are here") from error
+        if self._world.numeric:
+            check(message, ask.tokens, 1 + ask.back)
+        return ask
+
+
+def check(message: Message, rows: int, count: int) -> None:
+    """Has `message` so many tensors, all of them with so many rows, equally wide and finite?
+
+    Raises:
+        BadMessage: no.
+    """
+    tensors, source, tag = message.body.tensors, message.source, message.tag
+    fit = len(tensors) == count and all(t.ndim == 2 and t.is_floating_point() for t in tensors)
+    if not fit or any(t.shape != (rows, tensors[0].shape[1]) for t in tensors):
+        shown = ", ".join(f"{tuple(t.shape)} {t.dtype}" for t in tensors) or "nothing"
+        raise BadMessage(source, tag.step, f"{tag.kind}: got {shown}, expected {count} of {rows} rows")
+    if not all(map(finite, tensors)):
+        raise BadMessage(source, tag.step, f"{tag.kind}: not finite")
+
+
+def _part(ask: Ask, e: int, which: int) -> Tensor:
+    """The rows for expert `e` in one of the tensors."""
+    start = 0
+    for expert, count in ask.asked:
+        if expert == e:
+            return ask.body.tensors[which][start : start + count]
+        start += count
+    raise KeyError(e)

@@ -1,0 +1,220 @@
+"""A micro-batch on its way through a model whose experts are elsewhere.
+
+Its passes are cut where a layer needs experts. What crosses a cut is taken out of the graph, so that the backward pass
+can stop there, too, until the experts have said what the gradient of their inputs is::
+
+    question = passage.begin(alive)
+    while question is not None:
+        question = passage.go_on(answers, alive)     # what peers have made of their inputs
+    question = passage.back(norm)
+    while question is not None:
+        question = passage.go_back(answers)          # the gradients of these inputs
+
+Whoever is missing in `answers` is left out of the mixture, and adds nothing to a gradient. Everything here computes,
+and never communicates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.costs import Loss
+from shoal.core.world import Peer
+from shoal.errors import UserError
+from shoal.models.mixture import Chosen, Mixture
+
+Asked = tuple[tuple[int, int], ...]
+"""Which experts of a layer, and for how many tokens each."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Question:
+    """What a layer asks of the peers that hold its experts.
+
+    Args:
+        layer: its number among the model's `Mixture` layers.
+        asked: peer → what it is to compute.
+        bodies: peer → inputs, one row for each of these tokens, expert by expert; on the way back also the gradients of
+            its answers. Empty in timing mode.
+        of: for every token and choice the peer's number in `asked`, -1 for none; [N, k] on the host. None in timing
+            mode.
+    """
+
+    layer: int
+    asked: Mapping[Peer, Asked]
+    bodies: Mapping[Peer, tuple[Tensor, ...]] = field(default_factory=dict)
+    of: Tensor | None = None
+
+    def enough(self, heard: Collection[Peer], least: int) -> bool:
+        """Has every token `least` answers, or as many as it has asked for?"""
+        if self.of is None:
+            return len(heard) >= min(least, len(self.asked))
+        there = torch.tensor([*(peer in heard for peer in self.asked), False])  # the last one is -1
+        asked = (self.of >= 0).sum(1)
+        return bool((there[self.of].sum(1) >= asked.clamp(max=least)).all())
+
+    def among(self, peers: Mapping[Peer, Tensor]) -> Question:
+        """The way back of it: only for those who have answered, with the gradients of what they said."""
+        asked = {peer: asked for peer, asked in self.asked.items() if peer in peers}
+        places = {peer: n for n, peer in enumerate(asked)}
+        assert self.of is not None
+        return Question(
+            layer=self.layer,
+            asked=asked,
+            bodies={peer: (self.bodies[peer][0], peers[peer]) for peer in asked},
+            of=torch.tensor([*(places.get(peer, -1) for peer in self.asked), -1])[self.of],
+        )
+
+
+@dataclass(slots=True, kw_only=True)
+class _Cut:
+    """`before` has history: inputs [N, D], scores and the other tensors. `behind` are the leaves that go on from there:
+    scores and the others; `answers` those that came. `rows`: the tokens that each peer was asked about."""
+
+    layer: Mixture
+    question: Question
+    experts: Tensor
+    rows: Mapping[Peer, Tensor]
+    before: list[Tensor]
+    behind: list[Tensor] = field(default_factory=list)
+    answers: dict[Peer, Tensor] = field(default_factory=dict)
+
+
+class Passage:
+    """Args:
+    model: has a ``walk``, see `shoal.models.mixture`.
+    batch: makes it, when the passage begins.
+    homes: for each of the layers the peers that hold its experts, in their order.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        loss: Loss,
+        batch: Callable[[], Sequence[Tensor]],
+        *,
+        homes: Sequence[Sequence[Peer]],
+    ) -> None:
+        self._model, self._loss, self._make_batch, self._homes = model, loss, batch, homes
+        self._number = {id(layer): n for n, layer in enumerate(layers_of(model).values())}
+        self._cuts: list[_Cut] = []
+        self._total = torch.zeros(())
+        self.loss = self.weight = 0.0
+        """Once the last layer is through: the sum over targets, and their number."""
+
+    def begin(self, alive: Collection[Peer]) -> Question | None:
+        """Up to the first layer of experts. Those of `alive` can be chosen."""
+        self._batch = tuple(self._make_batch())
+        args, more = _StandIn(self._model).hear(self._loss, self._batch)
+        self._walk = self._model.walk(*args, **more)  # type: ignore[operator]
+        return self._ask(None, alive)
+
+    def go_on(self, answers: Mapping[Peer, Tensor], alive: Collection[Peer]) -> Question | None:
+        """Up to the next layer of experts; None: the loss is there."""
+        cut, learns = self._cuts[-1], torch.is_grad_enabled()
+        cut.behind = leaves = [t.detach().requires_grad_(t.requires_grad) for t in cut.before[1:]]
+        cut.answers = {peer: answer.detach().requires_grad_(learns) for peer, answer in answers.items()}
+        parts: dict[int, Tensor] = {}
+        for peer, answer in cut.answers.items():
+            experts, counts = zip(*cut.question.asked[peer], strict=True)
+            parts.update(zip(experts, answer.split(counts), strict=True))
+        mixed = cut.layer.mix(Chosen(cut.experts, leaves[0]), parts, like=cut.before[0].detach())
+        return self._ask((mixed.reshape(self._shape), *leaves[1:]), alive)
+
+    def _ask(self, reply: tuple[Tensor, ...] | None, alive: Collection[Peer]) -> Question | None:
+        try:
+            layer, h, *others = next(self._walk) if reply is None else self._walk.send(reply)
+        except StopIteration as end:
+            self._total, weight = self._loss(_StandIn(self._model, end.value), self._batch)
+            self.loss, self.weight = float(self._total.detach()), float(weight)
+            return None
+        number, self._shape = self._number[id(layer)], h.shape
+        flat, homes = h.reshape(-1, layer.width), tuple(self._homes[number])
+        chosen = layer.choose(flat, torch.tensor([home in alive for home in homes], device=flat.device))
+        tokens: dict[Peer, list[tuple[int, Tensor]]] = {}
+        for e, (which, _) in layer.share_out(chosen).items():
+            tokens.setdefault(homes[e], []).append((e, which))
+        rows = {peer: torch.cat([which for _, which in each]) for peer, each in sorted(tokens.items())}
+        places = {peer: n for n, peer in enumerate(rows)}
+        question = Question(
+            layer=number,
+            asked={peer: tuple((e, len(which)) for e, which in tokens[peer]) for peer in rows},
+            bodies={peer: (flat.detach()[which],) for peer, which in rows.items()},
+            of=torch.tensor([*(places.get(home, -1) for home in homes), -1])[chosen.experts.cpu()],
+        )
+        before = [flat, chosen.scores, *others]
+        self._cuts.append(_Cut(layer=layer, question=question, experts=chosen.experts, rows=rows, before=before))
+        return question
+
+    def back(self, norm: float) -> Question | None:
+        """Back from the loss over `norm` to the last layer of experts; None: there is none."""
+        if self._total.requires_grad:
+            (self._total / norm).backward()
+        return self._ask_back()
+
+    def go_back(self, answers: Mapping[Peer, Tensor]) -> Question | None:
+        """Back to the layer before; None: all is done."""
+        cut = self._cuts.pop()
+        inputs = torch.zeros_like(cut.before[0])
+        for peer, gradient in sorted(answers.items()):
+            inputs.index_add_(0, cut.rows[peer], gradient.to(inputs.dtype))
+        gradients = [inputs, *map(_gradient, cut.behind)]
+        roots = [(t, gradient) for t, gradient in zip(cut.before, gradients, strict=True) if t.requires_grad]
+        if roots:
+            torch.autograd.backward([t for t, _ in roots], [gradient for _, gradient in roots])
+        return self._ask_back()
+
+    def _ask_back(self) -> Question | None:
+        if not self._cuts:
+            return None
+        cut = self._cuts[-1]
+        return cut.question.among({peer: _gradient(answer) for peer, answer in cut.answers.items()})
+
+
+def _gradient(leaf: Tensor) -> Tensor:
+    return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
+
+
+def layers_of(model: nn.Module) -> dict[str, Mixture]:
+    """The layers with experts, by their names."""
+    return {name: module for name, module in model.named_modules() if isinstance(module, Mixture)}
+
+
+class _Called(Exception):
+    """The loss has called the model."""
+
+
+class _StandIn(nn.Module):
+    """Takes the place of `model` in a loss, which calls it in the midst of its own computation: first to hear with
+    what, and then to hand over the output."""
+
+    def __init__(self, model: nn.Module, output: Any = None) -> None:
+        super().__init__()
+        self.__dict__["behind"], self._output = model, output
+        self._inputs: tuple[tuple[Any, ...], dict[str, Any]] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            return getattr(self.__dict__["behind"], name)
+
+    def hear(self, loss: Loss, batch: tuple[Tensor, ...]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """With what `loss` calls the model."""
+        with suppress(_Called):
+            loss(self, batch)
+        if self._inputs is None:
+            raise UserError("the loss does not call the model", key="model.loss", mend="call it once for every batch")
+        return self._inputs
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if self._output is None:
+            self._inputs = args, kwargs
+            raise _Called
+        return self._output

@@ -1,0 +1,46 @@
+"""What ways between places cost, and flows put together from what each place knows of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from shoal.core.world import Peer
+from shoal.runtime.flows.messages import End, Place
+
+Flow = tuple[Peer, ...]
+"""The way of a micro-batch: who computes each stage. It ends where it began, at its data node."""
+Pair = tuple[float, float]
+Records = Mapping[Place, Sequence[tuple[int, End | None, End | None]]]
+"""What each place says of its flows: (number, where it comes from, where it goes)."""
+
+
+def way_cost(compute: Pair, latency: Pair, size: float, rate: Pair) -> float:
+    """Seconds of a way between two places, there and back on average: ``(c_i + c_j) / 2 + (λ_ij + λ_ji) / 2 + 2 size /
+    (β_ij + β_ji)``, with what a micro-batch takes to compute at both, and the latency and rate of both directions."""
+    return sum(compute) / 2 + sum(latency) / 2 + 2 * size / sum(rate)
+
+
+def in_turn(flows: Sequence[Flow]) -> list[Flow]:
+    """`flows` in an order in which those that share a place follow each other as late as can be."""
+    left, used, found = list(flows), Counter[Place](), list[Flow]()
+    while left:
+        places = [[(peer, stage) for stage, peer in enumerate(flow)] for flow in left]
+        first = min(range(len(left)), key=lambda n: (sorted((used[place] for place in places[n]), reverse=True), n))
+        used.update(places[first])
+        found.append(left.pop(first))
+    return found
+
+
+def put_together(records: Records, last: int) -> list[Flow]:
+    """The flows that are whole: both ends of every link agree, and the last place is the first one's. Sorted."""
+    known = {(place, number): (up, down) for place, hops in records.items() for number, up, down in hops}
+    found = []
+    for start, (_, down) in known.items():
+        way, here = [start[0]], start
+        while start[0][1] == 0 and down is not None and down in known and known[down][0] == here:
+            way.append(down[0])
+            here, down = down, known[down][1]
+        if len(way) == last + 1 and way[-1][0] == way[0][0]:
+            found.append(tuple(peer for peer, _ in way))
+    return sorted(found)

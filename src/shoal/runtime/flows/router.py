@@ -1,0 +1,442 @@
+"""One place of the decentralised min-cost flow protocol: it knows its neighbours alone.
+
+Flows are built backwards. Each data node ends as many as it can feed; a place with room asks the cheapest place behind
+it for one that is open (*Request Flow*), and then offers it to the stage before, at its own cost, until the data node
+itself takes it. Places of one stage improve what there is: they swap where two flows go next (*Request Change*), or one
+takes over a flow as a whole (*Request Redirect*). What costs more by Δ is accepted with probability exp(-Δ/T), while T
+falls (simulated annealing). What counts is the dearer of two flows, then their sum.
+
+A change concerns up to four places, which all agree to it first, so flows stay whole. When a place is lost in the
+middle of that, links may disagree: both ends of a link tell each other of it after every change, and give it up if the
+other end knows nothing of it. What has lost its way is mended, or released up to its data node.
+
+Source: Blagoev et al., "Go With The Flow", arXiv 2509.21221. The notes and the way of agreeing are ours.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from shoal.core.world import Peer
+from shoal.runtime.flows.deals import Edits
+from shoal.runtime.flows.messages import (
+    Answer,
+    Ask,
+    Do,
+    Edit,
+    End,
+    Gone,
+    Look,
+    Note,
+    Offers,
+    Other,
+    Place,
+    Seen,
+    Take,
+    Taken,
+    Tell,
+)
+
+PATIENCE = 4
+"""Turns that a flow without a way on is kept before it is released."""
+SHOWN = 8
+"""Flows that an answer to `Look` offers for a swap."""
+LOOKS = 0.25
+"""Share of its flows that a place asks others about in a turn. With all of them, most deals meet another one."""
+CROWDED = 0.25
+"""By which share a way costs more for each other flow on it. With 0 a step over ten places takes a quarter longer."""
+TINY = 1e-12
+
+
+@dataclass(slots=True)
+class Hop:
+    """A flow's passage through one place. `head` is its cost from the data node to here, `tail` from here back to it.
+
+    `lock` is who decides about it at the moment: nobody else may change it.
+    """
+
+    data: Peer
+    up: End | None = None
+    down: End | None = None
+    head: float = 0.0
+    tail: float = 0.0
+    lock: Place | None = None
+    turn: int = 0  # how often its ends have changed: what is said of an older link does not count
+    waited: int = 0
+    news: bool = True  # my neighbours have to hear of it
+
+    def link(self, up: End | None, down: End | None) -> None:
+        """Its ends are these from now on. What it costs there is known when they tell."""
+        self.head = self.head if up else 0.0
+        self.up, self.down, self.turn, self.news = up, down, self.turn + 1, True
+
+
+@dataclass(slots=True)
+class _Deal:
+    """A change that I have proposed: what it does where, and who has not answered."""
+
+    edits: Mapping[Place, Sequence[Edit]]
+    waiting: set[Place]
+    good: bool = True
+
+
+@dataclass(slots=True)
+class Around:
+    """The neighbours that a place knows: cost of the way from or to each; `beside` are those of its own stage."""
+
+    before: dict[Place, float] = field(default_factory=dict)
+    beside: set[Place] = field(default_factory=set)
+    after: dict[Place, float] = field(default_factory=dict)
+
+
+class Router:
+    """Its owner calls `hear` with every note that arrives (those of one sender in their order), `act` from time to
+    time, `lose` and `meet` when neighbours go and come; and sends what is in `out`.
+
+    Args:
+        last: number of the last stage, where flows end.
+        capacity: flows that may pass here at a time.
+        uniform: draws from [0, 1).
+    """
+
+    def __init__(self, me: Place, *, last: int, capacity: int, around: Around, uniform: Callable[[], float]) -> None:
+        self.me, self._last, self.capacity, self.around, self._uniform = me, last, capacity, around, uniform
+        self.hops: dict[int, Hop] = {}
+        self.out: list[tuple[Place, Note]] = []
+        self._offers: dict[Place, dict[int, tuple[Peer, float]]] = {}
+        self._told: tuple[tuple[int, Peer, float], ...] = ()
+        self._deals: dict[int, _Deal] = {}
+        self._promised: dict[tuple[Place, int], Sequence[Edit]] = {}
+        self._later: list[tuple[Place, Note]] = []  # about flows that are locked
+        self._count, self._temperature = 0, 0.0
+        if me[1] == last:
+            self.hops = {self._number(): Hop(me[0]) for _ in range(capacity)}
+
+    def act(self, temperature: float | None) -> None:
+        """My turn: mend, take more, tell, and improve; None for `temperature`: propose nothing more."""
+        self._mend()
+        self._extend()
+        if temperature is not None and 0 < self.me[1] < self._last and self.around.beside:
+            beside = sorted(self.around.beside)
+            for number, hop in self.hops.items():
+                if self._uniform() < LOOKS and hop.lock is None and hop.up is not None and hop.down is not None:
+                    who = beside[int(self._uniform() * len(beside))]
+                    self.out.append((who, Look(number, hop.data, hop.up, hop.down)))
+        self._temperature = temperature or 0.0
+        self._tell()
+
+    def meet(self, place: Place, cost: float) -> None:
+        """A neighbour has come, over a way of this cost."""
+        if place[1] == self.me[1]:
+            self.around.beside.add(place)
+        elif place[1] < self.me[1]:
+            self.around.before[place] = cost
+            self.out.append((place, Offers(self._told)))
+        else:
+            self.around.after[place] = cost
+
+    def lose(self, place: Place) -> None:
+        """A neighbour is gone, without a word."""
+        self.around.before.pop(place, None)
+        self.around.after.pop(place, None)
+        self.around.beside.discard(place)
+        self._offers.pop(place, None)
+        for number, deal in list(self._deals.items()):
+            deal.good &= place not in deal.edits
+            self._answered(place, number, yes=False)
+        for who, number in [key for key in self._promised if key[0] == place]:
+            self._do(who, number, yes=False)
+        for number, hop in list(self.hops.items()):
+            if hop.lock == place:
+                self._not_taken(number, hop)
+            if place in (hop.up and hop.up[0], hop.down and hop.down[0]):
+                hop.link(*(None if end is None or end[0] == place else end for end in (hop.up, hop.down)))
+        self._again()
+
+    def hear(self, source: Place, note: Note) -> None:
+        match note:
+            case Offers():
+                self._offers[source] = {number: (data, cost) for number, data, cost in note.open}
+            case Take():
+                self._give(source, note)
+            case Taken():
+                self._took(source, note)
+            case Tell() | Gone():
+                hop = self.hops.get(note.hop)
+                if hop is not None and hop.lock is not None:
+                    self._later.append((source, note))
+                elif isinstance(note, Tell):
+                    self._linked(source, note, hop)
+                elif hop is not None:
+                    self._parted(source, note, hop)
+            case Look():
+                self._show(source, note)
+            case Seen():
+                self._choose(source, note)
+            case Ask():
+                self._promise(source, note)
+            case Answer():
+                self._answered(source, note.deal, yes=note.yes)
+            case Do():
+                self._do(source, note.deal, yes=note.yes)
+
+    # ---------------------------------------------------------------------------------------------- Request Flow
+
+    def _mend(self) -> None:
+        """Flows that lead nowhere: those that nobody feeds are dropped, others need another way on."""
+        if self.me[1] == self._last:
+            return
+        for number, hop in list(self.hops.items()):
+            if hop.down is not None or hop.lock is not None:
+                continue
+            found = self._cheapest(hop.data) if hop.up is not None or self.me[1] == 0 else None
+            if found is not None:
+                self._ask_for(number, hop, *found)
+            elif hop.up is None or hop.waited >= PATIENCE:
+                self._drop(number)
+            else:
+                hop.waited += 1
+
+    def _extend(self) -> None:
+        """As long as there is room: the cheapest flows that are open behind me."""
+        if self.me[1] == self._last:
+            return
+        while len(self.hops) < self.capacity:
+            found = self._cheapest(self.me[0] if self.me[1] == 0 else None)
+            if found is None:
+                return
+            data = self._offers[found[0]][found[1]][0]
+            number = self._number()
+            hop = self.hops[number] = Hop(data)
+            self._ask_for(number, hop, *found)
+
+    def _cheapest(self, data: Peer | None) -> tuple[Place, int] | None:
+        """Of what is offered: the place and its number. None for `data`: of any data node."""
+        best, found = math.inf, None
+        for place, offers in self._offers.items():
+            away = self.around.after.get(place, math.inf)
+            for number, (whose, cost) in offers.items():
+                if away + cost < best and data in (None, whose):
+                    best, found = away + cost, (place, number)
+        return found
+
+    def _ask_for(self, number: int, hop: Hop, place: Place, theirs: int) -> None:
+        del self._offers[place][theirs]
+        hop.lock = place
+        self.out.append((place, Take(number, theirs)))
+
+    def _give(self, source: Place, note: Take) -> None:
+        hop = self.hops.get(note.hop)
+        good = hop is not None and hop.up is None and hop.lock is None and (hop.down or self.me[1] == self._last)
+        if hop is not None and good:
+            hop.link((source, note.mine), hop.down)
+            self.out.append((source, Taken(note.mine, note.hop, hop.tail)))
+        else:
+            self.out.append((source, Taken(note.mine, note.hop, None)))
+
+    def _took(self, source: Place, note: Taken) -> None:
+        hop = self.hops.get(note.mine)
+        if hop is None or hop.lock != source:
+            return
+        if note.cost is None:
+            self._not_taken(note.mine, hop)
+        else:
+            hop.link(hop.up, (source, note.hop))
+            hop.lock, hop.waited = None, 0
+            hop.tail = self.around.after.get(source, 0.0) + note.cost
+        self._again()
+
+    def _not_taken(self, number: int, hop: Hop) -> None:
+        hop.lock = None
+        if hop.up is None and hop.down is None:
+            del self.hops[number]
+
+    # ---------------------------------------------------------------------------------------------------- links
+
+    def _tell(self) -> None:
+        """What has changed, to both ends of each flow; and what is open, to the stage before."""
+        for number, hop in self.hops.items():
+            if hop.news and hop.lock is None:
+                hop.news = False
+                for end, cost in ((hop.up, hop.tail), (hop.down, hop.head)):
+                    if end is not None:
+                        self.out.append((end[0], Tell(end[1], number, hop.turn, cost)))
+        is_open = tuple(
+            (number, hop.data, hop.tail)
+            for number, hop in self.hops.items()
+            if hop.up is None and hop.lock is None and (hop.down is not None or self.me[1] == self._last)
+        )
+        if self.me[1] > 0 and is_open != self._told:
+            self._told = is_open
+            self.out += [(place, Offers(is_open)) for place in sorted(self.around.before)]
+
+    def _linked(self, source: Place, note: Tell, hop: Hop | None) -> None:
+        if hop is not None and hop.down == (source, note.mine):
+            tail = self.around.after.get(source, 0.0) + note.cost
+            hop.news |= abs(tail - hop.tail) > TINY
+            hop.tail = tail
+        elif hop is not None and hop.up == (source, note.mine):
+            head = self.around.before.get(source, 0.0) + note.cost
+            hop.news |= abs(head - hop.head) > TINY
+            hop.head = head
+        else:
+            self.out.append((source, Gone(note.mine, note.hop, note.turn)))
+
+    def _parted(self, source: Place, note: Gone, hop: Hop) -> None:
+        if note.turn not in (None, hop.turn):
+            return
+        if hop.up == (source, note.mine):
+            hop.link(None, hop.down)
+        elif hop.down == (source, note.mine):
+            hop.link(hop.up, None)
+
+    def _drop(self, number: int) -> None:
+        hop = self.hops.pop(number)
+        for end in (hop.up, hop.down):
+            if end is not None:
+                self.out.append((end[0], Gone(end[1], number, None)))
+
+    # ----------------------------------------------------------------------------- Request Change, Request Redirect
+
+    def _show(self, source: Place, note: Look) -> None:
+        """What I could do for a flow of `source`."""
+        before, after = self._ways(note.up, note.down)
+        if math.isinf(before + after):
+            return
+        others = [
+            Other(number, hop.data, hop.up, hop.down, hop.head, hop.tail, *self._ways(hop.up, hop.down, number))
+            for number, hop in self.hops.items()
+            if hop.lock is None and hop.up is not None and hop.down is not None
+        ]
+        is_room = len(self.hops) < self.capacity or self._idle() is not None
+        room = self._number() if is_room else None
+        if is_room or others:
+            self.out.append((source, Seen(note.hop, before, after, room, tuple(others[:SHOWN]))))
+
+    def _ways(self, up: End, down: End, number: int = 0) -> tuple[float, float]:
+        """What it costs to come here from `up`, and to go on to `down`; more for every other flow than `number` that
+        takes the same way."""
+        before, after = self.around.before.get(up[0], math.inf), self.around.after.get(down[0], math.inf)
+        others = [hop for n, hop in self.hops.items() if n != number]
+        crowds = (
+            sum(hop.up is not None and hop.up[0] == up[0] for hop in others),
+            sum(hop.down is not None and hop.down[0] == down[0] for hop in others),
+        )
+        return before * (1 + CROWDED * crowds[0]), after * (1 + CROWDED * crowds[1])
+
+    def _idle(self) -> int | None:
+        """A flow that nobody feeds, which may make room."""
+        free = (number for number, hop in self.hops.items() if hop.up is None and hop.lock is None)
+        return None if self.me[1] == self._last else next(free, None)
+
+    def _choose(self, source: Place, note: Seen) -> None:
+        """The best that `source` has shown, if it is good enough."""
+        hop = self.hops.get(note.hop)
+        if hop is None or hop.lock is not None or hop.up is None or hop.down is None:
+            return
+        up, down = hop.up, hop.down
+        before, after = self._ways(up, down, note.hop)
+        cost = hop.head + hop.tail
+        options: list[tuple[float, Other | None, bool]] = []
+        if note.room is not None:
+            options.append((note.before + note.after - before - after, None, True))
+        for other in note.others:
+            old, (to, on) = (cost, other.head + other.tail), self._ways(other.up, other.down)
+            if other.data == hop.data and other.down[0] != down[0]:
+                new = hop.head + on + other.tail - other.after, other.head + note.after + hop.tail - after
+                options.append((_worse(old, new), other, False))
+            if other.up[0] != up[0] or other.data != hop.data:
+                new = cost - before - after + note.before + note.after, old[1] - other.before - other.after + to + on
+                options.append((_worse(old, new), other, True))
+        if not options:
+            return
+        worse, other, whole = min(options, key=lambda option: option[0])
+        if not (worse < -TINY or (worse > TINY and self._uniform() < math.exp(-worse / max(self._temperature, TINY)))):
+            return
+        me, edits = (self.me, note.hop), Edits()
+        if other is None:
+            assert note.room is not None
+            edits.move(me, (source, note.room), hop.data, up, down)
+        elif whole:
+            edits.exchange(me, (source, other.hop), (hop.data, up, down), (other.data, other.up, other.down))
+        else:
+            edits.swap(me, (source, other.hop), hop.data, down, other.down)
+        self._propose(edits.at)
+
+    def _propose(self, edits: Mapping[Place, Sequence[Edit]]) -> None:
+        number, others = self._number(), set(edits) - {self.me}
+        self._deals[number] = _Deal(edits, others)
+        for edit in edits[self.me]:
+            self.hops[edit.hop].lock = self.me
+        self.out += [(place, Ask(number, tuple(edits[place]))) for place in sorted(others)]
+
+    def _promise(self, source: Place, note: Ask) -> None:
+        """Can I do my part? Then nobody else touches these flows meanwhile."""
+        good = all(self._can(edit) for edit in note.edits)
+        if good:
+            self._promised[source, note.deal] = note.edits
+            for edit in note.edits:
+                self.hops.setdefault(edit.hop, Hop(edit.data)).lock = source
+        self.out.append((source, Answer(note.deal, good)))
+
+    def _can(self, edit: Edit) -> bool:
+        hop = self.hops.get(edit.hop)
+        if edit.makes:
+            idle = self._idle() if len(self.hops) >= self.capacity else None
+            if idle is not None:
+                self._drop(idle)
+            return hop is None and len(self.hops) < self.capacity
+        if hop is None or hop.lock is not None:
+            return False
+        return (edit.up is None or edit.up[0] == hop.up) and (edit.down is None or edit.down[0] == hop.down)
+
+    def _answered(self, source: Place, number: int, *, yes: bool) -> None:
+        deal = self._deals.get(number)
+        if deal is None or source not in deal.waiting:
+            return
+        deal.waiting.discard(source)
+        deal.good &= yes
+        if deal.waiting:
+            return
+        del self._deals[number]
+        self.out += [(place, Do(number, deal.good)) for place in sorted(deal.edits) if place != self.me]
+        self._change(deal.edits[self.me], yes=deal.good)
+
+    def _do(self, source: Place, number: int, *, yes: bool) -> None:
+        self._change(self._promised.pop((source, number), ()), yes=yes)
+
+    def _change(self, edits: Iterable[Edit], *, yes: bool) -> None:
+        """Do my part of a deal, or only forget it. What it costs the neighbours tell."""
+        for edit in edits:
+            hop = self.hops[edit.hop]
+            hop.lock, hop.news = None, True
+            if (edit.makes and not yes) or (edit.drops and yes):
+                del self.hops[edit.hop]
+            elif yes:
+                up, down = edit.up[1] if edit.up else hop.up, edit.down[1] if edit.down else hop.down
+                hop.data = edit.data
+                hop.link(
+                    up if up and up[0] in self.around.before else None,
+                    down if down and down[0] in self.around.after else None,
+                )
+        self._again()
+
+    # ----------------------------------------------------------------------------------------------------- other
+
+    def _again(self) -> None:
+        """Hear what had to wait for a lock."""
+        later, self._later = self._later, []
+        for source, note in later:
+            self.hear(source, note)
+
+    def _number(self) -> int:
+        self._count += 1
+        return self._count
+
+
+def _worse(old: tuple[float, float], new: tuple[float, float]) -> float:
+    """By how much the dearer of two flows gets dearer; by how much their sum does, if it does not."""
+    dearer = max(new) - max(old)
+    return dearer if abs(dearer) > TINY else sum(new) - sum(old)

@@ -1,0 +1,111 @@
+"""The process of one worker: ``python -m shoal.runtime.launch.child RUNFOLDER PEER [--resume] [--paced] [--played]
+[--open]``,
+started by the launcher.
+
+Standard output is the pipe on which reports, the outcome or the failure go back; what the model's own code prints goes
+to the log with everything else. TERM, USR1 and USR2 ask for a stop at the next step. When the launcher is gone, so is
+the worker.
+"""
+
+# ruff: noqa: E402 - signals must be caught before the seconds that importing torch takes
+
+from __future__ import annotations
+
+import signal
+
+from shoal.runtime.launch.signals import FROM_SYSTEM
+
+_asked: list[int] = []
+if __name__ == "__main__":
+    for number in FROM_SYSTEM:
+        signal.signal(number, lambda number, frame: _asked.append(number))
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the launcher's to pass on
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, FROM_SYSTEM)
+
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NoReturn
+
+from shoal.runtime.launch import kernel
+from shoal.runtime.launch.messages import Message, encode, failure
+from shoal.runtime.worker import Outcome
+
+Say = Callable[[Message], None]
+
+
+def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
+    """Be the worker `peer` of the run in the folder `root`."""
+    from shoal.runtime.launch.devices import torch_device
+    from shoal.runtime.launch.prepare import read
+    from shoal.runtime.launch.session import run_session
+    from shoal.runtime.worker import RunFolder
+    from shoal.runtime.worlds.rendezvous import from_environment
+
+    kernel.call_process(peer)
+    prepared = replace(read(RunFolder(Path(root))), resume="--resume" in options)
+    device = torch_device(prepared.cluster, peer, played="--played" in options)
+    member = None
+    if "--open" in options:
+        from shoal.runtime.launch.member import Member
+
+        member = Member(prepared, peer)
+    return run_session(
+        prepared,
+        peer,
+        through=member or from_environment(),
+        device=device,
+        paced="--paced" in options,
+        tell=say,
+        should_stop=lambda: bool(_asked),
+    )
+
+
+def live(peer: str, program: Callable[[Say], Outcome]) -> NoReturn:
+    """Be a child of the launcher: run `program`, which may say more on the way, tell how it ended, and end."""
+    pipe = os.fdopen(os.dup(sys.stdout.fileno()), "wb", buffering=0)
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # from now on what is printed goes to the log
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    _die_with_the_launcher()
+
+    def say(message: Message) -> None:
+        pipe.write(encode(message))
+
+    status = 0
+    try:
+        say(program(say))
+    except Exception as error:
+        said = failure(peer, error)
+        say(said)
+        status = said.exit_status
+        with suppress(OSError):  # the disk may be full
+            traceback.print_exc()
+    with suppress(OSError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(status)  # all has been said; an engine that was broken off in a call would abort an ordinary exit
+
+
+def _die_with_the_launcher() -> None:
+    """End this process when the launcher has ended, even by kill -9: there is nobody left to report to or to stop it.
+
+    The kernel does it on Linux; elsewhere, or if the launcher was gone already, the end of standard input says so.
+    """
+    kernel.end_with_parent()
+    threading.Thread(target=_await_end_of_input, name="launcher", daemon=True).start()
+
+
+def _await_end_of_input() -> None:
+    while os.read(0, 1):
+        pass
+    os._exit(1)
+
+
+if __name__ == "__main__":
+    _, folder, name, *chosen = sys.argv
+    live(name, lambda say: work(folder, name, chosen, say))

@@ -1,0 +1,163 @@
+"""Downloads the weights that a member needs: from other members, and from the Hub what none of them has."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from shoal.errors import ShoalError, UserError
+from shoal.models.partial import Copy, Extent, Wanted
+from shoal.runtime.worker.weights import WeightsUnavailable
+from shoal.transport.peering.downloads import WINDOW, Porter, Progress
+from shoal.utils import pieces
+from shoal.utils.text import size
+
+COMMIT_S = 2.0
+"""A download that is killed loses the pieces of at most this time."""
+BACKGROUND_WINDOW = 2
+"""Pieces that a prefetch requests from a member at a time. Few, so that they fill no router's queue."""
+RETRY_S = 30.0
+"""Between attempts to prefetch what no source had."""
+SHOWN = 3
+
+
+class Fetcher:
+    """The `shoal.runtime.worker.weights.Weights` of a member.
+
+    Args:
+        tensors: where in the files each parameter's values are.
+        log: called as `World.event` after each download.
+    """
+
+    def __init__(
+        self,
+        copy: Copy,
+        tensors: Mapping[str, Sequence[Extent]],
+        porter: Porter,
+        log: Callable[..., Any] = lambda kind, **fields: None,
+    ) -> None:
+        self._copy, self._tensors, self._porter, self._log = copy, tensors, porter, log
+        self._turn = asyncio.Lock()  # one download at a time
+        self._wish: tuple[str, ...] = ()
+        self._background: asyncio.Task[None] | None = None
+        self._fetching = 0
+        self.hub_bytes = 0
+
+    def missing_bytes(self, parameters: Collection[str]) -> int:
+        return self._copy.bytes_of(self._copy.missing(self._extents(parameters)))
+
+    async def fetch(self, parameters: Collection[str], progress: Progress) -> None:
+        self._fetching += 1
+        self.prefetch(self._wish)  # stops it
+        try:
+            await self.download(self._extents(parameters), progress)
+        finally:
+            self._fetching -= 1
+            self.prefetch(self._wish)
+
+    def prefetch(self, parameters: Collection[str]) -> None:
+        self._wish = tuple(parameters)
+        if self._background is not None:
+            self._background.cancel()
+        if self._wish and not self._fetching:
+            self._background = asyncio.get_running_loop().create_task(self._prefetch(), name="prefetch")
+
+    async def download(
+        self, extents: Sequence[Extent], progress: Progress, *, background: bool = False, patient: bool = False
+    ) -> None:
+        """Errors as for `fetch`. `patient`: when no member is connected, wait a while for one."""
+        async with self._turn:
+            wanted = self._copy.missing(extents)
+            if not wanted:
+                return
+            total, done = self._copy.bytes_of(wanted), 0
+            pieces.check_room(self._copy.folder, total)
+            members_before, hub_before = self._porter.received_bytes, self.hub_bytes
+
+            def arrived(nbytes: int) -> None:
+                nonlocal done
+                done += nbytes
+                progress(done, total)
+
+            try:
+                arrived(0)
+                for name, numbers in wanted.items():
+                    await self._from_members(name, numbers, arrived, background=background, patient=patient)
+                    patient = patient and bool(self._porter.sources)
+                why = await self._from_hub(wanted, arrived) if (wanted := self._copy.missing(extents)) else ""
+            except OSError as error:
+                problem, mend = f"weights cannot be stored: {error.strerror}", "free some space, then join again"
+                raise UserError(problem, file=str(self._copy.folder), mend=mend) from error
+            finally:
+                hub = self.hub_bytes - hub_before
+                if nbytes := self._porter.received_bytes - members_before + hub:
+                    self._log("fetched", bytes=nbytes, hub_bytes=hub, background=background)
+            if wanted := self._copy.missing(extents):
+                raise self._unavailable(wanted, extents, why)
+
+    async def _from_members(
+        self, name: str, numbers: Sequence[int], arrived: Callable[[int], None], *, background: bool, patient: bool
+    ) -> None:
+        parcel = self._copy.files[name]
+        writer = await asyncio.to_thread(pieces.Writer, self._copy.folder / name, parcel.size)
+
+        def put(number: int, piece: memoryview) -> None:
+            writer.put(number, piece)
+            arrived(len(piece))
+
+        async def commit() -> None:
+            with suppress(OSError):  # the last commit reports it
+                while True:
+                    await asyncio.sleep(COMMIT_S)
+                    await asyncio.to_thread(writer.commit)
+
+        committing = asyncio.create_task(commit(), name="commit pieces")
+        try:
+            window = BACKGROUND_WINDOW if background else WINDOW
+            await self._porter.fetch_pieces(parcel, numbers, put, window=window, patient=patient)
+        finally:
+            committing.cancel()
+            await asyncio.to_thread(writer.commit)
+
+    async def _from_hub(self, wanted: Wanted, arrived: Callable[[int], None]) -> str:
+        loop, stop = asyncio.get_running_loop(), threading.Event()
+
+        def count(nbytes: int) -> None:
+            self.hub_bytes += nbytes
+            if not stop.is_set():
+                loop.call_soon_threadsafe(arrived, nbytes)
+
+        try:
+            return await asyncio.to_thread(self._copy.from_hub, wanted, count, stop.is_set)
+        finally:
+            stop.set()
+
+    async def _prefetch(self) -> None:
+        """The first of the wished parameters, as many as leave the disk's reserve free."""
+        with suppress(UserError, OSError):  # a full disk ends no run
+            while True:
+                room, extents = shutil.disk_usage(self._copy.folder).free - pieces.RESERVE_BYTES, list[Extent]()
+                for name, numbers in self._copy.missing(self._extents(self._wish)).items():
+                    for number in numbers:
+                        if (room := room - pieces.PIECE_BYTES) >= 0:
+                            extents.append((name, number * pieces.PIECE_BYTES, number * pieces.PIECE_BYTES + 1))
+                with suppress(WeightsUnavailable):
+                    return await self.download(extents, lambda done, of: None, background=True)
+                await asyncio.sleep(RETRY_S)
+
+    def _extents(self, parameters: Collection[str]) -> list[Extent]:
+        return [extent for name in parameters for extent in self._tensors.get(name, ())]
+
+    def _unavailable(self, wanted: Wanted, extents: Sequence[Extent], why: str) -> ShoalError:
+        asked, lacking = {*extents}, {name: {*numbers} for name, numbers in wanted.items()}
+
+        def lacks(extent: Extent) -> bool:
+            return extent in asked and not lacking.get(extent[0], set()).isdisjoint(pieces.covering(*extent[1:]))
+
+        names = [name for name, its in self._tensors.items() if any(map(lacks, its))] or [*wanted]
+        what = ", ".join(names[:SHOWN]) + f" and {len(names) - SHOWN} more" * (len(names) > SHOWN)
+        return WeightsUnavailable(f"no connected member has {size(self._copy.bytes_of(wanted))} of {what}, and {why}")

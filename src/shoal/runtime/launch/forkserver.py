@@ -1,0 +1,211 @@
+"""Worker processes that start at once: forked from one that imports torch while the launcher still plans.
+
+Importing torch takes seconds of a core, and as much again when the first optimizer is made. Here one process does it
+for all workers of a run, which then share that memory, too: four workers on two slow cores take their first step after
+9 to 11 s instead of 21 to 26 s. The launcher itself cannot be the one to fork: by the time it knows its workers,
+torch's threads run in it, and they do not survive a fork.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import json
+import os
+import re
+import signal
+import socket
+import sys
+import time
+import traceback
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import BinaryIO, NoReturn
+
+from shoal.runtime.launch import kernel
+from shoal.runtime.launch.devices import has_gpu_driver
+from shoal.runtime.launch.signals import FROM_SYSTEM
+from shoal.utils.imports import is_module, run_module
+
+OF_BOTH, OF_WORKERS = ("torch", "shoal.runtime.launch.prepare", "shoal.runtime.launch.session"), ("torch._dynamo",)
+"""What the launcher and its workers import anyway, and what only workers do: torch, with the first optimizer."""
+OF_PRETRAINED = ("transformers", "peft")
+_REQUEST_BYTES = 1 << 20
+
+
+@dataclass(slots=True)
+class Forked:
+    """A process that a `ForkServer` has started, with the parts of `subprocess.Popen` that the launcher needs."""
+
+    pid: int
+    stdin: BinaryIO
+    stdout: BinaryIO
+    returncode: int | None = None
+
+    def wait(self) -> int:
+        """The exit status, or minus the signal that ended it. Only once the fork server is closed."""
+        if self.returncode is None:
+            self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        return self.returncode
+
+
+class ForkServer(AbstractContextManager["ForkServer"]):
+    """The process from which others are forked. When it is closed, they are this process's own children."""
+
+    def __init__(self, pid: int, connection: socket.socket) -> None:
+        self._pid, self._connection = pid, connection
+
+    @classmethod
+    def start(
+        cls, importing: AbstractContextManager[object] | None = None, preload: Sequence[str] = ()
+    ) -> ForkServer | None:
+        """Import torch and fork the server, unless that is not safe here; then workers start as any program does.
+
+        It is safe on Linux in a process that has not imported torch before, and so has never computed with it.
+
+        Args:
+            importing: entered for the imports, and left before the fork.
+            preload: more modules that the planner and the workers will need; see `modules_for`.
+        """
+        if sys.platform != "linux" or "torch" in sys.modules:
+            return None
+        with importing or nullcontext():
+            import_libraries(preload)
+        return cls.begin()
+
+    @classmethod
+    def begin(cls) -> ForkServer:
+        """Fork the server from this process, in which torch has not computed."""
+        ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        launcher = os.getpid()
+        if (pid := os.fork()) == 0:
+            ours.close()
+            serve(its, launcher)
+        its.close()
+        kernel.adopt_orphans()
+        return cls(pid, ours)
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        self.close()
+
+    def fork(self, argv: Sequence[str], *, environment: Mapping[str, str], stderr: int) -> Forked | None:
+        """Start ``python -m module …``, with signals of the system held back; None if the server is gone or `argv`
+        is another program.
+
+        Args:
+            stderr: a descriptor; standard input and output are pipes.
+        """
+        if not is_module(argv):
+            return None
+        (theirs_in, stdin), (stdout, theirs_out) = os.pipe(), os.pipe()
+        request = json.dumps([list(argv), dict(environment)]).encode()
+        try:
+            socket.send_fds(self._connection, [request], [theirs_in, theirs_out, stderr])
+            pid = self._connection.recv(64)
+        except OSError:
+            pid = b""
+        finally:
+            os.close(theirs_in)
+            os.close(theirs_out)
+        if not pid:
+            os.close(stdin)
+            os.close(stdout)
+            return None
+        return Forked(int(pid), os.fdopen(stdin, "wb", buffering=0), os.fdopen(stdout, "rb", buffering=0))
+
+    def close(self) -> None:
+        """End the server; this process becomes the parent of what it has forked."""
+        with suppress(ProcessLookupError, ChildProcessError):
+            os.kill(self._pid, signal.SIGKILL)
+            os.waitpid(self._pid, 0)
+        self._connection.close()
+
+
+def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
+    """What the workers of a job will probably import. A guess from its text: the server starts before it is read.
+
+    Nothing on a machine with a GPU: these libraries may initialise CUDA, which does not survive a fork.
+    """
+    with suppress(OSError):
+        texts = [job.read_text(errors="replace") if job.is_file() else "", *(overrides or ())]
+        if any(re.search(r"^[^#\n]*\bpretrained\s*=", text, re.MULTILINE) for text in texts) and not has_gpu_driver():
+            return OF_PRETRAINED
+    return ()
+
+
+def import_libraries(more: Sequence[str] = ()) -> None:
+    """Import what a command plans with, quickly, unless this process has torch already."""
+    if "torch" not in sys.modules:
+        _import_for_good(OF_BOTH)
+        if "transformers" in more:
+            os.environ.setdefault("USE_HUB_KERNELS", "NO")  # it is read on import
+        with suppress(ImportError):  # whoever needs them says what is missing
+            _import_for_good(more)
+
+
+def _import_for_good(names: Sequence[str]) -> None:
+    """Without garbage collection, which takes a fifth of an import's time, and would later make every forked process
+    copy the memory that they share."""
+    gc.disable()
+    try:
+        for name in names:
+            importlib.import_module(name)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def serve(connection: socket.socket, parent: int) -> NoReturn:
+    """Be the server until the launcher closes it or `parent`, who started this process, is gone."""
+    try:
+        os.setsid()  # Ctrl-C is the launcher's
+        signal.pthread_sigmask(signal.SIG_BLOCK, FROM_SYSTEM)  # a worker lets them through once it can save
+        kernel.end_with_parent()
+        if os.getppid() != parent:
+            os._exit(0)
+        _import_for_good(OF_WORKERS)
+        while True:
+            request, descriptors, _, _ = socket.recv_fds(connection, _REQUEST_BYTES, 3)
+            if not request:
+                break
+            server = os.getpid()
+            if (pid := os.fork()) == 0:
+                connection.close()
+                _become(json.loads(request), descriptors, server)
+            for descriptor in descriptors:
+                os.close(descriptor)
+            connection.send(str(pid).encode())
+    finally:
+        os._exit(0)
+
+
+def _become(request: tuple[list[str], dict[str, str]], descriptors: Sequence[int], server: int) -> NoReturn:
+    """Be the program that was asked for, once the launcher is this process's parent."""
+    argv, environment = request
+    os.setsid()
+    for number, descriptor in enumerate(descriptors):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    os.environ.clear()
+    os.environ.update(environment)
+    while os.getppid() == server:  # until then the launcher can neither wait for this process nor take it along
+        time.sleep(0.001)
+    status = 1
+    try:
+        run_module(argv)
+        status = 0
+    except SystemExit as end:
+        status = end.code if isinstance(end.code, int) else int(end.code is not None)
+        if isinstance(end.code, str):
+            print(end.code, file=sys.stderr)  # noqa: T201
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status)

@@ -1,0 +1,212 @@
+"""Joining a run: the launcher visits a member, downloads what it needs, and lays out the run's folder here.
+
+The workers that it starts then connect by themselves, as members. A machine that returns uses the folder that it has:
+with its member name and its newest checkpoint it joins whoever is there, or goes on alone until somebody appears.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from shoal import cluster as clusters
+from shoal.core import loading
+from shoal.core.plan import Plan
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.runtime.launch.credentials import Network, refuse_twice
+from shoal.runtime.launch.devices import gpus
+from shoal.runtime.launch.fitting import fitted
+from shoal.runtime.launch.manifest import Progress, Taken, keep, shelf
+from shoal.runtime.launch.prepare import Prepared, here, offered, read, texts, with_threads, write
+from shoal.runtime.launch.reachability import Reach
+from shoal.runtime.launch.resources import Resources
+from shoal.runtime.launch.slots import numbered, on_this_machine
+from shoal.runtime.launch.visit import Brought, Guest, UnreachableError, relays_of
+from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker.checkpointing import refuse_to_resume
+from shoal.runtime.worker.pooling import is_pooled
+from shoal.transport.peering.invitation import Charter, Invitation
+from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
+
+RETURN_S = 6.0
+"""How long a machine that returns looks for members before it goes on alone."""
+
+
+def names_here(
+    charter: Charter, label: str | None, workers: int | None, before: RunFolder | None = None
+) -> tuple[str, ...]:
+    """What the workers of this machine are called in the run.
+
+    Args:
+        label: what a person calls this machine; None: as `before`, or else its host name.
+        workers: None: as many as `before`, or else one for each GPU, or one.
+        before: the run's folder, if this machine has been in the run.
+    """
+    had = clusters.load(before.cluster).peers if before is not None and before.cluster.is_file() else ()
+    label = label or (label_of(had[0]) if had else this_machine())
+    machine, count = machine_secret(), workers or len(had) or len(gpus()) or 1
+    return tuple(peer_name(label, public_key(worker_secret(machine, charter.run, n))) for n in range(count))
+
+
+def label_of(peer: str) -> str:
+    return peer.rpartition("-")[0]
+
+
+def this_machine() -> str:
+    return socket.gethostname().partition(".")[0]
+
+
+def bring(
+    invitation: Invitation,
+    *,
+    label: str,
+    home: Path,
+    allowed: Collection[str],
+    progress: Progress,
+    workers: int | None = None,
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+) -> Brought:
+    """Be a guest, and take over what there is. Arguments and errors as of `Guest` and its `take`."""
+
+    async def go() -> Brought:
+        async with Guest(invitation, label) as guest:
+            fit = partial(fitted, cluster=resources.cluster(here(names_here(guest.charter, label, workers))))
+            return await guest.take(home, allowed, progress, fit=fit)
+
+    refuse_twice(invitation.admits.run)
+    return asyncio.run(go())
+
+
+def move_in(
+    brought: Brought,
+    *,
+    label: str,
+    workers: int | None,
+    runs: Path,
+    reach: Reach,
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+) -> Prepared:
+    """Lay out the run's folder on this machine, for workers that join the others."""
+    taken, names = brought.taken, names_here(brought.charter, label, workers)
+    prepared = _seated(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
+    write(prepared.folder, texts(prepared))
+    network = Network(prepared.folder.root).make(brought.charter)
+    keep(network.root, taken.luggage, taken.held, taken.downloaded_bytes)
+    network.know(brought.contacts)
+    network.note_invitation(brought.came_with)
+    network.note_clock(brought.clock_offset)
+    network.start(joined=True)
+    replace(reach, relays=relays_of(brought.contacts)).note(network.reach)
+    return prepared
+
+
+def come_back(
+    folder: RunFolder,
+    *,
+    label: str | None = None,
+    workers: int | None = None,
+    reach: Reach = Reach(),  # noqa: B008 - it is frozen
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+    home: Path,
+    allowed: Collection[str] = (),
+    progress: Progress = lambda done, of, what: None,
+) -> Prepared | None:
+    """Look for the members of the run in `folder`, and prepare to join them. None: none of them answers.
+
+    If they have resumed the run with other settings, these are taken over. Arguments as for `names_here` and `bring`.
+
+    Raises:
+        UserError: this machine was expelled or is in the run already, or as for `bring`.
+    """
+    network = Network(folder.root)
+    charter = network.charter
+    refuse_twice(charter.run)
+    names = names_here(charter, label, workers, folder)
+    contacts = [contact for contact in network.contacts() if contact.peer not in names]
+
+    async def visit() -> Brought | None:
+        async with Guest(None, label_of(names[0]), charter=charter, contacts=contacts, patience=RETURN_S) as guest:
+            same = await guest.catalogue() == shelf(network.root)[1]
+            network.know(guest.contacts)
+            network.note_clock(guest.clock_offset)
+            fit = partial(fitted, cluster=resources.cluster(here(names)))
+            return None if same else await guest.take(home, allowed, progress, fit=fit)
+
+    if not contacts:
+        return None
+    try:
+        brought = asyncio.run(visit())
+    except UnreachableError:
+        return None
+    stored = read(folder)
+    if brought is None:
+        return _reopened(_seated(stored.job, stored.plan, folder, names, resources), reach)
+    if (job := _updated(stored, brought.taken)) is None:
+        brought, runs = replace(brought, came_with=network.came_with), folder.root.resolve().parents[1]
+        return move_in(
+            brought, label=label_of(names[0]), workers=len(names), runs=runs, reach=reach, resources=resources
+        )
+    keep(network.root, brought.taken.luggage, brought.taken.held, brought.taken.downloaded_bytes)
+    return _reopened(_seated(job, brought.taken.plan, folder, names, resources), reach)
+
+
+def go_on_alone(
+    folder: RunFolder,
+    *,
+    label: str | None,
+    workers: int | None,
+    reach: Reach,
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+) -> Prepared:
+    """Prepare to go on from the newest checkpoint in `folder`. The workers keep seeking the members that they knew.
+
+    Raises:
+        UserError: the run is finished.
+    """
+    stored, names = read(folder), names_here(Network(folder.root).charter, label, workers, folder)
+    refuse_to_resume(folder.checkpoints, stored.job)
+    return _reopened(replace(_seated(stored.job, stored.plan, folder, names, resources), joined=False), reach)
+
+
+def _updated(stored: Prepared, taken: Taken) -> Job | None:
+    """The members' job with this machine's files; None if this machine's checkpoints are of no use for it."""
+    mine = stored.job
+    if json.loads(taken.luggage)["corpus"] == loading.load_corpus(mine).digest():
+        run = taken.job.run.model_copy(update={"threads": mine.run.threads})
+        job = taken.job.model_copy(update={"folder": mine.folder, "data": mine.data, "model": mine.model, "run": run})
+        with suppress(UserError):
+            refuse_to_resume(stored.folder.checkpoints, job)
+            return job
+    return None
+
+
+def _seated(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
+    if resources.memory_bytes is None and is_pooled(job) and folder.cluster.is_file():  # as much as last time
+        resources = replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
+    seats, cluster = on_this_machine(len(names)), resources.cluster(here(names))
+    cluster = offered(job, cluster, resources) if is_pooled(job) else cluster
+    return Prepared(
+        job=with_threads(resources.job(job), seats),
+        cluster=cluster,
+        plan=plan,
+        folder=folder,
+        numbers=tuple(seat.local for seat in numbered(seats, [device.kind for device in cluster.devices])),
+        open=True,
+        joined=True,
+    )
+
+
+def _reopened(prepared: Prepared, reach: Reach) -> Prepared:
+    network = Network(prepared.folder.root)
+    with prepared.folder.claimed():
+        write(prepared.folder, texts(prepared))
+        network.start(joined=prepared.joined)
+        replace(reach, relays=(*reach.relays, *relays_of(network.contacts()))).note(network.reach)
+    return replace(prepared, resume=True)

@@ -1,0 +1,171 @@
+"""The logs that a peer leaves in the run folder: its events, written through, and its spans, about once a second.
+
+Both are JSON lines. A worker that was killed leaves a last line that is torn; readers skip it, and a resumed run starts
+on a line of its own. A run folder that was resumed holds several *sessions* in one event log; each begins with a
+``session`` event, and `last_session` gives the events of the newest one.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from shoal.utils.files import Notes, writing
+from shoal.utils.trace import Event, Span, Trace
+
+SESSION = "session"
+FLUSH_SECONDS = 1.0
+
+
+class EventLog:
+    """Appends events to a file, one line each, handed to the operating system at once: a kill -9 loses nothing.
+
+    Args:
+        path: created if absent.
+        session: names this run of the folder; the same for all peers.
+    """
+
+    def __init__(self, path: Path, *, session: str) -> None:
+        torn = path.exists() and not path.read_bytes().endswith(b"\n") and path.stat().st_size > 0
+        self._file = Notes(path)
+        if torn:
+            self._file.write("\n")
+        self(Event(path.stem, SESSION, 0.0, {"session": session}))
+
+    def __call__(self, event: Event) -> None:
+        self._file.write(_line({"at": event.at, "kind": event.kind, **event.fields}))
+
+    def close(self) -> None:
+        self._file.close()
+
+
+@contextmanager
+def span_file(path: Path, trace: Trace) -> Iterator[None]:
+    """Write the spans of `trace` to a file while it grows. The file holds the newest session only; when the trace is
+    thinned out, so is the file."""
+    done = threading.Event()
+
+    def follow(file: Notes) -> None:
+        kept, written, last = trace.spans, 0, False
+        while not last:
+            last = done.wait(FLUSH_SECONDS)
+            if trace.spans is not kept:
+                file.close()
+                kept, written = trace.spans, 0
+                with suppress(OSError), writing(path) as aside:
+                    file = Notes(aside, "w", buffering=-1)
+                    written = _append(file, kept, 0)
+                    file.close()
+                file = Notes(path, buffering=-1)
+            written = _append(file, kept, written)
+            file.flush()
+        write_spans(file, (), dropped=trace.dropped)
+        file.close()
+
+    thread = threading.Thread(target=follow, args=(Notes(path, "w", buffering=-1),), name="spans", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def _append(file: Notes, spans: Sequence[Span], written: int) -> int:
+    """Write those after the first `written`; returns how many are written now."""
+    new = spans[written:]
+    write_spans(file, new)
+    return written + len(new)
+
+
+def write_spans(file: Any, spans: Iterable[Span], *, dropped: int = 0) -> None:
+    """Write `spans` to the open text file, and a last line with the number of dropped ones if there are any."""
+    file.write("".join(map(_span_line, spans)))
+    if dropped:
+        file.write(_line({"dropped": dropped}))
+
+
+def _span_line(s: Span) -> str:
+    fields = {"lane": s.lane, "name": s.name, "start": s.start, "stop": s.stop}
+    return _line({**fields, "args": dict(s.args)} if s.args else fields)
+
+
+def read_events(path: Path) -> list[Event]:
+    """All events in a peer's log; lines that are torn or not ours are skipped. The peer is the file's name."""
+    return [event for raw in _objects(path) if (event := event_in(path.stem, raw))]
+
+
+def event_in(peer: str, raw: Mapping[str, Any]) -> Event | None:
+    """The event that a line of a log says, if it is one."""
+    if isinstance(raw.get("kind"), str) and isinstance(raw.get("at"), int | float):
+        fields = {key: value for key, value in raw.items() if key not in ("kind", "at")}
+        return Event(peer, raw["kind"], float(raw["at"]), fields)
+    return None
+
+
+def read_spans(path: Path) -> tuple[list[Span], int]:
+    """The spans in a peer's file, and how many were dropped for want of room."""
+    lines = [*_objects(path)]
+    return [span for raw in lines if (span := span_in(path.stem, raw))], sum(map(dropped_in, lines))
+
+
+def span_in(peer: str, raw: Mapping[str, Any]) -> Span | None:
+    """The span that a line says, if it is one."""
+    if raw.keys() >= {"lane", "name", "start", "stop"}:
+        return Span(peer, raw["lane"], raw["name"], raw["start"], raw["stop"], raw.get("args", {}))
+    return None
+
+
+def dropped_in(raw: Mapping[str, Any]) -> int:
+    """How many spans were dropped, if a line says so."""
+    return int(raw.get("dropped", 0))
+
+
+def last_session(logs: Mapping[str, Sequence[Event]]) -> dict[str, list[Event]]:
+    """Per peer the events of the newest session, without its header.
+
+    A peer that died before it wrote the newest header has no events in it. Logs without headers are one session.
+    """
+    newest = None
+    for events in logs.values():
+        seen = [e.fields.get("session") for e in events if e.kind == SESSION]
+        if newest is None or (seen and newest in seen[:-1]):
+            newest = seen[-1] if seen else None
+    return {peer: list(_from_session(events, newest)) for peer, events in logs.items()}
+
+
+def _from_session(events: Sequence[Event], session: object) -> Iterator[Event]:
+    inside = session is None
+    for event in events:
+        if event.kind == SESSION:
+            inside = event.fields.get("session") == session
+        elif inside:
+            yield event
+
+
+def _objects(path: Path) -> Iterator[dict[str, Any]]:
+    if path.exists():
+        yield from objects(path.read_bytes())
+
+
+def objects(lines: bytes) -> Iterator[dict[str, Any]]:
+    """What JSON lines hold; those that are torn are skipped."""
+    for line in lines.splitlines():
+        try:
+            raw = json.loads(line.decode())  # of bytes it would look for the encoding, line by line
+        except ValueError:
+            continue
+        if isinstance(raw, dict):
+            yield raw
+
+
+_ENCODER = json.JSONEncoder(default=str, separators=(",", ":"))
+"""One for all lines: to make it takes longer than a line."""
+
+
+def _line(raw: Mapping[str, Any]) -> str:
+    return _ENCODER.encode(raw) + "\n"

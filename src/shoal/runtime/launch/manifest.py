@@ -1,0 +1,351 @@
+"""What a newcomer is given of a run: its job, its plan, its texts and the trained weights that it began with, as
+parcels, and the versions that they are for.
+
+The job that travels names no file of the machine that it comes from. Texts travel as tokens, and lie in everybody's
+token cache, where the same texts may have put them before. What has been learnt meanwhile is no parcel: those who
+train hand it over. The weights of a pretrained model are listed in its manifest (`shoal.models.partial`): the member of
+a pooled run downloads only those of its stages, when it knows them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import math
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+import shoal
+from shoal import job as jobs
+from shoal.core import loading
+from shoal.core.plan import Plan
+from shoal.data import tokens
+from shoal.data.text import TextCorpus
+from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
+from shoal.job import Job, published
+from shoal.job.model import PRETRAINED
+from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in
+from shoal.runtime.launch import consent, published_files
+from shoal.runtime.launch.fetching import Fetcher
+from shoal.runtime.launch.fitting import TooSmall, check_extras
+from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.worker.handshake import torch_release
+from shoal.runtime.worker.pooling import is_pooled
+from shoal.runtime.worker.weights import LocalWeights, Weights, WeightsUnavailable
+from shoal.transport.peering.downloads import Parcel, Porter, Shelf
+from shoal.utils import pieces
+from shoal.utils.files import Source, write_whole
+
+MOST_BYTES = {"luggage": 64e6, "job": 1e6, "tokens": math.inf, published_files.WEIGHTS: math.inf}
+"""The largest that a newcomer accepts of each parcel, if it fits on the disk; of any other, `SETTINGS_BYTES`."""
+SETTINGS_BYTES = 256e6
+T = TypeVar("T")
+_LUGGAGE, _HELD, _MANIFEST = "luggage.json", "held.json", f"{published_files.PRETRAINED}/{MANIFEST}"
+_DOWNLOADED = "downloaded"
+
+Progress = Callable[[int, int, str], None]
+"""``progress(bytes that are there, of so many, what)``."""
+
+
+class Versions(BaseModel):
+    """The part of `Luggage` that has the same form in every version, and is read first. `shoal` is for messages."""
+
+    model_config = ConfigDict(strict=True, frozen=True)
+    protocol: int = 1
+    shoal: str
+    torch: str
+
+
+class Luggage(Versions):
+    """The list of all parcels.
+
+    Args:
+        corpus: the digest of the data.
+        rows: the digest of the tokens, and how many of them are trained on; empty where data are no text.
+        skeleton: the parts of the pretrained weights that are read to build the model with placeholders.
+        tensors: those that each parameter reads.
+    """
+
+    corpus: str
+    rows: str = ""
+    parcels: dict[str, Parcel]
+    skeleton: list[Extent] = []
+    tensors: dict[str, list[Extent]] = {}
+
+
+def pack(prepared: Prepared, folder: Path) -> None:
+    """Lay ready in `folder` what newcomers are given of a run."""
+    job, corpus = prepared.job, loading.load_corpus(prepared.job)
+    held, changes, rows = {"job": folder / "job.toml", "plan": folder / "plan.json"}, dict[str, Any](), ""
+    if isinstance(corpus, TextCorpus):
+        held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
+        told_by_tokens = dict.fromkeys(("encoding", "fields", "template"))
+        changes["data"] = job.data.model_copy(
+            update={"source": "tokens", "files": ["texts.tokens"], "tokenizer": "bytes", **told_by_tokens}
+        )
+        if job.data.tokenizer != "bytes":
+            named = job.base / published.tokenizer(job)
+            held |= published_files.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
+            changes["data"] = changes["data"].model_copy(update={"tokenizer": "tokenizer.json"})
+    held |= published_files.weights_of(job, folder)
+    skeleton, tensors = list[Extent](), dict[str, list[Extent]]()
+    if job.model.pretrained is not None:
+        files = [held.pop(label) for label in [*held] if label.endswith(".safetensors")]
+        held[_MANIFEST], skeleton, tensors = published_files.survey(job, files, folder)
+        held[published_files.PRETRAINED] = files[0].parent
+    begun = {"pretrained": published_files.PRETRAINED, "weights": published_files.WEIGHTS}
+    named_here = {key: name for key, name in begun.items() if getattr(job.model, key) is not None}
+    changes["model"] = job.model.model_copy(update=named_here)
+    changes["run"] = job.run.model_copy(update={"threads": None})
+    changes["plan"] = job.plan.model_copy(update={"profile": None})
+    write_whole(held["job"], jobs.dump(job.model_copy(update={"folder": ".", "cluster": None, **changes})))
+    write_whole(held["plan"], prepared.plan.to_json())
+    found = Luggage(
+        protocol=shoal.PROTOCOL,
+        shoal=shoal.__version__,
+        torch=torch_release(),
+        corpus=corpus.digest(),
+        rows=rows,
+        parcels={label: Parcel.of(path) for label, path in held.items() if label != published_files.PRETRAINED},
+        skeleton=skeleton,
+        tensors=tensors,
+    )
+    keep(folder, found.model_dump_json().encode(), held)
+
+
+def keep(folder: Path, luggage: bytes, held: Mapping[str, Path], downloaded_bytes: int = 0) -> None:
+    """Note in `folder` what there is to give, and where it lies; under ``pretrained``, the folder of the weights."""
+    write_whole(folder / _HELD, json.dumps({label: str(path.absolute()) for label, path in held.items()}))
+    write_whole(folder / _LUGGAGE, luggage)
+    if downloaded_bytes:
+        write_whole(folder / _DOWNLOADED, str(downloaded_bytes))
+
+
+def shelf(folder: Path) -> tuple[Shelf, Parcel]:
+    """What `keep` has noted, for newcomers to take; and the parcel that lists all others."""
+    found, content = Shelf(), (folder / _LUGGAGE).read_bytes()
+    luggage = Luggage.model_validate_json(content)
+    held = _held(folder)
+    for label in held.keys() & luggage.parcels.keys():
+        found.put(held[label], luggage.parcels[label])
+    if (copy := _copy(held)) is not None:
+        for name, parcel in copy.files.items():
+            found.put(copy.folder / name, parcel)
+    return found, found.put(content)
+
+
+def weights(folder: Path, porter: Porter, log: Callable[..., None]) -> Weights:
+    """How a worker of the run whose luggage is in `folder` gets its weights. `log`: as `World.event`."""
+    with suppress(FileNotFoundError):  # one worker logs what the launcher has downloaded
+        nbytes = int((folder / _DOWNLOADED).read_text(encoding="ascii"))
+        (folder / _DOWNLOADED).unlink()
+        log("fetched", bytes=nbytes, background=False)
+    if (copy := _copy(_held(folder))) is None:
+        return LocalWeights()
+    return Fetcher(copy, Luggage.model_validate_json((folder / _LUGGAGE).read_bytes()).tensors, porter, log)
+
+
+def _held(folder: Path) -> dict[str, Path]:
+    return {label: Path(path) for label, path in json.loads((folder / _HELD).read_bytes()).items()}
+
+
+def _copy(held: Mapping[str, Path]) -> Copy | None:
+    manifest = manifest_in(held[_MANIFEST].parent) if _MANIFEST in held else None
+    return manifest and Copy(held[published_files.PRETRAINED], manifest)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Taken:
+    """What a newcomer has taken over: the job, for this machine, and the plan; and what it can give to others."""
+
+    job: Job
+    plan: Plan
+    luggage: bytes
+    held: Mapping[str, Path]
+    downloaded_bytes: int = 0
+
+
+async def take(
+    porter: Porter,
+    catalogue: Parcel,
+    host: str,
+    *,
+    allowed: Collection[str] = (),
+    home: Path,
+    progress: Progress = lambda done, of, what: None,
+    fit: Callable[[Job, Plan], Plan] = lambda job, plan: plan,
+) -> Taken:
+    """Download what this machine needs to join. What would keep it from training is reported before the weights come.
+
+    Args:
+        host: who let me in, for errors.
+        allowed: what the job may use beside Shoal; see `shoal.runtime.launch.consent`.
+        home: where the person's own modules are.
+        fit: adapts the plan of a run that is not pooled to this machine; see `shoal.runtime.launch.fitting`.
+
+    Raises:
+        UserError: another version, something that is not here or not allowed, or too little disk or memory.
+        BadMessage: `host` has given what makes no sense.
+        PeerLost: nobody is there any more.
+    """
+    content = await porter.fetch_bytes(catalogue, most=MOST_BYTES["luggage"])
+    _check_versions(_sense(host, lambda: Versions.model_validate_json(content)))
+    luggage = _sense(host, lambda: Luggage.model_validate_json(content))
+    cache, held = tokens.cache_folder(), dict[str, Path]()
+    cache.mkdir(parents=True, exist_ok=True)
+
+    def place(label: str) -> Path:
+        """Where a parcel is kept. Those labelled ``FOLDER/NAME`` share a folder that is named by all their contents."""
+        group, _, name = label.partition("/")
+        if not name:
+            return cache / f"{luggage.parcels[label].name}.{label}"
+        labels = sorted(other for other in luggage.parcels if other.startswith(f"{group}/"))
+        named = [(published_files.name_of(other), luggage.parcels[other].name) for other in labels]
+        return cache / f"{hashlib.sha256(repr(named).encode()).hexdigest()}.{group}" / published_files.name_of(label)
+
+    def locate(label: str) -> Path:
+        _sense(host, lambda: luggage.parcels[label].hashes)
+        known = _known(cache, luggage.rows) if label == "tokens" else None
+        return held.setdefault(label, known or _sense(host, lambda: place(label)))
+
+    async def get(label: str) -> Path:
+        if not (path := held.get(label) or locate(label)).exists():
+            parcel, most = luggage.parcels[label], MOST_BYTES.get(label, SETTINGS_BYTES)
+            pieces.check_room(cache, min(parcel.size, most))
+            path.parent.mkdir(exist_ok=True)
+            await porter.fetch(parcel, path, most=most, progress=lambda done, of: progress(done, of, label))
+        return path
+
+    async def get_folder(group: str) -> Path:
+        paths = [await get(label) for label in luggage.parcels if label.startswith(f"{group}/")]
+        return _sense(host, lambda: paths[0].parent)
+
+    async def get_weights(extents: list[Extent]) -> None:
+        try:
+            if fetcher is not None:
+                await fetcher.download(extents, lambda done, of: progress(done, of, "weights"), patient=True)
+        except WeightsUnavailable as error:
+            raise PeerLost("every member", 0, f"{error}; repeat `shoal join` when more members are there") from error
+
+    text = (await get("job")).read_text(encoding="utf-8")
+    job = _sense(host, lambda: Source.parse(text, file="the run's job").validate(Job))
+    job = job.model_copy(update={"folder": str(home)})
+    consent.check(job, allowed, home)
+    check_extras(job)
+    written = (await get("plan")).read_text(encoding="utf-8")
+    plan = _sense(host, lambda: Plan.from_json(written))
+    consent.check_plan(plan, allowed, home)
+
+    pooled, fetcher, wanted, coming_bytes = is_pooled(job), None, list[Extent](), 0
+    if job.model.pretrained is not None:
+        held[published_files.PRETRAINED] = await get_folder(published_files.PRETRAINED)
+        copy = _sense(host, lambda: _checked_copy(held, luggage))
+        await asyncio.to_thread(copy.link_cached)
+        wanted = luggage.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
+        fetcher, coming_bytes = Fetcher(copy, {}, porter), copy.bytes_of(copy.missing(wanted))
+        job = _changed(job, "model", pretrained=str(copy.folder))
+    large = ["tokens"] * (job.data.source == "tokens") + [published_files.WEIGHTS] * (job.model.weights is not None)
+    pieces.check_room(
+        cache, coming_bytes + sum(luggage.parcels[label].size for label in large if not locate(label).exists())
+    )
+
+    if job.data.source == "tokens":
+        tokenizer, whole = job.data.tokenizer, "tokenizer" in luggage.parcels
+        if tokenizer != "bytes":
+            tokenizer = str(await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER)))
+        job = _changed(job, "data", files=[str(await get("tokens"))], tokenizer=tokenizer)
+    await get_weights(luggage.skeleton)
+
+    def examine(job: Job) -> Plan:
+        _check(job, plan, luggage)
+        return plan if pooled else fit(job, plan)
+
+    own = None
+    try:
+        own = await asyncio.to_thread(examine, _changed(job, "model", weights=None))
+    except UserError as error:  # a model may need its values to be built or measured
+        if isinstance(error, TooSmall) or not coming_bytes or error.key == "data.source":
+            raise
+    await get_weights(wanted)
+    if job.model.weights is not None:
+        job = _changed(job, "model", weights=str(await get(published_files.WEIGHTS)))
+    own = own or await asyncio.to_thread(examine, job)
+    downloaded = porter.received_bytes + (fetcher.hub_bytes if fetcher else 0)
+    return Taken(job=job, plan=own, luggage=content, held=held, downloaded_bytes=downloaded)
+
+
+def _changed(job: Job, table: str, **values: Any) -> Job:
+    return job.model_copy(update={table: getattr(job, table).model_copy(update=values)})
+
+
+def _checked_copy(held: Mapping[str, Path], luggage: Luggage) -> Copy:
+    """Raises:
+    LookupError, ValueError: manifest and luggage do not agree.
+    """
+    if (copy := _copy(held)) is None:
+        raise LookupError(_MANIFEST)
+    sizes = {name: parcel.size for name, parcel in copy.files.items() if parcel.hashes}
+    for name, start, stop in chain(luggage.skeleton, *luggage.tensors.values()):
+        if not 0 <= start <= stop <= sizes[name]:
+            raise ValueError(f"bytes {start} to {stop} of {name}")
+    return copy
+
+
+def _check_versions(there: Versions) -> None:
+    if there.protocol != shoal.PROTOCOL:
+        problem = (
+            f"this run is of shoal {there.shoal} (protocol {there.protocol}),"
+            f" and here is {shoal.__version__} (protocol {shoal.PROTOCOL})"
+        )
+        mend = f"in the environment of shoal: pip install 'shoal=={there.shoal}'"
+        if there.protocol < shoal.PROTOCOL:
+            mend = f"ask the host to update Shoal and go on with --resume, or {mend}"
+        raise UserError(problem, mend=mend)
+    if there.torch != torch_release():
+        mend = f"in the environment of shoal: pip install 'torch=={there.torch}.*'"
+        raise UserError(f"this run is of torch {there.torch}, and here is {torch_release()}", mend=mend)
+
+
+def _check(job: Job, plan: Plan, luggage: Luggage) -> None:
+    """Are model and data those of the run, where they are made by the person's own code?"""
+    if job.data.source != "tokens" and loading.load_corpus(job).digest() != luggage.corpus:
+        mend = "ask for the same data, or its newest version"
+        raise UserError("what it gives here is not what the run is trained on", key="data.source", mend=mend)
+    if job.model.factory in consent.HARMLESS:
+        return
+    here = loading.look(job, lambda found: {name: tuple(p.shape) for name, p in found.model.named_parameters()})
+    for piece in (piece for spec in plan.blocks for piece in spec.slices):
+        if (shape := here.get(piece.name)) != piece.shape:
+            is_ = "is not in it" if shape is None else f"has shape {shape} in it"
+            problem = f"it makes another model here: {piece.name!r}, trained in shape {piece.shape}, {is_}"
+            mend = "ask for the newest version of the module"
+            raise UserError(problem, key="model.factory", value=job.model.factory, mend=mend)
+
+
+def _known(cache: Path, rows: str) -> Path | None:
+    """A token file that the same texts have left here."""
+    for path in sorted(cache.glob("*.tokens")):
+        found = tokens.read(path)
+        if found is not None and _rows(found) == rows:
+            return path
+    return None
+
+
+def _rows(found: tokens.Tokens) -> str:
+    return f"{found.digest}:{len(found.train)}:{len(found.held_out)}"
+
+
+def _sense(host: str, make: Callable[[], T]) -> T:
+    """What `make` makes of what `host` has given."""
+    try:
+        return make()
+    except (ValidationError, ShoalError, ValueError, TypeError, LookupError) as error:
+        first = " ".join(str(error).split())[:200]
+        raise BadMessage(host, 0, f"has given something that makes no sense: {first}") from None

@@ -1,0 +1,69 @@
+"""What the worker of an open run has instead of a rendezvous: its key, its door and its links."""
+
+from __future__ import annotations
+
+import sys
+import time
+
+from shoal.core.world import World
+from shoal.errors import PeerLost
+from shoal.runtime.launch import manifest, reachability
+from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.status import Doing, Home
+from shoal.runtime.worker.weights import Weights
+from shoal.transport.peering.admission import Doorkeeper
+from shoal.transport.peering.endpoint import Endpoint
+from shoal.transport.peering.keys import machine_secret, public_key, secret_of
+
+FIRST_S = 60.0
+"""How long the other workers of a machine that begins a run wait for the first."""
+
+
+class Member:
+    """`peer`'s way into the run. `known` are the members that it calls first; none, if it begins the run."""
+
+    def __init__(self, prepared: Prepared, peer: str) -> None:
+        self._network = network = Network(prepared.folder.root)
+        self._peer, self._number = peer, prepared.workers.index(peer)
+        self._home: Home | None = None
+        self.doing = Doing(prepared.job.run.steps)
+        self.known = {contact.peer: contact.address for contact in network.contacts()} if prepared.joined else {}
+        if not prepared.joined and self._number:
+            self.known = _first(network, prepared.workers[0])
+
+    def links(self) -> Home:
+        """Called once, on the event loop."""
+        network, peer, charter = self._network, self._peer, self._network.charter
+        secret = secret_of(peer, machine_secret(), charter.run)
+        things, catalogue = manifest.shelf(network.root)
+        door = Doorkeeper(
+            peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=network.came_with, now=network.now
+        )
+        endpoint = Endpoint(peer, secret, door, note=_say, **reachability.links(network.reach, self._number))
+        self._home = Home(endpoint, door, things, network=network, doing=self.doing)
+        return self._home
+
+    def weights(self, world: World) -> Weights:
+        assert self._home is not None
+        return manifest.weights(self._network.root, self._home.porter, world.event)
+
+    @property
+    def turned_away(self) -> str:
+        """Why the others want no more of this machine; empty if they do."""
+        return "" if self._home is None else self._home.turned_away
+
+
+def _first(network: Network, first: str) -> dict[str, str]:
+    """Where the first worker of this machine is, once it says so."""
+    until = time.monotonic() + FIRST_S
+    while time.monotonic() < until:
+        for view in network.views():
+            if view.me == first:
+                return {first: view.address}
+        time.sleep(0.05)
+    raise PeerLost(first, 0, f"has not begun the run within {FIRST_S:g} s")
+
+
+def _say(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)  # noqa: T201 - the worker's log

@@ -1,0 +1,412 @@
+"""From what a person typed to a run folder with the job, the cluster and the plan in it, every mistake found before a
+worker starts."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+from shoal import cluster as clusters
+from shoal import job as jobs
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.state.checkpoint import committed
+from shoal.errors import Notice, UserError
+from shoal.job import Job, published
+from shoal.job.stored import load_stored, resumed
+from shoal.planners import planning, sync
+from shoal.runtime.launch import heap
+from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.defaults import ample_pool, open_defaults, whole_or_pooled
+from shoal.runtime.launch.devices import check_devices
+from shoal.runtime.launch.precision import with_precision
+from shoal.runtime.launch.resources import Resources
+from shoal.runtime.launch.slots import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
+from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker.checkpointing import refuse_to_resume
+from shoal.runtime.worker.pooling import is_pooled
+from shoal.utils import registry
+from shoal.utils.files import write_whole
+from shoal.utils.text import size
+
+T = TypeVar("T")
+World = Literal["processes", "virtual", "lab", "open"]
+"""Runs of different worlds are kept apart, so that ``--resume`` never mistakes one for the other."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prepared:
+    """A run that can start.
+
+    Args:
+        resume: it continues from the newest whole checkpoint in `folder`.
+        before: the job as the run had it until now; of a fresh run, as it was before `settle` chose what it left open.
+        numbers: of each worker among those of its machine that compute on the same kind of device.
+        gpus: how many the workers use together, where they are processes.
+        open: members come and go, and `cluster` lists only this machine's workers.
+        joined: they enter a run in progress; otherwise they begin by themselves, and merge with whoever appears.
+    """
+
+    job: Job
+    cluster: Cluster
+    plan: Plan
+    folder: RunFolder
+    resume: bool = False
+    before: Job | None = None
+    numbers: tuple[int, ...] = ()
+    gpus: int = 0
+    open: bool = False
+    joined: bool = False
+
+    @property
+    def workers(self) -> tuple[str, ...]:
+        """Those who are started together, and whose logs are in the folder."""
+        return self.cluster.peers if self.open else self.plan.peers
+
+
+def prepare(
+    job_file: Path,
+    *,
+    overrides: Sequence[str] = (),
+    cluster_file: Path | None = None,
+    workers: int | None = None,
+    runs: Path = Path("runs"),
+    resume: bool = False,
+    world: World = "processes",
+    elastic: bool = False,
+    used: Callable[[Path], int] = lambda folder: 0,
+    seats: Sequence[Seat] | None = None,
+    names: Sequence[str] = (),
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+    judge: planning.Judge | None = None,
+    settle: Callable[[Job, Cluster], Job] = lambda job, cluster: job,
+    weights: bool = True,
+    progress: Callable[[str], None] = lambda doing: None,
+) -> Prepared:
+    """Read the job and its cluster, check them, plan the run and write all three into its folder.
+
+    Args:
+        overrides: ``"run.steps=20"``, as given to ``--set``.
+        cluster_file: instead of the one that the job names.
+        workers: on this machine alone, without a cluster file; by default one for each GPU, or two.
+        runs: the folder of all runs; a fresh run gets the next number under its job's name there.
+        resume: take the newest run of this job that has saved something; where there is no run, a fresh one. The
+            run keeps the defaults it began with (`shoal.job.stored`).
+        world: where the workers will live.
+        elastic: a simulation of an open run, which gets the same defaults.
+        used: the highest number that a run in a folder has on any machine, where not all share this one's.
+        seats: of the processes, where somebody else has started them; each is one device of the cluster.
+        names: of the workers on this machine, where others come and go; then no cluster file counts.
+        resources: of each of those.
+        judge: predicts plans by the virtual world, to choose between the planner's last few.
+        settle: chooses what the job leaves open (``mixing.name = "auto"``).
+        weights: the run computes values, so the weights of a model on the Hub are downloaded now.
+        progress: called with the name of each phase of planning.
+
+    Raises:
+        UserError: something a person wrote cannot be used.
+    """
+    elastic = elastic or world == "open"
+    keep = partial(_as_stored, runs=runs, world=world, elastic=elastic) if resume else None
+    asked, cluster = load(job_file, overrides, cluster_file, workers, seats, names, keep=keep)
+    taken = seats or on_this_machine(len(cluster.peers))
+    if len(taken) != len(cluster.peers):
+        raise UserError(
+            f"{len(taken)} processes were started for a cluster of {len(cluster.peers)} devices",
+            key="WORLD_SIZE",
+            value=len(taken),
+            mend=f"start {len(cluster.peers)}",
+        )
+    taken = numbered(taken, [device.kind for device in cluster.devices])
+    gpus = 0
+    if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
+        gpus = _gpus(cluster, taken, ours=not (seats or names) and _file(asked, cluster_file) is not None)
+    asked = located(asked, partial(published.pinned, asked, weights=weights))
+    job = with_threads(resources.job(asked), taken)
+    if world == "open":
+        cluster = offered(job, cluster, resources)
+    if world in ("processes", "lab"):  # the devices of a simulation, and of those who will join, are unknown
+        job = with_precision(job, cluster, taken)
+        cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
+
+    def fit(job: Job) -> planning.Fitted:
+        job = settle(open_defaults(job) if elastic else job, cluster)
+        if job.run.on_failure == "continue" or world == "open":
+            _check_survivable(job)
+        nominal = world == "open" and is_pooled(job)
+        devices = ample_pool(job) if nominal else cluster
+        return located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
+
+    if world == "open":
+        stored = saved(runs, _run_name(job, world)) if resume else None
+        fitted = whole_or_pooled(job, fit, stored=stored and _last_job(stored))
+    else:
+        fitted = fit(job)
+    job, plan = fitted.job, fitted.plan
+    for note in fitted.notes:
+        warnings.warn(note, Notice, stacklevel=2)
+    if seats and len(seats) != len(plan.peers):
+        raise UserError(
+            f"the plan uses {len(plan.peers)} of {len(seats)} devices",
+            key="--cluster",
+            mend=f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}",
+        )
+    folder, resume = _folder(job, runs, resume=resume, world=world, used=used)
+    if resume:
+        refuse_to_resume(folder.checkpoints, job)
+    before = _last_job(folder) if resume else asked
+    if resume and before is not None and before.mixing == job.mixing:
+        plan = _with_stored_graphs(plan, cluster, folder)
+    if resume and before is not None and world == "open" and _planned_by(before) == _planned_by(job):
+        with suppress(UserError, ValueError):  # members that merge need the same plan, whoever made it
+            plan = read(folder).plan
+    prepared = Prepared(
+        job=job,
+        cluster=cluster,
+        plan=plan,
+        folder=folder,
+        resume=resume,
+        before=before,
+        numbers=tuple(seat.local for seat in taken),
+        gpus=gpus,
+        open=world == "open",
+    )
+    try:
+        with folder.claimed():
+            write(folder, texts(prepared))
+    except OSError as error:
+        raise _cannot_write(error, folder.root) from error
+    return prepared
+
+
+def _check_survivable(job: Job) -> None:
+    """Raises:
+    UserError: the workers of `job` could not go on without one of them.
+    """
+    if job.run.collective != "ring":
+        raise job.error("run.collective", "it cannot continue without a failed worker", mend='write "ring"')
+    for part in job.by_mixing:
+        topology, options = registry.split(part.mixing.topology or "")
+        if topology in ("graph", "fmmd") or "links" in options:
+            mend = 'write one that fits any number, such as "one-peer-exponential"'
+            raise part.error("mixing.topology", "it is made for a fixed number of workers", mend=mend)
+    if job.plan.name == "manual":
+        raise job.error("plan.name", "it names devices, which may fail", mend='write "op-fence"')
+    if job.plan.name == "experts":
+        sync.check_open(job)
+
+
+def load(
+    job_file: Path,
+    overrides: Sequence[str],
+    cluster_file: Path | None,
+    workers: int | None,
+    seats: Sequence[Seat] | None = None,
+    names: Sequence[str] = (),
+    *,
+    keep: Callable[[Job], Job] | None = None,
+) -> tuple[Job, Cluster]:
+    """The job as it is written and the cluster that it is for, both checked. Arguments as for `prepare`.
+
+    Args:
+        keep: adds the settings of the run that is resumed.
+
+    Raises:
+        UserError: something in them cannot be used.
+    """
+    job = jobs.load(job_file, overrides)
+    job = keep(job) if keep else job
+    cluster = here(names) if names else cluster_of(job, cluster_file, workers, seats)
+    jobs.validate_options(job)
+    job.check_peers(cluster.peers)
+    return job, cluster
+
+
+def texts(prepared: Prepared) -> list[str]:
+    """The job, the cluster and the plan, as their files hold them."""
+    return [jobs.dump(prepared.job), clusters.dump(prepared.cluster), prepared.plan.to_json() + "\n"]
+
+
+def write(folder: RunFolder, texts: Sequence[str]) -> None:
+    """Write what `texts` gave into a run's folder, each file whole or not at all."""
+    for path, text in zip((folder.job, folder.cluster, folder.plan), texts, strict=True):
+        write_whole(path, text)
+
+
+def read(folder: RunFolder) -> Prepared:
+    """What `write` wrote.
+
+    Raises:
+        UserError: `folder` is not the folder of a run.
+    """
+    for path in (folder.job, folder.cluster, folder.plan):
+        if not path.is_file():
+            raise UserError(
+                f"not a run: it has no {path.name}", file=str(folder.root), mend="name a folder like runs/job/1"
+            )
+    plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
+    job, cluster, network = load_stored(folder.job), clusters.load(folder.cluster), Network(folder.root)
+    return Prepared(
+        job=job, cluster=cluster, plan=plan, folder=folder, open=network.root.is_dir(), joined=network.joined
+    )
+
+
+def cluster_of(
+    job: Job, file: Path | None = None, workers: int | None = None, seats: Sequence[Seat] | None = None
+) -> Cluster:
+    """The cluster in `file`, or the one that `job` names, or the processes that sit on `seats`, or `workers` on this
+    machine.
+
+    Raises:
+        UserError: the file cannot be used, or `workers` contradicts what there is.
+    """
+    named = _file(job, file)
+    if named is None and seats and workers not in (None, len(seats)):
+        mend = "leave it out: each process that was started is a worker"
+        raise UserError(f"{len(seats)} processes were started", key="--workers", value=workers, mend=mend)
+    if named is None:
+        return cluster_for(seats or on_this_machine(workers))
+    if workers is not None:
+        raise UserError(
+            f"the cluster {named} says how many workers there are", key="--workers", value=workers, mend="leave it out"
+        )
+    return clusters.load(named)
+
+
+def _file(job: Job, file: Path | None) -> Path | None:
+    return file or (job.base / job.cluster if job.cluster is not None else None)
+
+
+def _gpus(cluster: Cluster, seats: Sequence[Seat], *, ours: bool) -> int:
+    """How many GPUs there are for the workers.
+
+    Args:
+        ours: we start the workers, on the devices that a file names.
+
+    Raises:
+        UserError: a device is not here.
+    """
+    if ours:
+        check_devices(cluster)
+    return len(sharers([seat for seat, device in zip(seats, cluster.devices, strict=True) if device.kind == "cuda"]))
+
+
+def here(names: Sequence[str]) -> Cluster:
+    """Workers of this machine, called by these names."""
+    found = cluster_for(on_this_machine(len(names)))
+    return replace(found, devices=tuple(replace(d, name=name) for d, name in zip(found.devices, names, strict=True)))
+
+
+def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
+    """This machine's `cluster` with the memory that its user and its limits allow."""
+    cluster = resources.cluster(cluster)
+    return cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
+
+
+def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
+    """`cluster`, whose CPU devices have no more memory than a process here may use."""
+    short = [device for device in cluster.devices if device.kind == "cpu" and device.memory_bytes > usable_bytes]
+    if not short:
+        return cluster
+    warnings.warn(f"ulimit -d leaves each worker {size(usable_bytes)}: planning for that", Notice, stacklevel=2)
+    devices = tuple(replace(d, memory_bytes=usable_bytes) if d in short else d for d in cluster.devices)
+    return replace(cluster, devices=devices)
+
+
+def with_threads(job: Job, seats: Sequence[Seat]) -> Job:
+    """`job` with its number of threads written down: the bits depend on it, and a replay needs the same."""
+    if job.run.threads is not None:
+        return job
+    return job.model_copy(update={"run": job.run.model_copy(update={"threads": threads_each(seats)})})
+
+
+def located(job: Job, make: Callable[[], T]) -> T:
+    """What `make` makes; a planner's complaint about a key is pointed at the place in the job file."""
+    try:
+        return make()
+    except UserError as error:
+        if error.file is not None or error.key is None:
+            raise
+        raise job.error(error.key, error.problem, mend=error.mend) from error
+
+
+def _last_job(folder: RunFolder) -> Job | None:
+    """The job that a run had until now, unless another version wrote it in a way that this one cannot read."""
+    try:
+        return load_stored(folder.job)
+    except UserError:
+        return None
+
+
+def _as_stored(job: Job, *, runs: Path, world: World, elastic: bool) -> Job:
+    """`job` with the defaults that the run to be resumed began with. A closed run without a checkpoint starts over."""
+    try:
+        found = saved(runs, _run_name(job, world))
+    except OSError as error:
+        raise _cannot_write(error, runs) from error
+    stored = _last_job(found) if found and (world == "open" or committed(found.checkpoints)) else None
+    return job if stored is None else resumed(job, stored, open=elastic)
+
+
+def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:
+    """`plan` with the graphs that were designed for the run in `folder`, if it is the same run on the same cluster:
+    another version may design other ones."""
+    try:
+        stored = read(folder)
+    except (UserError, ValueError):
+        return plan
+    designed = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
+    old, new = (([replace(sync, topology=None) for sync in p.sync], p.blocks, p.peers) for p in (stored.plan, plan))
+    return replace(plan, sync=stored.plan.sync) if designed and old == new and stored.cluster == cluster else plan
+
+
+def _planned_by(job: Job) -> dict[str, Any]:
+    """The settings that the plan of an open run depends on."""
+    return job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"})
+
+
+def _run_name(job: Job, world: World) -> str:
+    return job.name if world == "processes" else f"{job.name}-{world}"
+
+
+def _folder(job: Job, runs: Path, *, resume: bool, world: World, used: Callable[[Path], int]) -> tuple[RunFolder, bool]:
+    """The folder, and whether it is that of a run to go on with. torchrun starts the same command at the first time and
+    after a loss, so with ``--resume`` there may be none yet.
+    """
+    name = _run_name(job, world)
+    try:
+        found = saved(runs, name) if resume else None
+        if found is not None:
+            return found.make(), True
+        return RunFolder.fresh(runs, name, after=used(runs / name)), False
+    except OSError as error:
+        raise _cannot_write(error, runs) from error
+
+
+def saved(runs: Path, name: str) -> RunFolder | None:
+    """The newest run of this name that has saved something; where none has, the newest one."""
+    before = RunFolder.newest_first(runs, name)
+    return next((folder for folder in before if committed(folder.checkpoints)), before[0] if before else None)
+
+
+def cut_off(before: RunFolder) -> int:
+    """The steps in the newest checkpoint of a run that could not say how it ended, since its machine went down or its
+    launcher was killed; else 0."""
+    saved = committed(before.checkpoints)
+    try:
+        with before.claimed():  # it is not going on
+            told = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
+    except (UserError, OSError, ValueError, LookupError, TypeError):
+        return 0
+    return saved[-1] if saved and saved[-1] > told else 0
+
+
+def _cannot_write(error: OSError, folder: Path) -> UserError:
+    where = str(error.filename or folder)
+    return UserError(f"cannot write here: {error.strerror}", file=where, key="--runs", mend="name another folder")

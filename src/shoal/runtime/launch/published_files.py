@@ -1,0 +1,96 @@
+"""The trained weights that a run begins with, and its tokenizer, as files for newcomers.
+
+They are data alone: weights as safetensors, whatever they were saved in, and settings of what the libraries themselves
+have. A file ``PLACE/NAME`` is put into a folder with the others of its place.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from shoal.core import loading
+from shoal.job import Job, published
+from shoal.job.model import PRETRAINED as FACTORY
+from shoal.models import hugging_face, trained, weight_files
+from shoal.models.partial import MANIFEST, Extent, Manifest, Origin, manifest_in
+from shoal.utils import hub, pieces
+from shoal.utils.files import write_whole
+
+PRETRAINED, TOKENIZER, WEIGHTS = "pretrained", "tokenizer", "weights.safetensors"
+_NAME = re.compile(r"\w[\w.-]*\.(?:json|safetensors|jinja|txt|model)")
+
+
+def weights_of(job: Job, aside: Path) -> dict[str, Path]:
+    """What `job.model` begins with. What is no safetensors yet is written to the folder `aside`."""
+    if job.model.weights is not None:
+        file = job.base / job.model.weights
+        if file.suffix != ".safetensors":
+            weight_files.write(aside / WEIGHTS, trained.sources(file), weight_files.read)
+            file = aside / WEIGHTS
+        return {WEIGHTS: file}
+    if job.model.pretrained is None:
+        return {}
+    folder, single = published.model_folder(job, weights=True), hub.WEIGHT_FILES[0]
+    if not (sources := hugging_face.sources_in(folder)):
+        raise hugging_face.no_weights(folder)
+    settings, files = _there(PRETRAINED, folder, hub.CONFIG_FILES), hub.weight_files(folder)
+    if all(file.suffix == ".safetensors" for file in files):
+        listed = [] if files == [folder / single] else [f"{single}.index.json"]
+        return settings | _there(PRETRAINED, folder, [*listed, *(file.name for file in files)])
+    (aside / PRETRAINED).mkdir(exist_ok=True)
+    weight_files.write(aside / PRETRAINED / single, sources, weight_files.read)
+    for file in settings.values():
+        shutil.copyfile(file, aside / PRETRAINED / file.name)
+    return _there(PRETRAINED, aside / PRETRAINED, [*hub.CONFIG_FILES, single])
+
+
+def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Extent], dict[str, list[Extent]]]:
+    """What a member needs to work with a part of `files`, the weights of ``model.pretrained``.
+
+    Returns:
+        The file of their manifest, what building the skeleton reads, and what each of its parameters reads.
+    """
+    folder, tensors = files[0].parent, dict[str, list[Extent]]()
+    headers = [(file.name, 0, min((s.offset for s in weight_files.index(file).values()), default=8)) for file in files]
+    with weight_files.recording() as reads:
+        if job.model.factory == FACTORY:
+            data = job.data.model_copy(update={"tokenizer": published.tokenizer(job)})
+            here = job.model.model_copy(update={"pretrained": str(folder.absolute())})
+            model = loading.skeleton(job.model_copy(update={"model": here, "data": data})).model
+            tensors = {name: weight_files.extents_of(p) for name, p in model.named_parameters(remove_duplicate=False)}
+    if manifest_in(folder) is None:
+        named, source = published.origin(job), published.model_folder(job)
+        manifest = Manifest(
+            origin=named and Origin(name=named[0], commit=source.name, converted=folder != source),
+            files={file.name: pieces.Parcel.of(file) for file in files},
+            checkpoint=weight_files.digest(hugging_face.sources_in(folder)),
+            digests={name: digest for file in files for name, digest in trained.digests(file).items()},
+            equal=reads.equal,
+        )
+        write_whole((folder := aside) / MANIFEST, manifest.model_dump_json())
+    return folder / MANIFEST, [*headers, *reads.extents], {name: its for name, its in tensors.items() if its}
+
+
+def tokenizer_of(folder: Path) -> dict[str, Path]:
+    """The tokenizer in `folder`, with its settings."""
+    return _there(TOKENIZER, folder, hub.TOKENIZER_FILES)
+
+
+def name_of(label: str) -> str:
+    """The file's name in its folder.
+
+    Raises:
+        ValueError: no such file would be needed.
+    """
+    name = label.partition("/")[2]
+    if not _NAME.fullmatch(name):
+        raise ValueError(f"a file called {name!r}")
+    return name
+
+
+def _there(place: str, folder: Path, names: Any) -> dict[str, Path]:
+    return {f"{place}/{name}": folder / name for name in names if pieces.exists(folder / name)}

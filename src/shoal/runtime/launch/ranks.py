@@ -1,0 +1,76 @@
+"""Which of the processes this one is, where torchrun, srun or the like has started several."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from shoal.errors import UserError
+from shoal.runtime.worlds.slurm import KEEPER, as_torchrun
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Place:
+    """Which of the processes this one is.
+
+    Args:
+        local: counts those on this machine.
+        keeps: it keeps the store where no launcher does; None: the first one does.
+        by_hand: no launcher has started it, so it may have a terminal of its own.
+    """
+
+    rank: int
+    size: int
+    local: int
+    keeps: bool | None = None
+    by_hand: bool = field(default=False, compare=False)
+
+    @property
+    def leads(self) -> bool:
+        return self.rank == 0
+
+    @property
+    def speaks(self) -> bool:
+        """Whether it is the first at its terminal: each machine has one, but srun brings the output of all to one."""
+        return self.by_hand or (self.leads if self.keeps is not None else self.local == 0)
+
+    @property
+    def keeps_store(self) -> bool:
+        return self.leads if self.keeps is None else self.keeps
+
+
+def as_started(command: str, here: Place | None, environment: Mapping[str, str] = os.environ) -> str:
+    """What starts ``shoal …`` again as this process and the others were started, as far as they can know."""
+    if here is None:
+        return command
+    if here.keeps is not None:
+        return f"srun --ntasks {here.size} {command}"
+    if "TORCHELASTIC_RUN_ID" not in environment:
+        return command
+    alone = environment.get("LOCAL_WORLD_SIZE") == str(here.size)
+    return f"torchrun {f'--nproc-per-node {here.size}' if alone else '…'} -m {command}"
+
+
+def place(environment: Mapping[str, str] = os.environ) -> Place | None:
+    """This process's place, if RANK and WORLD_SIZE, or what srun says, tell that others were started with it.
+
+    Raises:
+        UserError: they are no numbers, or do not fit each other.
+    """
+    environment = as_torchrun(environment)
+    if not ("RANK" in environment and "WORLD_SIZE" in environment):
+        return None
+    local = next((key for key in ("LOCAL_RANK", "SLURM_LOCALID") if key in environment), "RANK")
+    numbers = {}
+    for key in ("RANK", "WORLD_SIZE", local):
+        text = environment[key]
+        if not text.isdigit():
+            raise UserError("not a number", key=key, value=text, mend="start the workers with torchrun, or unset it")
+        numbers[key] = int(text)
+    if numbers["RANK"] >= numbers["WORLD_SIZE"]:
+        mend = f"ranks go from 0 to WORLD_SIZE - 1, which is {numbers['WORLD_SIZE'] - 1}"
+        raise UserError("no such rank", key="RANK", value=numbers["RANK"], mend=mend)
+    keeps = environment[KEEPER] == "True" if KEEPER in environment else None
+    rank, size = numbers["RANK"], numbers["WORLD_SIZE"]
+    return Place(rank=rank, size=size, local=numbers[local], keeps=keeps, by_hand=local == "RANK")

@@ -1,0 +1,92 @@
+"""How others come to the workers of this machine: what a person has chosen, and the port that a run has had."""
+
+from __future__ import annotations
+
+import json
+import socket
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from shoal.errors import UserError
+from shoal.utils.files import write_whole
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reach:
+    """Args:
+    port: for UDP; the second worker gets the next one. None: any, and the same one when the run goes on, so that older
+        invitations lead to it.
+    address: the name or IP address from which `port` is forwarded to this machine, if it cannot find that out.
+    relays: URLs of iroh's own relays.
+    """
+
+    port: int | None = None
+    address: str | None = None
+    relays: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        """Raises:
+        UserError: an address without a port.
+        """
+        if self.address is not None and self.port is None:
+            problem = "which of its ports is forwarded to this machine?"
+            raise UserError(problem, key="--address", value=self.address, mend="add --port N")
+
+    def note(self, path: Path) -> None:
+        """Write it down for the workers, and a port that is free, if none is chosen or was used before. A port
+        and an address that were chosen earlier for this run stay, unless another port is chosen.
+
+        Raises:
+            UserError: nobody knows the address.
+        """
+        if self.address is not None and self.port is not None:
+            _places(self.address, self.port)
+        before, chosen = _read(path), asdict(self)
+        if self.port in (None, before.get("port")):
+            chosen |= {key: chosen[key] or before.get(key) for key in ("port", "address")}
+        write_whole(path, json.dumps({**chosen, "usual": before.get("usual") or _free_port()}))
+
+
+def links(path: Path, number: int) -> dict[str, Any]:
+    """What `note` has written, as `shoal.transport.peering.endpoint.Endpoint` takes it for this machine's worker
+    `number`.
+
+    Raises:
+        UserError: nobody knows the address that was chosen.
+    """
+    chosen = _read(path)
+    port, usual = chosen.get("port"), chosen.get("usual")
+    if port is None and usual and _free_port(usual + number):
+        port = usual
+    return {
+        "listen": f"0.0.0.0:{0 if port is None else port + number}",
+        "relays": tuple(chosen.get("relays", ())),
+        "outside": _places(chosen["address"], chosen["port"] + number) if chosen.get("address") else (),
+    }
+
+
+def _places(address: str, port: int) -> tuple[str, ...]:
+    try:
+        found = socket.getaddrinfo(address, port, type=socket.SOCK_DGRAM)
+    except OSError as error:
+        problem = f"nobody knows it ({error.strerror})"
+        raise UserError(problem, key="--address", value=address, mend="write the IP address") from None
+    return tuple(dict.fromkeys(f"[{at[0]}]:{port}" if ":" in str(at[0]) else f"{at[0]}:{port}" for *_, at in found))
+
+
+def _read(path: Path) -> dict[str, Any]:
+    with suppress(FileNotFoundError):
+        return json.loads(path.read_bytes())
+    return {}
+
+
+def _free_port(port: int = 0) -> int:
+    """`port`, if it is free, else 0; without one any that is."""
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        try:
+            sock.bind(("", port))
+        except (OSError, OverflowError):
+            return 0
+        return sock.getsockname()[1]

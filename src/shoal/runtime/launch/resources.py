@@ -1,0 +1,54 @@
+"""What a member of an open run offers: its memory and threads, and its measured speed."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import dataclass, replace
+
+import torch
+
+from shoal.cluster import Cluster
+from shoal.job import Job
+from shoal.runtime.launch.heap import MEMBER_BYTES
+
+SIZES = {"cpu": 512, "cuda": 4096}
+"""Of the square matrices whose product is timed."""
+REPEATS = 12
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resources:
+    """For each worker of this machine; None: what there is."""
+
+    memory_bytes: float | None = None
+    threads: int | None = None
+
+    def cluster(self, here: Cluster) -> Cluster:
+        if self.memory_bytes is None:
+            return here
+        return replace(here, devices=tuple(replace(d, memory_bytes=self.memory_bytes) for d in here.devices))
+
+    def job(self, job: Job) -> Job:
+        if self.threads is None:
+            return job
+        return job.model_copy(update={"run": job.run.model_copy(update={"threads": self.threads})})
+
+
+def less_overhead(cluster: Cluster) -> Cluster:
+    """`cluster` with the main memory that is left for the stages of a published model."""
+    left = {d.name: max(1.0, d.memory_bytes - MEMBER_BYTES * (d.kind == "cpu")) for d in cluster.devices}
+    return replace(cluster, devices=tuple(replace(d, memory_bytes=left[d.name]) for d in cluster.devices))
+
+
+def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) -> Cluster:
+    """`cluster` with the FLOP/s of `peer`'s best matrix product, rounded so that equal machines are equal."""
+    size, seconds = SIZES.get(device.type, SIZES["cuda"]), math.inf
+    torch.set_num_threads(threads)
+    matrix = torch.ones(size, size, device=device)
+    for _ in range(REPEATS):
+        began = time.perf_counter()
+        float((matrix @ matrix)[0, 0])  # waits for a GPU
+        seconds = min(seconds, time.perf_counter() - began)
+    flops = 1.25 ** round(math.log(2 * size**3 / seconds, 1.25))
+    return replace(cluster, devices=tuple(replace(d, flops=flops) if d.name == peer else d for d in cluster.devices))

@@ -1,0 +1,156 @@
+"""One worker's process from the inside: its world, its logs, and what it says at the end.
+
+Shared by the workers that Shoal's launcher starts (`shoal.runtime.launch.child`) and those that torchrun, Slurm or
+the like
+start (`shoal.runtime.launch.torchrun`).
+"""
+
+from __future__ import annotations
+
+import secrets
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from typing import TYPE_CHECKING
+
+import torch
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.world import Link, World
+from shoal.errors import Notice, UserError
+from shoal.runtime.launch import consent, heap
+from shoal.runtime.launch.logs import EventLog, span_file
+from shoal.runtime.launch.peak_memory import Held
+from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.resources import less_overhead, with_speed
+from shoal.runtime.worker import Outcome, Report, work
+from shoal.runtime.worker.pooling import is_pooled
+from shoal.runtime.worlds.process import run_open, run_process
+from shoal.runtime.worlds.rendezvous import Coordinator
+from shoal.runtime.worlds.settings import WorldSettings
+from shoal.utils.trace import Event, Trace
+
+if TYPE_CHECKING:
+    from shoal.runtime.launch.member import Member
+
+START_SECONDS, SECONDS_PER_WORKER = 60.0, 10.0
+"""How long the workers wait for one another at the start. Many of them on few cores take long to import torch; where
+a launcher watches them, one that fails to start is noticed at once all the same."""
+
+
+def run_session(
+    prepared: Prepared,
+    peer: str,
+    *,
+    through: Coordinator | Member,
+    device: torch.device,
+    tell: Callable[[Report], None],
+    should_stop: Callable[[], bool],
+    paced: bool = False,
+) -> Outcome:
+    """Be `peer` until the run ends or it is asked to stop, and leave its events and spans in the run's folder.
+
+    Args:
+        through: how it finds the others. A coordinator's attempt is the same for all peers, and for no other session of
+            the folder.
+        paced: computations take the time of the peer's device in the cluster file.
+
+    Raises:
+        ShoalError: what the worker or its world raised.
+        UserError: the members of an open run want no more of this machine.
+    """
+    job, plan, mine = prepared.job, prepared.plan, prepared.cluster.device(peer)
+    member = None if isinstance(through, Coordinator) else through
+    session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
+
+    pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
+    if pooled and member is not None:
+        cluster = with_speed(cluster, peer, device, job.run.threads or 1)
+        cluster = less_overhead(cluster) if job.model.pretrained is not None else cluster
+
+    def check_plan(theirs: Plan) -> None:
+        consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
+
+    async def program(world: World) -> Outcome:
+        return await work(
+            world,
+            job,
+            plan,
+            folder=prepared.folder,
+            resume=prepared.resume,
+            tell=tell,
+            should_stop=lambda: should_stop() or bool(member and member.turned_away),
+            cluster=cluster,
+            check_plan=check_plan,
+            weights=member and member.weights(world),
+        )
+
+    budget = heap.within(mine.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)
+    with logged(prepared, peer, session, device, member and member.doing) as trace, budget:
+        if isinstance(through, Coordinator):
+            return run_process(
+                program,
+                WorldSettings.of(job),
+                me=peer,
+                peers=plan.peers,
+                coordinator=through,
+                device=device,
+                digest=plan.digest(),
+                elastic=job.run.on_failure == "continue",
+                trace=trace,
+                start_deadline=max(START_SECONDS, SECONDS_PER_WORKER * len(plan.peers)),
+                links=_predicted(prepared.cluster, peer),
+                seconds=(lambda work: mine.seconds(work.flops, work.touched_bytes)) if paced else None,
+            )
+        through.doing.trace = trace
+        outcome = run_open(
+            program, WorldSettings.of(job), links=through.links, known=through.known, device=device, trace=trace
+        )
+    if through.turned_away:
+        raise UserError(
+            through.turned_away, mend="ask a member; what this machine has trained is in its last checkpoint"
+        )
+    return outcome
+
+
+def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextManager[object]:
+    """Keeps the heap of a CPU worker within the memory that `plan` predicts for it."""
+    load = plan.prediction.loads.get(peer) if plan.prediction is not None and plan.pipelined else None
+    budget = plan.costs.memory_of(peer) if load is None else load.memory_bytes
+    return heap.within(budget) if device.type == "cpu" else nullcontext()
+
+
+@contextmanager
+def logged(
+    prepared: Prepared, peer: str, session: str, device: torch.device, also: Callable[[Event], None] | None = None
+) -> Iterator[Trace]:
+    """What is traced while this is entered is left in the run's folder.
+
+    Args:
+        session: its name in the folder's logs.
+        device: where the worker computes.
+        also: told of each event, too.
+    """
+    warnings.simplefilter("ignore", Notice)  # who planned the run has said it
+    folder = prepared.folder
+    log, held = EventLog(folder.events(peer), session=session), Held(device)
+
+    def note(event: Event) -> None:
+        log(event)
+        if also is not None:
+            also(event)
+        if news := held(event):
+            log(news)
+
+    trace = Trace(on_event=note)
+    with closing(log), span_file(folder.spans(peer), trace):
+        yield trace
+        if news := held.news():
+            log(news)
+
+
+def _predicted(cluster: Cluster, peer: str) -> dict[str, Link]:
+    """What the cluster file says of the ways from `peer` to the others, until something has been measured."""
+    ways = {other: cluster.link(peer, other) for other in cluster.peers if other != peer}
+    return {other: Link(way.latency_s, way.bandwidth_bytes_per_s) for other, way in ways.items()}

@@ -1,0 +1,191 @@
+"""What a worker of an open run tells of itself, and what it sees of the others: written down for its user, about once a
+second."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import takewhile
+from typing import Any, Protocol
+
+from shoal.core.world import Peer
+from shoal.errors import PeerLost
+from shoal.runtime.launch.credentials import Network, Seen, View
+from shoal.runtime.launch.time_accounting import spent
+from shoal.runtime.launch.time_breakdown import Spent
+from shoal.transport._protocol import OnFrame, OnLost
+from shoal.transport.peering import Links, OnMet
+from shoal.transport.peering.admission import Doorkeeper
+from shoal.transport.peering.downloads import Shelf
+from shoal.transport.peering.invitation import Contact
+from shoal.transport.peering.lobby import Lobby, unheard
+from shoal.utils.trace import Event, Span, Trace
+
+EVERY_S = 1.0
+JOINING = "joining"
+AGAIN_S = 5.0
+"""Seconds after which a peer that has left is sought again: when it returns, it may be unable to call me."""
+SPEED_S = 20.0
+"""Seconds over which a speed is a mean."""
+
+
+class Doing:
+    """What a worker is doing, made of the events that it writes down. Called with each of them.
+
+    `trace`, once it has one, says what it spends its time on.
+    """
+
+    def __init__(self, steps: int) -> None:
+        self.trace: Trace | None = None
+        self._steps = steps
+        self._spent: Spent | None = None
+        self._spent_at = -math.inf
+        self._step: int | None = None
+        self._holds = self._idle = ""  # in a pooled run: its layers, or why it has none
+        self._done: list[tuple[float, float]] = []  # when steps ended, and how many tokens they had
+
+    def __call__(self, event: Event) -> None:
+        if event.kind in ("epoch", "waiting"):
+            self._holds = event.fields.get("layers", "")
+            self._idle = "waiting" if event.kind == "waiting" else "" if self._holds else "spare"
+        if event.kind == "step":
+            self._step = event.fields["step"] + 1
+            self._done.append((event.at, float(event.fields.get("weight") or 0.0)))
+            while event.at - self._done[0][0] > SPEED_S and len(self._done) > 2:
+                del self._done[0]
+
+    def told(self) -> dict[str, Any]:
+        """Ready for JSON."""
+        holds = {"holds": self._holds} if self._holds else {}
+        if self._idle or self._step is None:
+            return {"doing": self._idle or JOINING, **holds}
+        doing = "training" if self._step < self._steps else "done"
+        (first, _), (last, _) = self._done[0], self._done[-1]
+        tokens = sum(weight for _, weight in self._done[1:])
+        speed = {"tokens_per_s": round(tokens / (last - first), 1)} if last > first else {}
+        if self.trace is not None and last >= self._spent_at + SPEED_S / 2 and last > first:
+            self._spent_at = last
+            self._spent = spent(_since(first, self.trace.spans), (first, last), len(self._done) - 1)
+        spends = {"spent": self._spent.told()} if self._spent is not None else {}
+        return {"doing": doing, "step": self._step, "steps": self._steps, **holds, **speed, **spends}
+
+
+def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:
+    """Those that ended later, the last one first. They are noted when they end."""
+    return takewhile(lambda span: span.stop > begin, reversed(spans))
+
+
+class Tells(Protocol):
+    def told(self) -> dict[str, Any]: ...
+
+
+class Home(Lobby):
+    """The lobby of a worker that knows its run's folder: it seeks everybody whom this machine knows of, and writes down
+    who is there.
+
+    Args:
+        network: of the run.
+        doing: asked for what this worker is doing.
+    """
+
+    def __init__(self, links: Links, door: Doorkeeper, shelf: Shelf, *, network: Network, doing: Tells) -> None:
+        super().__init__(links, door, shelf, on_revoked=network.revoke, on_expelled=network.expel)
+        self._network, self._doing_now = network, doing
+        self._keeping: asyncio.Task[None] | None = None
+        self._noted: dict[Peer, str] = {}
+        self._others = dict[Peer, Spent]()
+        self._news = asyncio.Event()
+        self._forgotten: dict[Peer, float] = {}
+        self.more_seen: Callable[[], Iterable[Seen]] = tuple
+        """Asked for further peers to show: those of a relay's other runs."""
+
+    async def start(self, *, on_frame: OnFrame = unheard, on_lost: OnLost = unheard, on_met: OnMet = unheard) -> None:
+        def met(peer: Peer) -> None:
+            self._news.set()
+            on_met(peer)
+
+        def lost(peer: Peer, why: str) -> None:
+            self._news.set()
+            on_lost(peer, why)
+
+        await super().start(on_frame=on_frame, on_lost=lost, on_met=met)
+        for contact in self._network.contacts():
+            with suppress(ValueError):  # not an address
+                self.seek(contact.peer, contact.address)
+        self._keeping = asyncio.create_task(self._keep(), name="bulletin")
+
+    def forget(self, peer: Peer) -> None:
+        super().forget(peer)
+        self._forgotten[peer] = time.monotonic()
+        self._news.set()
+
+    def _met(self, peer: Peer) -> None:
+        super()._met(peer)
+        self.seek_introduced()
+
+    async def close(self, grace: float) -> None:
+        if self._keeping is not None:
+            self._keeping.cancel()
+            await asyncio.wait([self._keeping])
+        self._network.hide(self.me)
+        await super().close(grace)
+
+    async def _keep(self) -> None:
+        while True:
+            self._write()
+            self._news.clear()
+            with suppress(TimeoutError):  # who comes or goes is seen at once
+                async with asyncio.timeout(EVERY_S):
+                    await self._news.wait()
+
+    def _write(self) -> None:
+        """Pass on what the user has revoked, tell what I am doing, and write down who is there."""
+        doing = self._doing_now.told()
+        if doing["doing"] == JOINING:
+            doing["received_bytes"] = sum(self.heard(peer) for peer in self.here)
+        self.revoke(self._network.revoked())
+        self.expel(self._network.expelled())
+        self.turned_away = self.turned_away or next(filter(None, map(self.told, self.addresses)), "")
+        self.say(doing)
+        for view in self._network.views():  # the other workers of this machine
+            if view.me != self.me and self.addresses.get(view.me) != view.address:
+                self.seek(view.me, view.address)
+        for peer in [peer for peer, at in self._forgotten.items() if time.monotonic() > at + AGAIN_S]:
+            del self._forgotten[peer]
+            if peer in self.addresses:
+                self.seek(peer, self.addresses[peer])
+        others = (*(seen(self, peer) for peer in sorted(self.here)), *self.more_seen())
+        heard = {peer: new for peer, said in self.doing.items() if (new := Spent.heard(said.get("spent"))) is not None}
+        with suppress(OSError):  # a full disk ends no run
+            if (there := self.whereabouts()) and there != self._noted:
+                self._network.know([Contact(peer=peer, address=address) for peer, address in there.items()])
+                self._noted = there
+            if not heard.items() <= self._others.items():
+                self._others |= heard
+                self._network.note_spent(self.me, self._others)
+            self._network.show(View(me=self.me, address=self.address, at=time.time(), doing=doing, others=others))
+
+
+def seen(lobby: Lobby, peer: Peer) -> Seen:
+    """What is known of a connected peer."""
+    found = Seen(
+        peer=peer,
+        part=lobby.part(peer),
+        address=lobby.addresses.get(peer, ""),
+        doing=lobby.doing.get(peer, {}),
+        came_with=lobby.came_with(peer),
+    )
+    with suppress(PeerLost):
+        way = lobby.way(peer)
+        return replace(
+            found,
+            round_trip_s=way.round_trip_s,
+            through=way.through,
+            sent_bytes_per_s=way.sent_bytes_per_s,
+            received_bytes_per_s=way.received_bytes_per_s,
+        )
+    return found

@@ -1,0 +1,10 @@
+"""The worker: one peer's whole training run as ordinary ``async def`` code on its `World`.
+
+The caller chooses the world; `work` is the same in processes and in virtual time.
+"""
+
+from shoal.runtime.worker.folder import RunFolder
+from shoal.runtime.worker.reporting import Outcome, Report
+from shoal.runtime.worker.worker import work
+
+__all__ = ["Outcome", "Report", "RunFolder", "work"]

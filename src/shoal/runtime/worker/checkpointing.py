@@ -1,0 +1,328 @@
+"""Checkpoints of a running job: every peer writes its shard, and the leader makes the checkpoint exist when all did.
+
+Whatever travels is settled first, so a checkpoint holds parameters, optimizer and mixing state and nothing else: the
+learning rate, the data position and every random number are functions of the step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from shoal.core.decisions import settle
+from shoal.core.state import checkpoint, merge, snapshot
+from shoal.core.world import Peer, Tag, Task, Work, World
+from shoal.errors import BadMessage, UserError
+from shoal.job import Job
+from shoal.job.stored import with_implied
+from shoal.mixing import traits_of
+from shoal.runtime.worker.setup import Parts
+
+WHOLE = "checkpoint-whole"
+
+RETUNED = {(before, "gossip"): {"lr", "betas"} for before in ("all-reduce", "direct-all-reduce", "zero")}
+"""Changes of mixing, and what of the optimizer may change with them: under gossip a worker steps with the gradient of
+its own samples alone, for which the rate and the betas of a job that was tuned for all-reduce are seldom the best."""
+
+
+class Saver:
+    """Args:
+    parts: with a model. What the trainer has learned about the workers is kept, too, for a run of the same workers.
+    folder: the run's checkpoint folder; it may be shared by all peers or be on each peer's own disk.
+    on_whole: told at every peer of the step and the folder of each checkpoint once it is whole.
+    on_problem: told at every peer of the step and of why a checkpoint could not be written; `problem` has it until
+        one is whole again. The oldest one makes room for the next.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        job: Job,
+        parts: Parts,
+        folder: Path,
+        on_whole: Callable[[int, Path], None],
+        on_problem: Callable[[int, str], None],
+    ) -> None:
+        assert parts.ingredients is not None
+        self._world, self._job, self._model, self._blocks = world, job, parts.ingredients.model, parts.trainer.blocks
+        self._peers = world.peers
+        self._mixing, self._folder, self._on_whole, self._learner = parts.mixing, folder, on_whole, parts.trainer
+        self._on_problem, self.problem = on_problem, ""
+        self._corpus = parts.corpus
+        self._frozen = parts.ingredients.frozen
+        self.more: Callable[[int], Mapping[str, Any]] = lambda step: {}
+        """What else my shard is to say of the state after so many steps; `load_alone` returns it."""
+        self.settles = True
+        """Is all that is under way ended first, so that workers wait for each other?"""
+        self._pending: Task[None] | None = None
+        self._saved = self._confirmed = -1
+
+    def offers(self) -> list[int]:
+        """Steps that this peer could resume from: its own, and whole ones of other peers on this disk.
+
+        Raises:
+            DamagedError: there are checkpoints, and none that can be used.
+        """
+        found = checkpoint.offers(self._folder, peers=self._world.peers, mine=self._world.me)
+        if not found and checkpoint.committed(self._folder):
+            why = "; ".join(checkpoint.damages(self._folder))
+            mend = "put back what is missing, or start a new run without --resume"
+            raise checkpoint.DamagedError(
+                f"no whole checkpoint to resume from: {why}", file=str(self._folder), mend=mend
+            )
+        return found
+
+    def notes(self, step: int) -> list[str]:
+        """What a person should know who goes on from the checkpoint of `step`."""
+        notes = [f"passed over {why}" for why in checkpoint.damages(self._folder, after=step)]
+        if checkpoint.find(self._folder, step).meta.get("corpus", self._corpus) != self._corpus:
+            notes.append("the data has changed since that checkpoint: the run goes on with what is there now")
+        return notes
+
+    async def save(self, step: int, *, counted: bool = True) -> None:
+        """Write the state after `step` steps. Returns when my shard is on the disk; the rest goes on.
+
+        Args:
+            counted: as of `settle`.
+        """
+        if self.settles:
+            await self.flush()
+            await self._mixing.settle()
+        try:
+            async with self._learner.still():
+                mine = await self._world.run(lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True))
+        except OSError as error:
+            mine = self._failed(error)
+        self._saved = step
+        self._pending = self._world.spawn(self._confirm(step, mine, counted, self._pending), "checkpoint")
+
+    @property
+    def broken_off(self) -> bool:
+        """Did the last checkpoint not come to be whole, though nothing of it runs any more?"""
+        return self._pending is not None and self._confirmed != self._saved
+
+    async def flush(self) -> None:
+        """Returns when the last checkpoint is whole."""
+        if self._pending is not None:
+            await self._pending
+            self._pending = None
+
+    def load(self, step: int) -> None:
+        """Take over the state after `step` steps: my shard, if the same devices held the same parts of the model and
+        mixed in the same way, else what all shards say of my part.
+
+        Raises:
+            UserError: the checkpoint is of another model or job; names the first difference.
+        """
+        found, me = checkpoint.find(self._folder, step), self._world.me
+        refuse_other_base(found.meta, self._frozen, self._job)
+        shard = checkpoint.read_shard(found, me if me in found.shards else min(found.shards))
+        mine = merge.names_of(snapshot.capture(self._model, self._blocks)[0])
+        same_way = refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
+        same_devices = sorted(found.shards) == sorted(self._world.peers)
+        if same_devices:
+            self._learner.keep(shard.meta.get("learned", {}))
+        same_way = same_way and shard.meta.get("elsewhere", []) == self._elsewhere()
+        if same_way and same_devices and mine == merge.names_of(shard.tensors):
+            snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
+            return
+        tensors, scalars = merge.merged(found, mine)
+        snapshot.restore(self._model, self._blocks, tensors, scalars)
+        self._world.event("merged", step=step, shards=len(found.shards))
+
+    def load_alone(self) -> tuple[int, Mapping[str, Any]] | None:
+        """Take over the newest state on this disk, whoever's it is: mine, if I have one. For a run in which others
+        hand over what they have beyond that.
+
+        Returns:
+            Its step, and what its shard says; None: there is no checkpoint.
+
+        Raises:
+            UserError: it is of another model or job.
+        """
+        me = self._world.me
+        for step in reversed(checkpoint.committed(self._folder)):
+            found = checkpoint.find(self._folder, step)
+            refuse_other_base(found.meta, self._frozen, self._job)
+            for peer in sorted(found.shards, key=lambda peer: (peer != me, peer)):
+                with suppress(checkpoint.DamagedError):  # or on somebody else's disk
+                    shard = checkpoint.read_shard(found, peer)
+                    refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
+                    self._learner.hold(merge.names_of(shard.tensors))
+                    snapshot.restore(self._model, self._learner.blocks, shard.tensors, shard.scalars)
+                    return step, shard.meta
+        return None
+
+    def be_alone(self) -> None:
+        """The others have left, or are lost: what I save is whole without them, whatever was under way."""
+        self._peers, self.settles, self._pending = (self._world.me,), False, None
+
+    def _write(self, step: int) -> dict[str, Any]:
+        """What I have to say of my shard."""
+        tensors, scalars = snapshot.capture(self._model, self._blocks)
+        for key, value in self._learner.copies().items():
+            if isinstance(value, Tensor):
+                tensors[key] = value
+            else:
+                scalars[key] = value
+        meta = {"job": trained_by(self._job), "learned": self._learner.learned(), **self.more(step)}
+        meta |= {"elsewhere": names} if (names := self._elsewhere()) else {}
+        info = checkpoint.write_shard(self._folder, step, self._world.me, tensors, scalars, meta)
+        return {"shards": [asdict(info)]}
+
+    def _elsewhere(self) -> list[str]:
+        """Parameters of mine whose optimizer state somebody else keeps."""
+        return sorted(piece.name for block in self._blocks if not block.stepped_here for piece in block.spec.slices)
+
+    def _failed(self, error: OSError) -> dict[str, Any]:
+        return {"problem": f"{self._world.me} cannot write: {error.strerror or error}"}
+
+    async def _confirm(self, step: int, mine: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
+        if before is not None:
+            await before
+        result = await self._make_whole(step, mine, counted)
+        self._confirmed, self.problem = step, "" if isinstance(result, Path) else result
+        if isinstance(result, Path):
+            self._on_whole(step, result)
+        else:
+            self._on_problem(step, result)
+
+    async def _make_whole(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+        """Returns the checkpoint's folder, or why there is none."""
+        peers, committed = self._peers, False
+
+        def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            nonlocal committed
+            if failed := [said for said in told if "problem" in said]:
+                return {**failed[0], "oldest": checkpoint.committed(self._folder)[:-1][:1]}
+            infos = [shard for peer, said in zip(peers, told, strict=True) for shard in _shards(said, peer, step)]
+            try:
+                committed = self._commit(step, infos)
+            except OSError as error:
+                return self._failed(error)
+            return {"shards": [asdict(shard) for shard in infos]}
+
+        told = await settle(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
+        if problem := str(told.get("problem", "")):
+            for gone in (step, *told.get("oldest", ())):
+                checkpoint.withdraw(self._folder, gone)
+            return problem
+        with suppress(OSError):  # on a disk of my own; the others have it
+            if committed or self._commit(step, _shards(told, peers[0], step)):
+                prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
+                await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
+        return checkpoint.step_folder(self._folder, step)
+
+    def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> bool:
+        """Write the manifest; False if the leader has done so already, in the folder that we share."""
+        if (checkpoint.step_folder(self._folder, step) / checkpoint.MANIFEST).exists():
+            return False
+        checkpoint.commit(self._folder, step, infos, manifest_meta(self._job, self._corpus, self._frozen))
+        return True
+
+
+def manifest_meta(job: Job, corpus: str, frozen: Mapping[str, str]) -> dict[str, Any]:
+    """What a checkpoint says of itself. `corpus` and `frozen` are digests, as in `Parts` and `Ingredients`."""
+    return {"job": job.name, "trained_by": trained_by(job), "corpus": corpus} | ({"frozen": frozen} if frozen else {})
+
+
+def trained_by(job: Job) -> dict[str, Any]:
+    """The settings that a run's state depends on. Steps, reports and deadlines may change on a resume."""
+    tables = job.model_dump(mode="json", include={"model", "data", "batch", "optimizer", "mixing"})
+    if job.model.adapt.name == "none":
+        del tables["model"]["adapt"]
+    else:
+        del tables["model"]["adapt"]["frozen"]  # a checkpoint has none of these weights
+    if not job.model.local.wanted:
+        del tables["model"]["local"]
+    tables["run"] = {"seed": job.run.seed, "precision": job.run.precision}
+    return tables
+
+
+def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where: str) -> bool:
+    """Refuse to go on with other settings than the checkpoint's; names the first that differs.
+
+    A person may choose another mixing, also between islands, or another topology: what is trained stays the same.
+    Groups of parameters keep theirs. `RETUNED` says what else may change then.
+
+    Returns:
+        Whether workers mix as before. The options of two mixings are not compared.
+    """
+    saved = with_implied(saved)
+    before, after = saved.get("mixing", {}), now.get("mixing", {})
+    name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
+    if before.get("name") != name and traits_of(name, None).owns_optimizer:
+        mend = f"write {before.get('name')!r} back, or start a new run without --resume"
+        raise UserError(
+            "its own optimizer cannot begin in mid-run", file=where, key="mixing.name", value=name, mend=mend
+        )
+    free = {
+        "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
+        "optimizer": RETUNED.get((before.get("name"), name), set()),
+    }
+    defaults = trained_by(Job())  # an older checkpoint does not know every key
+    for table in sorted({*saved, *now}):
+        before, after = ({**defaults.get(table, {}), **told.get(table, {})} for told in (saved, now))
+        for key in sorted({*before, *after} - free.get(table, set())):
+            if before.get(key) != after.get(key):
+                raise UserError(
+                    f"the checkpoint was trained with {before.get(key)!r}",
+                    file=where,
+                    key=f"{table}.{key}",
+                    value=after.get(key),
+                    mend="write it back, or start a new run without --resume",
+                )
+    return alike
+
+
+def refuse_to_resume(folder: Path, job: Job) -> None:
+    """Refuse, before anything of the run is touched, what its newest checkpoint cannot go on with.
+
+    Args:
+        folder: the run's checkpoint folder.
+
+    Raises:
+        UserError: the checkpoint is of another job, or no step is left to do.
+    """
+    try:
+        found = checkpoint.newest(folder)
+    except checkpoint.DamagedError:
+        return  # the workers look for an older one
+    if found is None:
+        return
+    if "trained_by" in found.meta:
+        refuse_other_job(found.meta["trained_by"], trained_by(job), where=str(folder))
+    if found.step >= job.run.steps:
+        problem, mend = f"the run has done {found.step} steps already", "write how many there are to be, with --steps"
+        raise UserError(problem, key="run.steps", value=job.run.steps, mend=mend)
+
+
+def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job) -> None:
+    """Refuse to go on with an adapter beside other frozen weights than those that it was trained for.
+
+    Args:
+        saved: what the checkpoint says of itself.
+        now: `Ingredients.frozen`.
+
+    Raises:
+        UserError: names the first file that differs.
+    """
+    for name, digest in saved.get("frozen", {}).items():
+        if now.get(name, digest) != digest:
+            mend = "put back what was there when the run began, or start a new run without --resume"
+            key = "model.weights" if job.model.pretrained is None else "model.pretrained"
+            raise job.error(key, f"{name} is not what the checkpoint's adapter was trained for", mend=mend)
+
+
+def _shards(said: Mapping[str, Any], peer: Peer, step: int) -> list[checkpoint.ShardInfo]:
+    raw = said.get("shards")
+    fields = {"peer", "file", "nbytes", "sha256"}
+    if not isinstance(raw, list) or not all(isinstance(s, dict) and set(s) == fields for s in raw):
+        raise BadMessage(peer, step, f"{WHOLE}: not readable")
+    return [checkpoint.ShardInfo(**shard) for shard in raw]

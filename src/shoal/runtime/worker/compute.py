@@ -1,0 +1,38 @@
+"""What a worker computes: forward and backward passes of micro-batches, under the job's precision.
+
+Everything here is synchronous and runs inside `World.run` or `World.reach`. Losses are summed over valid targets and
+divided by a constant, the same for all workers and steps, so gradients of unequal micro-batches add up to the gradient
+of their union and the weights are about 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+import torch
+from torch import Tensor
+
+from shoal.core.loading import DTYPES, Ingredients
+from shoal.job import Job
+
+
+def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
+    """`samples` cut into micro-batches of `micro`; the last may be shorter."""
+    return [samples[k : k + micro] for k in range(0, len(samples), micro)]
+
+
+def fetch(
+    ingredients: Ingredients, job: Job, device: torch.device, samples: Sequence[int], *, train: bool
+) -> tuple[Tensor, ...]:
+    """The batch of these samples on `device`, floating-point inputs in the parameters' dtype."""
+    source = ingredients.corpus.train if train else ingredients.corpus.held_out
+    dtype = DTYPES[job.run.precision]
+    return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in source.batch(samples))
+
+
+def precision(job: Job, device: torch.device) -> AbstractContextManager[object]:
+    """bfloat16 autocast, if the job asks for it."""
+    if job.run.precision == "bfloat16":
+        return torch.autocast(device.type, torch.bfloat16)
+    return nullcontext()

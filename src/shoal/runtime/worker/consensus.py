@@ -1,0 +1,267 @@
+"""The mean model over all workers, computed beside training: what is evaluated, sampled from and handed out.
+
+Parameters are averaged by the ring; what becomes of all else says its `Role`. Parameters that nobody trains are what
+they are here. Nothing that training reads is written.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.decisions import settle
+from shoal.core.state import Block
+from shoal.core.world import Peer, Tag, Work, World
+from shoal.errors import BadMessage, UserError
+from shoal.runtime.worker.evaluation_copy import copied, follow, twin
+from shoal.utils.tensors import Role, held, is_dense, is_given, real, roles, write_real
+
+AVERAGED = (Role.AVERAGED, Role.STATISTIC)
+CHUNK = 1 << 20
+"""Elements per step of a norm, whose float64 copy takes twice their memory."""
+
+
+class MeanValues:
+    """Tensors that hold the mean over workers.
+
+    `unlike` has the buffers that workers hold unlike ones of, though they are no statistics of their data: their
+    distance from the mean here, as a share of its norm.
+
+    Args:
+        parameters: where the mean of each parameter is written, by name.
+        begun: the sizes that buffers began with, which were the same everywhere; see `sizes_of`.
+        average_parameters: false where replicas are equal already, or not meant to agree: mine are copied.
+        average_buffers: false where replicas are not meant to agree.
+        replicas: the peers that hold the same buffers as I, me included; None: all.
+        idle: those of them who never compute and so have no running statistics.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        model: nn.Module,
+        blocks: Sequence[Block],
+        *,
+        parameters: Mapping[str, Tensor],
+        begun: Mapping[str, torch.Size],
+        average_parameters: bool,
+        average_buffers: bool,
+        replicas: Sequence[Peer] | None = None,
+        idle: Sequence[Peer] = (),
+    ) -> None:
+        self._world, self._model, self._blocks = world, model, blocks
+        self._replicas = tuple(world.peers if replicas is None else replicas)
+        self._idle = frozenset(idle)
+        self.average_parameters, self._average_buffers = average_parameters, average_buffers
+        self.parameters = parameters
+        self.buffers: dict[str, Tensor] = {}
+        self.unlike: dict[str, float] = {}
+        self._trained = {piece.name for block in blocks for piece in block.spec.slices}
+        self._fixed = [name for name, p in parameters.items() if name not in self._trained and not is_given(p)]
+        self._begun = begun
+
+    async def refresh(self, step: int) -> tuple[float, float]:
+        """Fill them with the mean after `step` steps; returns my squared distance from it, and its squared norm, over
+        the parameters that I train and the buffers in `unlike`."""
+        await self._world.run(self._begin, Work("mean", lane="serve"))
+        distance = norm = 0.0
+        for block in self._blocks:
+            apart, size = await self._mean_of(block, step)
+            distance, norm = distance + apart, norm + size
+        if self._average_buffers:
+            apart, size = await self._mean_of_buffers(step)
+            distance, norm = distance + apart, norm + size
+        return distance, norm
+
+    def _begin(self) -> None:
+        """All that is not to be averaged is what it is here."""
+        for name in self._fixed:  # such as those that follow others by a rule of the model's own
+            mine, mean = held(self._model.get_parameter(name)), self.parameters[name]
+            if is_dense(mine):
+                mean.data.copy_(mine)
+            else:
+                mean.data = mine.clone()
+        self._copy_buffers()
+
+    def _copy_buffers(self) -> None:
+        """`buffers` are like the model's, which a pass may have replaced by others."""
+        self.buffers = {name: copied(b, self.buffers.get(name)) for name, b in self._model.named_buffers()}
+
+    async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
+        work = Work("mean", touched_bytes=2.0 * block.nbytes, lane="serve")
+        mean = await self._world.run(lambda: block.x.detach().clone(), work, timing=block.x)
+        if self.average_parameters:
+            await mean_of(self._world, mean, block.owners.peers, Tag("mean", step, block.key), nbytes=block.nbytes)
+
+        def place() -> tuple[float, float]:
+            for name, piece in block.pieces(mean):
+                self.parameters[name].data.copy_(piece)
+            distance = norm = 0.0
+            for mine, part in zip(block.x.detach().split(CHUNK), mean.split(CHUNK), strict=True):
+                distance, norm = distance + _square(mine - part), norm + _square(part)
+            return distance, norm
+
+        return await self._world.run(place, work, timing=(0.0, 0.0))
+
+    async def _mean_of_buffers(self, step: int) -> tuple[float, float]:
+        """Squared distance and norm of those in `unlike`."""
+        self.unlike = {}
+        buffers = dict(self._model.named_buffers())
+        role = roles(self._model, self._trained)
+        tag = Tag("mean", step, ("buffers",))
+        mean = partial(mean_of, self._world, peers=self._replicas, tag=tag, idle=self._idle)
+        await self._agree({n: b for n, b in buffers.items() if role[n] in AVERAGED}, torch.float64, mean)
+        counters = {n: b for n, b in buffers.items() if role[n] is Role.LARGEST}
+        await self._agree(counters, torch.int64, partial(self._largest, step))
+        if self._world.me in self._idle:
+            return 0.0, 0.0
+        counted = {n: b for n, b in buffers.items() if role[n] is Role.AVERAGED}
+        return await self._world.run(partial(self._compare, counted), Work("mean", lane="serve"))
+
+    async def _agree(
+        self, mine: Mapping[str, Tensor], dtype: torch.dtype, agree: Callable[[Tensor], Awaitable[Tensor]]
+    ) -> None:
+        """The buffers of these names become what `agree` makes of mine, which it gets in one vector.
+
+        Raises:
+            UserError: another worker's have other sizes.
+        """
+        if not mine:
+            return
+        work, device = Work("mean", lane="serve"), self._world.device  # some buffers may be on the host all the time
+        flat = await self._world.run(
+            lambda: torch.cat([real(b).to(device, dtype).reshape(-1) for b in mine.values()]), work
+        )
+        try:
+            flat = await agree(flat)
+        except BadMessage as error:
+            grown = [f"{name!r} of {tuple(b.shape)}" for name, b in mine.items() if b.shape != self._begun.get(name)]
+            if not grown:
+                raise
+            problem = f"buffer {' or '.join(grown)} has another shape at {error.peer!r}: there is no mean of them"
+            mend = "let it grow alike in all processes, or keep it as a plain attribute of the module"
+            raise UserError(problem, mend=mend) from error
+
+        def place() -> None:
+            parts = {name: real(buffer) for name, buffer in mine.items()}
+            pieces = flat.split([part.numel() for part in parts.values()])
+            for (name, part), piece in zip(parts.items(), pieces, strict=True):
+                write_real(self.buffers[name], piece.reshape(part.shape))
+
+        await self._world.run(place, work)
+
+    async def _largest(self, step: int, counts: Tensor) -> Tensor:
+        tag = Tag("mean", step, ("counters",))
+        return await settle(self._world, self._replicas, tag, counts.cpu(), lambda said: torch.stack(said).amax(0))
+
+    def _compare(self, counted: Mapping[str, Tensor]) -> tuple[float, float]:
+        """Find those of `counted` that are further from their mean than rounding moves them."""
+        distance = norm = 0.0
+        for name, buffer in counted.items():
+            mine, mean = real(buffer).double(), real(self.buffers[name]).double()
+            apart = torch.where(mine == mean, 0.0, mine - mean)  # a mask's infinities are equal
+            square, size = _square(apart), _square(mean)
+            if square > torch.finfo(buffer.dtype).eps * size and math.isfinite(square):
+                self.unlike[name] = math.sqrt(square / size) if size else math.inf
+                distance, norm = distance + square, norm + size
+        return distance, norm
+
+
+class MeanModel(MeanValues):
+    """A second model that holds the mean over workers; `settings` as of `MeanValues`.
+
+    Args:
+        there: as of `twin`.
+        in_place: my trained parameters are the mean, and do not change while it is used: they are shared, not copied.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        model: nn.Module,
+        blocks: Sequence[Block],
+        *,
+        there: Mapping[int, nn.Parameter] | None = None,
+        in_place: bool = False,
+        **settings: Any,
+    ) -> None:
+        renormed = {m.weight for m in model.modules() if getattr(m, "max_norm", None) and hasattr(m, "weight")}
+        self._shared = set[Block]()
+        for block in blocks if in_place and not there else ():
+            parameters = [model.get_parameter(piece.name) for piece in block.spec.slices]
+            if renormed.isdisjoint(parameters):  # a lookup writes to such an embedding
+                self._shared.add(block)
+                there = {**(there or {}), **{id(p): p for p in parameters}}
+        self.copy = twin(model, there)
+        super().__init__(world, model, blocks, parameters=dict(self.copy.named_parameters()), **settings)
+
+    async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
+        if block not in self._shared:
+            return await super()._mean_of(block, step)
+        work = Work("mean", touched_bytes=block.nbytes, lane="serve")
+        return 0.0, await self._world.run(lambda: sum(map(_square, block.x.detach().split(CHUNK))), work)
+
+    def _copy_buffers(self) -> None:
+        follow(self._model, self.copy)
+        self.buffers = dict(self.copy.named_buffers())
+
+
+def sizes_of(model: nn.Module) -> dict[str, torch.Size]:
+    """Of the buffers, which may grow."""
+    return {name: buffer.shape for name, buffer in model.named_buffers() if is_dense(buffer)}
+
+
+async def mean_of(
+    world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, *, nbytes: int | None = None, idle: Collection[Peer] = ()
+) -> Tensor:
+    """`x`, which becomes its mean over `peers` (me included).
+
+    Args:
+        nbytes: as of `World.collective`.
+        idle: those whose values do not count.
+    """
+    if len(peers) > 1:
+        if world.me in idle:
+            await world.run(x.zero_, Work("mean", lane="serve"))
+        await world.collective("sum", x, peers, tag, nbytes=nbytes)
+        touched = 2.0 * x.numel() * x.element_size()
+        await world.run(lambda: x.div_(len(peers) - len(idle)), Work("mean", touched_bytes=touched, lane="serve"))
+    return x
+
+
+def consensus_distance(squared: Sequence[float], replicas: int) -> float:
+    """Root mean square distance of the replicas from their mean, from every worker's squared distance."""
+    return math.sqrt(sum(squared) / replicas)
+
+
+def drift(distances: Sequence[float], norms: Sequence[float]) -> float:
+    """The same as a share of the mean's norm, from every worker's squared distance and squared norm of the mean."""
+    return math.sqrt(sum(distances) / sum(norms)) if sum(norms) > 0 else 0.0
+
+
+def drifted(share: float, unlike: Mapping[str, float], *, alarm: float) -> str | None:
+    """What to say about workers so far apart that their mean may be worse than any of them; None if they are not.
+
+    Args:
+        share: their `drift`.
+        unlike: as of `MeanValues`.
+        alarm: the least share to speak of.
+    """
+    far = [name for name, apart in unlike.items() if apart > alarm]
+    if far:
+        more = f" and {len(far) - 1} more" if len(far) > 1 else ""
+        return (
+            f"workers hold unlike values in buffer {far[0]!r}{more}, and their mean may be nobody's: set it before "
+            "training or from the same data everywhere, or keep it as a plain attribute if each is to have its own"
+        )
+    mend = "lower the learning rate, or choose a topology that mixes faster (`shoal list topology`) or all-reduce"
+    return f"workers have drifted apart by {share:.0%} of the parameters' norm: {mend}" if share > alarm else None
+
+
+def _square(x: torch.Tensor) -> float:
+    return float(torch.linalg.vector_norm(x, dtype=torch.float64).square())

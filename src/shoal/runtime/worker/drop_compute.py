@@ -1,0 +1,110 @@
+"""Leave out the micro-batches of a step that a slow worker would only begin after a threshold (DropCompute).
+
+A worker that has computed longer than τ in a step begins no further micro-batch and joins the mixing with what it has.
+Its gradient stays divided by the number of all its samples, so what was left out counts as zero gradient. A step's
+computing takes τ and one micro-batch at most. What is left out depends on time, so every choice is in the event log.
+
+"auto" measures some steps first, and then takes the τ that would have given the most samples per second in them.
+
+Source: Giladi et al., "DropCompute: simple and more robust distributed synchronous training via compute variance
+reduction", NeurIPS 2023.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from shoal.core.decisions import settle
+from shoal.core.world import Tag, World
+
+WARM_UP, MEASURED = 5, 50
+"""Steps that are not looked at, and steps that are, before "auto" chooses."""
+CHOICES = 200
+"""Thresholds that "auto" tries."""
+THRESHOLD, DROP = "drop-threshold", "drop"
+
+
+def select_threshold(latencies: Tensor, communication: float) -> float:
+    """The threshold with the best speed-up on what was measured; infinite if none has any.
+
+    Args:
+        latencies: seconds of each micro-batch, [workers, steps, micro-batches]; NaN where a worker has fewer.
+        communication: seconds of a step that computing does not hide.
+    """
+    ends = latencies.double().cumsum(-1)  # NaN from a worker's last micro-batch on
+    there = ~ends.isnan()
+    whole = ends.nan_to_num(0.0).amax(-1)  # [N, I]: when each worker is done
+    slowest = whole.amax(0)  # [I]
+    best, found = 1.0, math.inf
+    for tried in torch.linspace(float(ends[there].min()), float(whole.max()), CHOICES, dtype=torch.float64).tolist():
+        begins = torch.cat([torch.zeros_like(ends[..., :1]), ends[..., :-1]], -1)
+        kept = there & (begins <= tried)
+        share = float(kept.sum() / there.sum())
+        stopped = torch.where(kept, ends, 0.0).amax(-1).amax(0)  # [I]: the slowest worker that keeps to it
+        gain = share * float((slowest + communication).mean() / (stopped + communication).mean())
+        if gain > best:
+            best, found = gain, tried
+    return found
+
+
+class DropCompute:
+    """One worker's threshold.
+
+    Args:
+        threshold: seconds; None: find it out together with the other workers, which all have one of these.
+    """
+
+    def __init__(self, world: World, threshold: float | None) -> None:
+        self._world = world
+        self.threshold = math.inf if threshold is None else threshold
+        self._rows: list[list[float]] | None = [] if threshold is None else None  # measured, while that goes on
+        self._waits: list[float] = []
+
+    def learned(self) -> float | None:
+        """The threshold, once it is known; for `keep` in a run that goes on from here."""
+        return self.threshold if self._rows is None else None
+
+    def keep(self, threshold: float | None) -> None:
+        """Go on with a threshold that was found out before; None: find it out."""
+        if self._rows is not None and threshold is not None:
+            self.threshold, self._rows = threshold, None
+
+    def drops(self, began: float) -> bool:
+        """Shall the micro-batches that are left of the step that `began` then be left out?"""
+        late = self._world.now() - began > self.threshold
+        return bool(self._world.decide(DROP, int(late)))
+
+    async def learn(self, t: int, latencies: Sequence[float], seconds: float) -> None:
+        """Step `t` is done: its micro-batches took `latencies`, and all of it `seconds`. All workers call it alike."""
+        if self._rows is None:
+            return
+        self._rows.append(list(latencies))
+        self._waits.append(seconds)
+        if len(self._rows) == WARM_UP + MEASURED:
+            rows, waits = self._rows[WARM_UP:], self._waits[WARM_UP:]
+            self._rows = None
+            self.threshold = await self._agree(t, rows, waits)
+            self._world.event("drop-threshold", step=t, seconds=self.threshold)
+
+    async def _agree(self, t: int, rows: Sequence[Sequence[float]], waits: Sequence[float]) -> float:
+        """The threshold that everybody's latencies give."""
+        world = self._world
+        if not world.numeric:  # numbers do not travel in timing mode
+            return math.inf
+        mine = torch.tensor([[*row, wait] for row, wait in zip(rows, waits, strict=True)], dtype=torch.float64)
+        like = mine.new_zeros(1)
+        return float(await settle(world, world.peers, Tag(THRESHOLD, t), mine, _from, answer=like, ragged=True))
+
+
+def _from(found: Sequence[Tensor]) -> Tensor:
+    """From every worker's latencies, with the seconds of the whole step in the last column."""
+    widest = max(rows.shape[1] for rows in found) - 1
+    padded = [torch.nn.functional.pad(r[:, :-1], (0, widest - (r.shape[1] - 1)), value=math.nan) for r in found]
+    latencies = torch.stack(padded)
+    slowest = latencies.nansum(-1).amax(0)
+    exposed = (torch.stack([r[:, -1] for r in found]).amax(0) - slowest).clamp(min=0.0)
+    return latencies.new_tensor([select_threshold(latencies, float(exposed.median()))])

@@ -1,0 +1,92 @@
+"""What a worker keeps from one membership epoch to the next, and what each epoch gives it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.world import World
+from shoal.runtime.worker.folder import RunFolder
+from shoal.runtime.worker.meter import Tally
+from shoal.runtime.worker.reporting import Report
+from shoal.runtime.worker.setup import Parts
+from shoal.runtime.worker.weights import Weights
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wishes:
+    """The arguments of `shoal.runtime.worker.work`; see there."""
+
+    folder: RunFolder | None
+    resume: bool
+    tell: Callable[[Report], None]
+    should_stop: Callable[[], bool]
+    last_step: int | None
+    saves: Collection[int] | None
+    cluster: Cluster | None
+    weights: Weights
+    check_plan: Callable[[Plan], None]
+
+
+@dataclass(slots=True, kw_only=True)
+class History:
+    """A worker's progress over all epochs. Steps are counted as completed ones; -1 means never.
+
+    Args:
+        first: the step at which this worker began.
+        seen_to: the last step after which reports, evaluation and checkpoint were completed.
+        since: losses since the last report.
+        reporting: losses of a report that is still under way.
+        unsaved: a checkpoint was interrupted.
+        thawed, named: parameters and peers that have been warned about.
+    """
+
+    reported_at: float
+    done: int = 0
+    first: int = -1
+    seen_to: int = 0
+    evaluated: int = -1
+    saved: int = -1
+    unsaved: bool = False
+    since: Tally = field(default_factory=Tally)
+    reporting: Tally = field(default_factory=Tally)
+    train_loss: float | None = None
+    eval_loss: float | None = None
+    checkpoint: str | None = None
+    thawed: set[str] = field(default_factory=set[str])
+    named: set[str] = field(default_factory=set[str])
+
+    def interrupted(self) -> None:
+        """A failure has ended whatever was under way."""
+        self.evaluated = self.saved = -1
+        self.since.add(self.reporting.loss, self.reporting.weight, self.reporting.seconds)
+        self.reporting = Tally()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Epoch:
+    """What a worker trains with until the membership changes.
+
+    Args:
+        world: its peers are those of `plan`; spares are not among them.
+        begins: the first step that this worker computes; the others do the earlier ones without it.
+        owes, owes_checkpoint: a failure interrupted the work after the last step, or a checkpoint.
+        saves_last: write the last checkpoint even if this worker has done no step.
+        baseline: evaluate the pretrained model before the first step.
+        note: told to the user when the epoch begins.
+        fields: added to the report that announces the epoch.
+    """
+
+    world: World
+    plan: Plan
+    parts: Parts
+    begins: int = 0
+    owes: bool = False
+    owes_checkpoint: bool = False
+    baseline: bool = False
+    saves_last: bool = False
+    note: str = ""
+    fields: Mapping[str, Any] = field(default_factory=dict[str, Any])

@@ -1,0 +1,138 @@
+"""Held-out loss of the mean model, shared out over the routes; training state is never touched.
+
+The same held-out batches every time: the first `eval_batches` micro-batches of the held-out set, batch k going to
+route k mod n; in an elastic run they are dealt out in proportion to the routes' samples. The leader adds the sums up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from torch import Tensor, nn
+
+from shoal.core.world import Tag, Work, dense
+from shoal.runtime.worker.compute import micro_batches, precision
+from shoal.runtime.worker.pipeline import Pipeline, Sending
+from shoal.runtime.worker.stage import Stage
+from shoal.utils.gpu import Number, total
+
+EVALUATED = "eval-value"
+
+
+async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+    """My part of the held-out evaluation, where a loss is computed: (sum of losses, weight).
+
+    Args:
+        mean: my part of the model to evaluate.
+        own: replicas do not agree, so each route evaluates its own model on all batches.
+    """
+    results: list[tuple[Number, Number]] = []
+    send = Sending(pipeline.world, None)
+    lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
+    for k, samples in enumerate(batches(pipeline, own=own)):
+        result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
+        results += [] if result is None else [result]
+        if k == 0:
+            pipeline.first_evaluated = t, samples, result
+    await send.done()
+    return total(loss for loss, _ in results), total(weight for _, weight in results)
+
+
+async def forward_loss(
+    pipeline: Pipeline,
+    tag: Tag,
+    samples: Sequence[int],
+    model: nn.Module,
+    send: Sending,
+    *,
+    train: bool = False,
+    lossy: bool = False,
+    lent: dict[str, Tensor] | None = None,
+) -> tuple[Number, Number] | None:
+    """My part of one forward pass along my route: (sum of losses, weight), or None unless I have the last stage.
+
+    Args:
+        tag: of the messages, each of which appends its value's name.
+        train: `samples` are of the training set.
+        lossy: activations travel in their links' codecs, as in training.
+        lent: as for `forward`.
+    """
+
+    def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        with precision(pipeline.job, pipeline.world.device):
+            return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
+
+    made = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
+    if made is None:
+        return None
+    last = pipeline.stages[len(pipeline.devices) - 1]
+    return Number(made[last.loss]), Number(made[last.weight])
+
+
+async def forward(
+    pipeline: Pipeline,
+    tag: Tag,
+    model: nn.Module,
+    send: Sending,
+    compute: Callable[[Stage, Mapping[str, Tensor]], dict[str, Tensor]],
+    *,
+    samples: int,
+    lent: dict[str, Tensor] | None = None,
+    lossy: bool = False,
+) -> dict[str, Tensor] | None:
+    """My part of a pass without gradients: what `compute` gives for the last stage, or None unless I have it.
+
+    Args:
+        samples: that it costs.
+        lent: the tied parameters that earlier passes have exchanged, which do not travel again; new ones are added.
+    """
+    world, devices, parameters = pipeline.world, pipeline.devices, dict(model.named_parameters())
+    lent = {} if lent is None else lent
+    values, result = dict(lent), None
+    for stage in (stage for place, stage in pipeline.stages.items() if devices[place] == world.me):
+        for edge in (*stage.takes, *stage.borrows):
+            if edge.value not in values:
+                message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
+                values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
+        flops, touched = stage.cost("F", samples)
+        made = await world.run(partial(compute, stage, values), Work("evaluate", flops=flops, touched_bytes=touched))
+        result = made if stage.last else result
+        lends = [edge for edge in stage.lends if edge.value not in lent]
+        values |= made | {edge.value: parameters[edge.value] for edge in lends}
+        lent |= {edge.value: values[edge.value] for edge in (*stage.borrows, *lends)}
+        for edge in (*stage.gives, *lends):
+            value = values[edge.value].detach()
+            for to in pipeline.receivers(edge):
+                if lossy:
+                    rng = partial(world.rng, tag.kind, edge.value, to)
+                    pack = partial(pipeline.wire.pack, value, to, edge, rng, with_shape=True)
+                    body, _ = await world.run(pack, Work("evaluate"))
+                else:
+                    body = dense(value.contiguous())
+                send(to, replace(tag, part=(*tag.part, edge.value)), body)
+    return result
+
+
+def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
+    """Those that my route evaluates."""
+    assert pipeline.ingredients is not None
+    held_out, job = pipeline.ingredients.corpus.held_out, pipeline.job
+    micro, routes = job.batch.micro, pipeline.routes
+    count = min(job.run.eval_batches, -(-len(held_out) // micro))
+    if pipeline.route not in routes:
+        return []
+    mine = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
+    if pipeline.world.open and not own and any(route.share for route in routes):
+        mine = _dealt(count, [route.share for route in routes], routes.index(pipeline.route))
+    found: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
+    if pipeline.route.segments[0].ops:
+        return found
+    return [part for batch in found for part in micro_batches(batch, pipeline.micro)]  # a joiner's may be smaller
+
+
+def _dealt(count: int, shares: Sequence[int], me: int) -> list[int]:
+    """The batches of route `me`, if each goes to the route that would finish it first."""
+    finished = sorted(((k + 1) / share, n) for n, share in enumerate(shares) if share for k in range(count))
+    return [k for k, (_, n) in enumerate(finished[:count]) if n == me]

@@ -1,0 +1,80 @@
+"""A second copy of a model, such as holds the mean: made once, and then kept like the first in all that is no value of
+a parameter or a buffer."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.utils.copies import deep_copy
+from shoal.utils.gpu import is_graphed
+from shoal.utils.tensors import is_dense, is_given, is_stand_in
+
+_PLAIN = (bool, int, float, complex, str, type(None))
+
+
+def twin(model: nn.Module, there: Mapping[int, nn.Parameter] | None = None) -> nn.Module:
+    """A deep copy, in evaluation mode.
+
+    What a pass has left in the model (a normalised weight, an auxiliary loss) is copied without its graph, which
+    `copy.deepcopy` would refuse to copy; so are buffers of a kind that it cannot copy, as some sparse ones. Given
+    parameters (see `shoal.utils.tensors.give`), which are the same in both for ever, are shared.
+
+    Args:
+        there: copies of parameters, by the `id` of the parameter.
+    """
+    left: dict[int, Tensor] = {**(there or {})}
+    left |= {id(t): t.detach().clone() for module in model.modules() for t in _results(vars(module))}
+    left |= {id(b): b.detach().clone() for b in model.buffers() if not is_dense(b)}
+    left |= {id(p): p for p in model.parameters() if is_given(p)}
+    made = deep_copy(model, left).eval()
+    for module in filter(is_graphed, made.modules()):
+        del module.forward  # it would compute with the parameters of `model`
+    return made
+
+
+def follow(model: nn.Module, twin: nn.Module) -> None:
+    """Give `twin` the buffers, plain attributes (a temperature, a count), loose tensors and extra state of `model`."""
+    others, made = dict(twin.named_modules()), dict[int, Tensor]()
+    for name, module in model.named_modules():
+        other = others.get(name)
+        if other is None:
+            continue
+        for key in [key for key in other._buffers if key not in module._buffers]:
+            del other._buffers[key]
+        for key, buffer in module._buffers.items():  # one under two names stays one
+            if buffer is not None and id(buffer) not in made:
+                made[id(buffer)] = copied(buffer, other._buffers.get(key))
+            other._buffers[key] = None if buffer is None else made[id(buffer)]
+        other._non_persistent_buffers_set = set(module._non_persistent_buffers_set)
+        theirs = vars(other)
+        for key, value in vars(module).items():
+            if isinstance(value, Tensor):
+                theirs[key] = value if is_stand_in(value) else value.detach().clone()
+            elif key != "training" and isinstance(value, _PLAIN) and theirs.get(key) != value:
+                theirs[key] = value
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            other.set_extra_state(copy.deepcopy(module.get_extra_state()))
+
+
+@torch.no_grad()
+def copied(tensor: Tensor, into: Tensor | None) -> Tensor:
+    """A copy of `tensor`: in `into`, if that is alike and has memory for each of its elements."""
+    if into is None or not (is_dense(tensor) and is_dense(into)) or 0 in into.stride():
+        return tensor.detach().clone()
+    alike = (into.shape, into.dtype, into.device) == (tensor.shape, tensor.dtype, tensor.device)
+    return into.copy_(tensor) if alike else tensor.detach().clone()
+
+
+def _results(value: Any) -> Iterator[Tensor]:
+    """The tensors in `value` that were computed from others that require gradients."""
+    if isinstance(value, Tensor):
+        if not value.is_leaf:
+            yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _results(each)

@@ -1,0 +1,123 @@
+"""Those with whom a worker of an open run trains, where experts live at all of them.
+
+Before anything else is agreed, the experts find new homes (`shoal.runtime.experts.placement`). All that everybody
+holds is handed
+on as in any open run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from shoal.core import loading
+from shoal.core.decisions import settle
+from shoal.core.plan import Plan
+from shoal.core.state import transfer
+from shoal.core.world import Message, Peer, Tag, Task, Work
+from shoal.errors import BadMessage, UserError
+from shoal.runtime.experts.placement import Home, Lodging, Name, homes
+from shoal.runtime.worker.expert_trainer import ExpertTrainer
+from shoal.runtime.worker.group import Group
+from shoal.runtime.worker.local_experts import Residents
+from shoal.runtime.worker.member_state import Course
+from shoal.runtime.worker.setup import Parts
+
+LODGING, MOVES = "expert-lodging", "expert-moves"
+
+
+class ExpertGroup(Group):
+    """As `Group`."""
+
+    _housed = False
+    """Have I experts that are worth something to the others?"""
+
+    async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
+        assert parts.residents is not None and self._first_plan.experts is not None
+        if not self._world.numeric:
+            raise UserError("members cannot come and go in timing mode", mend="leave out --timing")
+        if self._came and not self._housed:
+            parts.residents.move_out([*parts.residents.experts])
+        self._housed = True
+        found = homes(
+            [(n, e) for n, layer in enumerate(self._first_plan.experts.layers) for e in range(len(layer.homes))],
+            await self._hear(parts.residents, done),
+        )
+        await self._move(parts.residents, found)
+        layers = tuple(
+            replace(layer, homes=tuple(found[n, e].peer for e in range(len(layer.homes))))
+            for n, layer in enumerate(self._first_plan.experts.layers)
+        )
+        self._experts = replace(self._first_plan.experts, layers=layers)
+        return await super().enter(parts, done, **more)
+
+    def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
+        super().resume(parts, done, meta)
+        self._housed = True
+
+    def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
+        plan = replace(super()._remaining(speeds), experts=self._experts)
+        homes = {spec: (self._experts.home(name),) for spec in plan.blocks if (name := plan.expert_of(spec))}
+        return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
+
+    async def _begin(self, parts: Parts, found: Course, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
+        assert isinstance(parts.trainer, ExpertTrainer)
+        parts.trainer.serve()
+        return await super()._begin(parts, found, sends)
+
+    async def _hear(self, residents: Residents, done: int) -> dict[Peer, Lodging]:
+        members = self._world.members
+        copies = tuple((name, message.tag.step) for name, message in sorted(residents.copies.items()))
+        mine = Lodging(done=done, lives=tuple(sorted(residents.experts)), copies=copies)
+        tag = Tag(LODGING, members.since, (members.epoch,))
+        told = await settle(self._world, members.peers, tag, asdict(mine), lambda all_: {"said": all_})
+        try:
+            said = [TypeAdapter(Lodging).validate_python(raw) for raw in told["said"]]
+            return dict(zip(members.peers, said, strict=True))
+        except (KeyError, ValueError, ValidationError) as error:
+            raise BadMessage(members.leader, members.since, f"{LODGING}: not readable") from error
+
+    async def _move(self, residents: Residents, found: Mapping[Name, Home]) -> None:
+        """Send and take what changes its home. Who gives an expert away forgets it once it has left."""
+        world, me = self._world, self._world.me
+        sends = list[Task[None]]()
+        for name, home in found.items():
+            if home.source == me != home.peer:
+                if not home.copied:  # it stays here as a copy
+                    body = await world.run(partial(residents.state, name), Work("copy", lane="serve"))
+                    residents.keep(Message(me, Tag(MOVES, world.members.since, name), body))
+                sends.append(world.spawn(world.send(home.peer, self._moving(name), residents.copies[name].body), MOVES))
+        anew = None
+        for name, home in found.items():
+            if home.peer != me or (home.source == me and not home.copied):
+                continue
+            if home.source is None and anew is None:
+                load = partial(loading.unloaded, self._job)
+                anew = (await world.run(load, Work("load", lane="to_device", slow=True))).model
+            message = None
+            if home.source is not None:
+                own = home.source == me
+                message = residents.copies[name] if own else await world.recv(self._moving(name), source=home.source)
+            await world.run(partial(_move_in, residents, name, message, anew), Work("take", lane="update"))
+            world.event("expert moves in", expert=list(name), source=home.source, copied=home.copied)
+        for send in sends:
+            await send
+        residents.move_out([name for name in residents.experts if found[name].peer != me])
+
+    def _moving(self, name: Name) -> Tag:
+        members = self._world.members
+        return Tag(MOVES, members.since, (members.epoch, *name))
+
+
+def _move_in(residents: Residents, name: Name, message: Message | None, anew: Any) -> None:
+    if message is None:
+        residents.move_in(name, None, anew)
+        return
+    try:
+        residents.move_in(name, transfer.unpack(message))
+    except (UserError, ValueError) as error:
+        raise BadMessage(message.source, message.tag.step, f"{MOVES}: {error}") from error

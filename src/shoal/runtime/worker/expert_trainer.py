@@ -1,0 +1,209 @@
+"""Training where experts of the model live at many peers: what every worker holds is mixed as always, and an expert
+steps whenever somebody sends it gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from typing import Any
+
+from torch import nn
+
+from shoal.core.decisions import settle
+from shoal.core.plan import Plan
+from shoal.core.priority_scheduler import Room
+from shoal.core.state import Block, transfer
+from shoal.core.world import Peer, Tag, Task, Work, World, patiently
+from shoal.errors import Late
+from shoal.runtime.experts import Asking, Host
+from shoal.runtime.worker.compute import precision
+from shoal.runtime.worker.evaluate import batches
+from shoal.runtime.worker.expert_pass import ExpertPass
+from shoal.runtime.worker.local_experts import Residents
+from shoal.runtime.worker.meter import Tally
+from shoal.runtime.worker.pipeline import Pipeline
+from shoal.runtime.worker.step import Ready
+from shoal.runtime.worker.trainer import Trainer
+
+DONE, COPY, LAST = "experts-done", "expert-copy", "expert-last"
+BEHIND = -1
+"""Priority of copies: training does not wait for them."""
+
+
+class ExpertStep:
+    """What I compute in a step; as `shoal.runtime.worker.step.Step`. Several micro-batches are under way at once, so
+    a gradient
+    is summed in the order in which they come back.
+
+    Args:
+        begin: starts the passage of a micro-batch, by its number.
+    """
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        t: int,
+        micros: Sequence[Sequence[int]],
+        ready: Ready,
+        *,
+        begin: Callable[[int], ExpertPass],
+    ) -> None:
+        self.p, self.t, self.ready = pipeline, t, ready
+        self.world, self._micros, self._begin = pipeline.world, micros, begin
+        self.clock = [self.world.now()]
+        self.loss = self.weight = 0.0
+
+    async def go(self) -> None:
+        """Up to the gradients."""
+        tasks = [self.world.spawn(self._through(m), "micro-batch") for m in range(len(self._micros))]
+        for task in tasks:
+            loss, weight = await task
+            self.loss, self.weight = self.loss + loss, self.weight + weight
+        await self._seal()
+        self.clock.append(self.world.now())
+
+    async def _through(self, m: int) -> tuple[float, float]:
+        way = self._begin(m)
+        loss, weight = await way.forward()
+        await way.backward(self.p.norm, weight / self.p.norm)
+        return loss, weight
+
+    async def _seal(self) -> None:
+        """My gradients of what all hold are complete: hand out the blocks."""
+        (stage,) = self.p.stages.values()
+        share = self.weight / self.p.norm
+
+        def run(mark: Callable[[Hashable], None]) -> None:
+            def seal(block: Block) -> None:
+                block.seal(share)
+                mark(block.key)
+
+            stage.watch.arm(seal)
+            stage.watch.flush()
+
+        blocks = stage.watch.blocks
+        marks: dict[Hashable, float] = {block.key: 1.0 for block in blocks}
+        work = Work("seal", touched_bytes=float(sum(block.wire_nbytes for block in blocks)), marks=marks)
+        async for key in self.world.reach(run, work):
+            self.ready(key)
+
+
+class ExpertTrainer(Trainer):
+    """A `Trainer` for plans with experts; `more` as there.
+
+    Args:
+        residents: the experts that live here.
+    """
+
+    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, *, residents: Residents, **more: Any) -> None:
+        super().__init__(world, plan, pipeline, **more)
+        assert plan.experts is not None
+        job, wanted, self._ahead = pipeline.job, plan.experts, plan.experts.ahead
+        within = partial(precision, job, world.device)
+        self.host = Host(world, residents.experts, rate=self._rate, clip=job.optimizer.clip, within=within)
+        self._asking = Asking(world, self.host, plan.peers, grace_s=wanted.grace_s, expiry_s=wanted.expiry_s)
+        self._residents, self._copy_every = residents, wanted.copy_every
+        self._serving: list[Task[None]] = []
+        self._finished = False
+
+    @property
+    def blocks(self) -> list[Block]:
+        return [*super().blocks, *self.host.blocks]
+
+    def still(self) -> AbstractAsyncContextManager[object]:
+        return self.host.still()
+
+    def serve(self) -> None:
+        """From now on answer others."""
+        if not self._serving and len(self._world.peers) > 1:
+            self._serving = [self._world.spawn(each, "experts") for each in (self.host.serve(), self._keep())]
+
+    async def _keep(self) -> None:
+        """Copies of experts that live elsewhere."""
+        while True:
+            with suppress(Late):
+                message = await self._world.recv_any(COPY)
+                self._residents.keep(message)
+
+    async def _copy(self, t: int, to: Collection[Peer], kind: str = COPY) -> list[Task[None]]:
+        """Let others keep what my experts are after `t` steps. It travels beside training."""
+        sends = []
+        for name in sorted(self._residents.experts) if to else ():
+            async with self.still():
+                body = await self._world.run(partial(self._residents.state, name), Work("copy", lane="serve"))
+            for peer in to:
+                send = self._world.send(peer, Tag(kind, t, name), body, priority=BEHIND)
+                sends.append(self._world.spawn(send, kind))
+        return sends
+
+    async def _exchange(self, t: int, *, to: Collection[Peer], of: Collection[Peer]) -> None:
+        """`to` keep my experts as they are after `t` steps, which all have done, and I keep those of the peers `of`."""
+        sends = await self._copy(t, to, LAST)
+        assert self._plan.experts is not None
+        for n, layer in enumerate(self._plan.experts.layers):
+            for e, home in enumerate(layer.homes):
+                if home in of:
+                    take = partial(self._world.recv, Tag(LAST, t, (n, e)), source=home)
+                    self._residents.keep(await patiently(take))
+        for send in sends:
+            await send
+
+    async def complete(self, t: int) -> None:
+        if self._world.open:
+            await self._all_done()
+            others = {*self._plan.peers} - {self._world.me}
+            await self._exchange(t, to=others, of=others)
+
+    def copies(self) -> transfer.State:
+        return self._residents.kept()
+
+    def hold(self, names: Collection[str]) -> None:
+        self._residents.hold(names)
+
+    async def step(self, t: int) -> Tally:
+        tally = await super().step(t)
+        others = [peer for peer in self._plan.peers if peer != self._world.me]
+        if self._world.open and others and t % self._copy_every == 0:
+            later = [peer for peer in others if peer > self._world.me]
+            await self._copy(t + 1, [min(later or others)])
+        return tally
+
+    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
+        self.serve()
+        model, room = None if self.pipeline.ingredients is None else self.pipeline.ingredients.model, Room(self._ahead)
+
+        def begin(m: int) -> ExpertPass:
+            return ExpertPass(self.pipeline, self._plan, self._asking, t, m, micros[m], model=model, room=room)
+
+        return ExpertStep(self.pipeline, t, micros, ready, begin=begin)
+
+    async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+        self.serve()
+        loss = weight = 0.0
+        for k, samples in enumerate(batches(self.pipeline, own=own)):
+            way = ExpertPass(self.pipeline, self._plan, self._asking, t, k, samples, model=mean)
+            more, targets = await way.forward()
+            loss, weight = loss + more, weight + targets
+        return loss, weight
+
+    async def measure(self) -> None:
+        """Nobody answers before I take part."""
+
+    async def finish(self) -> None:
+        if self._finished:
+            return
+        self._finished, me, members = True, self._world.me, self._world.members
+        await self._all_done()
+        if self._world.open and members.peers:
+            leave = {*self._plan.peers} - {*members.peers}
+            to = [members.leader] if me in leave else []
+            await self._exchange(members.since, to=to, of=leave if me == members.leader else ())
+        self._asking.close()
+        for task in self._serving:
+            task.cancel()
+
+    async def _all_done(self) -> None:
+        """Returns when nobody has a step left to do."""
+        self.serve()
+        await settle(self._world, self._plan.peers, Tag(DONE), {}, lambda said: {}, patient=True)

@@ -1,0 +1,453 @@
+"""One step along flows: every micro-batch takes its own way through the pools of peers that hold the stages.
+
+A peer that makes a value keeps it until the step is over, and so it does with a gradient that it hands back. When a
+peer is lost, another one of its pool computes what the lost one had: it asks the stage before for the input, and the
+stage behind for the gradient. Nobody else computes anything again, whether the lost one was on the way forward, on the
+way back or done. Who takes whose place follows from who is gone (`Ways.holder`), so nobody need be asked.
+
+In the flow of an undisturbed step everybody sends on what he has made; whoever needs something from or as a substitute
+asks for it (`WANT`). The step ends when the leader has heard from all who live that they have nothing left to do, and
+knows of the same losses as they.
+
+Source: Blagoev et al., "Go With The Flow", arXiv 2509.21221; that peers may be lost when they are done is ours.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal.core.loading import DTYPES
+from shoal.core.plan import Edge
+from shoal.core.priority_scheduler import Room, Turns
+from shoal.core.state import Block
+from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
+from shoal.errors import Late, PeerLost
+from shoal.runtime.flows import Flow, control_messages, flows_of
+from shoal.runtime.worker.compute import precision
+from shoal.runtime.worker.flow_log import GRADIENT, VALUE, Book, Made, last_one
+from shoal.runtime.worker.pipeline import Pipeline, Sending
+from shoal.runtime.worker.pools import Job, crossing
+from shoal.runtime.worker.stage import Stage
+from shoal.runtime.worker.step import Ready
+from shoal.runtime.worker.tied_parameters import Variables
+from shoal.utils.gpu import Number, total
+
+WANT, DONE, WORD = "flow-want", "flow-done", "flow-word"
+
+
+class FlowStep:
+    """What my stages do in a step; as `shoal.runtime.worker.step.Step`.
+
+    Args:
+        rooms: of each of my stages.
+        ready: told of the key of each block that is sealed.
+        fresh: nobody has begun this step before. Otherwise everybody asks for what he still needs.
+        records: what I know of flows that are looked for, once the search is over; if all know it, `found` has them.
+    """
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        book: Book,
+        ready: Ready,
+        *,
+        rooms: Mapping[int, int],
+        fresh: bool = True,
+        records: Callable[[], Awaitable[list[Any] | None]],
+    ) -> None:
+        self.p, self.book, self.ready, self._fresh = pipeline, book, ready, fresh
+        self.world, self.me, self.t = pipeline.world, pipeline.world.me, book.t
+        self.gone = {peer for pool in book.ways.pools for peer in pool} - set(self.world.peers)
+        self.clock = [self.world.now()]
+        self.weights: dict[int, float] = {}
+        """Of all micro-batches, when `compute` is over."""
+        self.found: list[Flow] = []
+        self.computed_s = 0.0  # for how long my stages have
+        self._records = records
+        self._crossing = crossing(pipeline.route)
+        self._last = len(self._crossing) - 1
+        self._turns, self._rooms = Turns(self.world), {k: Room(free) for k, free in rooms.items()}
+        self._events: dict[Made, asyncio.Event] = {}
+        self._jobs: dict[Job, Task[None]] = {}
+        self._busy = 0
+        self._beside: list[Task[Any]] = []  # what serves others
+        self._news = asyncio.Event()
+        self._stuck = ""  # whom nobody can replace, who was the last of a pool
+        self._failure: PeerLost | None = None
+        self._variables = Variables(pipeline, self.t, Sending(self.world, None))
+
+    @property
+    def loss(self) -> float:
+        return total(list(self.book.losses.values()))
+
+    @property
+    def weight(self) -> float:
+        return total(list(self.book.weights.values()))
+
+    async def go(self) -> None:
+        """Do the step, up to the gradients.
+
+        Raises:
+            PeerLost: somebody is gone, and the others have to agree on who takes part. All that could be computed is.
+        """
+        if not self.book.shared:
+            await self._variables.share()
+            self.book.shared = True
+        await (self.world.attempt(self.compute(), lasting=True) if self.world.open else self.compute())
+        if lost := self.gone & set(self.world.peers):
+            raise PeerLost(min(lost), self.t, "lost while others computed; what it had is computed again")
+        await self.seal()
+        self.clock.append(self.world.now())
+
+    async def compute(self) -> None:
+        """Returns when all micro-batches have been through all stages, forth and back, whoever is lost meanwhile.
+
+        Raises:
+            PeerLost: nobody is left who holds a stage, or the leader is gone.
+        """
+        leader = self.world.members.leader
+        for kind in (VALUE, GRADIENT, WANT):
+            self.world.discard(kind, before_step=self.t)  # what was sent to me in a step that went on without it
+        self._aside(self._serve())
+        self._take_over()
+        try:
+            await (self._lead() if leader == self.me else self._follow(leader))
+        finally:
+            for task in (*self._beside, *self._jobs.values()):
+                task.cancel()
+
+    # ------------------------------------------------------------------------------------------------ who does what
+
+    def _take_over(self) -> None:
+        """Begin with what is mine to compute."""
+        for job in self.book.ways.of(self.me, self.gone, list(self.p.stages)):
+            self._take(job)
+
+    def _take(self, job: Job) -> None:
+        if job not in self._jobs and job not in self.book.done:
+            self._busy += 1
+            self._jobs[job] = self.world.spawn(self._carry(*job), "flow")
+
+    def _lose(self, peer: Peer) -> None:
+        if peer not in self.gone:
+            self.gone.add(peer)
+            self.world.event("flow-lost", step=self.t, peer=peer)
+            self._take_over()
+            self._news.set()
+
+    async def _carry(self, m: int, k: int) -> None:
+        try:
+            await self._pass(m, k)
+        except PeerLost as lost:
+            self._stuck = lost.peer
+        self._busy -= 1
+        self._news.set()
+
+    async def _pass(self, m: int, k: int) -> None:
+        """One micro-batch through one of my stages: forth, and back."""
+        stage, samples = self.p.stages[k], len(self.book.micros[m])
+        room = self._rooms.get(k)
+        if (VALUE, m, k) not in self.book.made:
+            inputs = await self._fetch(VALUE, m, k - 1, to=k) if k else {}
+            async with self._turns.turn(self._urgency("F", m, k), room):
+                sizes = self._sizes(m, k, inputs)
+                work = self.p.work(stage, "F", samples, self.t, m)
+                made = await self._timed(partial(self._forward, stage, m, inputs), work, sizes)
+            self._publish((VALUE, m, k), made)
+        elif room is not None:
+            room.free -= 1
+        gradients = await self._fetch(GRADIENT, m, k + 1, to=k) if k < self._last else {}
+        async with self._turns.turn(self._urgency("B", m, k)):
+            sizes = self._gradient_sizes(m, k)
+            work = self.p.work(stage, "B", samples, self.t, m)
+            made = await self._timed(partial(self._backward, stage, m, gradients), work, sizes)
+            self.book.done.add((m, k))
+        if room is not None:
+            self._turns.leave(room)
+        self._publish((GRADIENT, m, k), made)
+
+    async def _timed(
+        self, compute: Callable[[], dict[str, Payload]], work: Work, sizes: dict[str, Payload]
+    ) -> dict[str, Payload]:
+        began = self.world.now()
+        made = await self.world.run(compute, work, timing=sizes)
+        self.computed_s += self.world.now() - began
+        return made
+
+    def _urgency(self, kind: str, m: int, k: int) -> int:
+        """Backward passes come first, and late stages before early ones: what is under way makes room."""
+        count, depth = len(self.book.micros), self._last + 1
+        return m * depth + k if kind == "B" else count * depth + (self._last - k) * count + m
+
+    # ----------------------------------------------------------------------------------------------- what travels
+
+    def _edges(self, kind: str, k: int) -> list[Edge]:
+        """The values that stage `k` hands on, or whose gradients it hands back."""
+        if kind == VALUE:
+            return self._crossing[k]
+        return [edge for edge in self._crossing[k - 1] if edge.gradient] if k else []
+
+    def _publish(self, key: Made, made: dict[str, Payload]) -> None:
+        """It is there for whoever needs it. The next in the flow waits for it."""
+        kind, m, k = key
+        self.book.made[key] = made
+        self._event(key).set()
+        to = k + 1 if kind == VALUE else k - 1
+        flow = self.book.ways.flows[m]
+        if 0 <= to <= self._last and self._fresh and flow[k] == self.me != flow[to]:
+            self._hand(flow[to], key)
+
+    def _hand(self, to: Peer, key: Made) -> None:
+        kind, m, k = key
+        for edge in self._edges(kind, k):
+            self._aside(self._send(to, Tag(kind, self.t, (m, k, edge.value)), self.book.made[key][edge.value]))
+
+    async def _send(self, to: Peer, tag: Tag, body: Payload) -> None:
+        with suppress(PeerLost):  # whoever takes its place will ask
+            await self.world.send(to, tag, body)
+
+    async def _fetch(self, kind: str, m: int, k: int, *, to: int) -> dict[str, Message]:
+        """What stage `k` has made of micro-batch `m` and my stage `to` needs, from whoever has it."""
+        edges, key = self._edges(kind, k), (kind, m, k)
+        while edges:
+            holder = self.book.ways.holder(m, k, self.gone)
+            if holder is None:
+                raise last_one(self.book.ways.flows[m][k], self.t)
+            if holder == self.me:
+                self._take((m, k))
+                await self._event(key).wait()
+                made = self.book.made[key]
+                return {e.value: Message(self.me, Tag(kind, self.t, (m, k, e.value)), made[e.value]) for e in edges}
+            flow = self.book.ways.flows[m]
+            try:
+                if not self._fresh or (flow[k], flow[to]) != (holder, self.me):
+                    await self.world.send(holder, Tag(WANT, self.t, key), Payload((), 0))
+                tags = {edge.value: Tag(kind, self.t, (m, k, edge.value)) for edge in edges}
+                return {value: await self.world.recv(tag, source=holder) for value, tag in tags.items()}
+            except PeerLost:
+                self._lose(holder)
+        return {}
+
+    async def _serve(self) -> None:
+        """Hand out what others ask for, when it is there. Who is asked for what he does not compute takes it over."""
+        while True:
+            with suppress(Late):
+                asked = await self.world.recv_any(WANT, match=lambda message: message.tag.step == self.t)
+                kind, m, k = asked.tag.part
+                self._take((m, k))  # type: ignore[arg-type]
+                self._aside(self._answer(asked.source, (kind, m, k)))  # type: ignore[arg-type]
+
+    async def _answer(self, to: Peer, key: Made) -> None:
+        await self._event(key).wait()
+        self._hand(to, key)
+
+    def _event(self, key: Made) -> asyncio.Event:
+        if key not in self._events:
+            self._events[key] = asyncio.Event()
+            if key in self.book.made:
+                self._events[key].set()
+        return self._events[key]
+
+    def _aside(self, coro: Coroutine[Any, Any, None]) -> None:
+        self._beside.append(self.world.spawn(coro, "flows"))
+
+    # ------------------------------------------------------------------------------------------------- computations
+
+    def _forward(self, stage: Stage, m: int, inputs: Mapping[str, Message]) -> dict[str, Payload]:
+        p, k, book = self.p, stage.place, self.book
+        samples = book.micros[m]
+        values = {}
+        for e in stage.takes:
+            values[e.value], book.masks[m, k, e.value] = p.unpacked(inputs[e.value], e, len(samples))
+        with precision(p.job, self.world.device):
+            made = stage.forward(m, values, p.inputs(stage, samples, self.t, m), split=False)
+        if stage.last:
+            book.losses[m], book.weights[m] = Number(made[stage.loss]), Number(made[stage.weight])
+        out = {}
+        for e in self._crossing[k]:
+            if e.source != k:
+                out[e.value] = inputs[e.value].body
+                continue
+            rng = partial(self.world.rng, "codec", "flow", self.t, m, e.value)
+            out[e.value], book.masks[m, k, e.value] = p.packed(made[e.value], self._peer(m, k + 1), e, rng)
+        book.made[VALUE, m, k] = out
+        return out
+
+    def _backward(self, stage: Stage, m: int, messages: Mapping[str, Message]) -> dict[str, Payload]:
+        p, k, book = self.p, stage.place, self.book
+        count = len(book.micros[m])
+
+        found: dict[str, Tensor] = {}
+
+        def arrived(e: Edge) -> Tensor:
+            shape = found[e.value].shape if e.value in found else stage.shape(e, m)
+            return p.unpacked(messages[e.value], e, count, book.masks[m, k, e.value], shape)[0]
+
+        gradients = {e.value: arrived(e) for e in stage.gives if e.gradient}
+        if stage.last:
+            dtype = DTYPES[p.job.run.precision]
+            gradients[stage.loss] = torch.full((), 1.0 / p.norm, dtype=dtype, device=self.world.device)
+        with precision(p.job, self.world.device):  # for a forward pass that is made again
+            again = p.inputs(stage, book.micros[m], self.t, m) if stage.recomputes else None
+            found = stage.backward(m, gradients, again)
+        out = {}
+        for e in self._edges(GRADIENT, k):
+            if e.value not in found:
+                out[e.value] = messages[e.value].body  # only later stages read it
+                continue
+            mine = found[e.value] + arrived(e) if e.value in messages else found[e.value]
+            rng = partial(self.world.rng, "codec", "flow", self.t, m, e.value, k)
+            mask = book.masks[m, k, e.value]
+            out[e.value] = p.wire.pack_gradient(mine, self._peer(m, k - 1), e, mask, rng)
+        book.made[GRADIENT, m, k] = out
+        book.done.add((m, k))
+        return out
+
+    def _peer(self, m: int, k: int) -> Peer:
+        return self.book.ways.flows[m][k]
+
+    def _sizes(self, m: int, k: int, inputs: Mapping[str, Message]) -> dict[str, Payload]:
+        count = len(self.book.micros[m])
+        return {
+            e.value: self.p.wire.size(self._peer(m, k + 1), e, count) if e.source == k else inputs[e.value].body
+            for e in self._crossing[k]
+        }
+
+    def _gradient_sizes(self, m: int, k: int) -> dict[str, Payload]:
+        count = len(self.book.micros[m])
+        edges = self._edges(GRADIENT, k)
+        return {e.value: self.p.wire.gradient_size(self._peer(m, k - 1), e, count) for e in edges}
+
+    # ------------------------------------------------------------------------------------------------------ the end
+
+    async def _lead(self) -> None:
+        """Hear from all who live that nothing is left to do, and say so."""
+        others = [peer for peer in self.world.peers if peer != self.me]
+        told: dict[Peer, dict[str, Any]] = {}
+        for peer in others:
+            self._aside(self._listen(peer, told))
+        known, number = set[Peer](), 0
+        while True:
+            living = [peer for peer in others if peer not in self.gone]
+            if known != self.gone & set(self.world.peers):
+                known, number = self.gone & set(self.world.peers), number + 1
+                await self._tell(living, number, {"gone": sorted(known)})
+                continue
+            if stuck := next((said["stuck"] for said in told.values() if said["stuck"]), self._stuck):
+                await self._tell(living, number + 1, {"stuck": stuck})
+                raise last_one(stuck, self.t)
+            if not self._busy and all(peer in told and told[peer]["heard"] == number for peer in living):
+                break
+            await self._hear_news()
+        reports = {self.me: await self._report(number), **{peer: told[peer] for peer in living}}
+        found = {peer: said["flows"] for peer, said in reports.items()}
+        over = {
+            "weights": {m: weight for said in reports.values() for m, weight in said["weights"].items()},
+            "flows": [] if None in found.values() else flows_of(found, self._last),
+        }
+        self._end(over)
+        await self._tell(living, number + 1, over)
+
+    async def _report(self, heard: int) -> dict[str, Any]:
+        """What I have to say when nothing is left to do, after so many words of the leader."""
+        weights = {str(m): total([weight]) for m, weight in self.book.weights.items()}
+        return {"heard": heard, "weights": weights, "flows": await self._records(), "stuck": self._stuck}
+
+    def _end(self, word: Mapping[str, Any]) -> None:
+        self.weights = {int(m): float(weight) for m, weight in word["weights"].items()}
+        self.found = [tuple(map(str, flow)) for flow in word["flows"]]
+
+    async def _tell(self, peers: Sequence[Peer], number: int, word: Mapping[str, Any]) -> None:
+        for peer in peers:
+            await self._send(peer, Tag(WORD, self.t, (number,)), control_messages.said(self.world, word))
+
+    async def _listen(self, peer: Peer, told: dict[Peer, dict[str, Any]]) -> None:
+        number = 0
+        while True:
+            try:
+                told[peer] = control_messages.heard(await self.world.recv(Tag(DONE, self.t, (number,)), source=peer))
+                number += 1
+            except Late:
+                continue
+            except PeerLost:
+                self._lose(peer)
+                return
+            finally:
+                self._news.set()
+
+    async def _follow(self, leader: Peer) -> None:
+        """Report whenever nothing is left to do; until the leader says that this is so everywhere."""
+        heard, over = 0, asyncio.Event()
+
+        async def listen() -> None:
+            nonlocal heard
+            while not over.is_set():
+                try:
+                    word = control_messages.heard(await self.world.recv(Tag(WORD, self.t, (heard + 1,)), source=leader))
+                except Late:
+                    continue
+                except PeerLost as lost:
+                    self._failure = lost
+                    self._news.set()
+                    return
+                heard += 1
+                if "stuck" in word:
+                    self._failure = last_one(word["stuck"], self.t)
+                if "weights" in word:
+                    self._end(word)
+                    over.set()
+                for peer in word.get("gone", ()):
+                    self._lose(peer)
+                self._news.set()
+
+        self._aside(listen())
+        reported, number = -1, 0
+        while not over.is_set():
+            if (not self._busy or self._stuck) and reported != heard:
+                reported = heard
+                report = control_messages.said(self.world, await self._report(heard))
+                await self.world.send(leader, Tag(DONE, self.t, (number,)), report)
+                number += 1
+                continue
+            await self._hear_news()
+
+    async def _hear_news(self) -> None:
+        self._news.clear()
+        await self._news.wait()
+        if self._failure is not None:
+            raise self._failure
+
+    async def seal(self) -> None:
+        """My gradients are complete: hand out the blocks."""
+        stages = self.p.stages.values()
+        blocks = [block for stage in stages for block in stage.watch.blocks]
+        for stage in stages:
+            self._variables.give_back(stage)
+
+        def run(mark: Callable[[Hashable], None]) -> None:
+            for stage in stages:
+                if stage.awaits:
+                    self._variables.add(stage, {})
+            for stage in stages:
+                share = sum(self.weights[m] for m, k in sorted(self.book.done) if k == stage.place) / self.p.norm
+
+                def seal(block: Block, share: float = share) -> None:
+                    block.seal(share)
+                    if self.world.open:
+                        self.book.sealed[block.key] = block.wire.clone()
+                    mark(block.key)
+
+                stage.watch.arm(seal)
+                stage.watch.flush()
+
+        marks: dict[Hashable, float] = {block.key: 1.0 for block in blocks}
+        work = Work("seal", touched_bytes=float(sum(block.wire_nbytes for block in blocks)), marks=marks)
+        async for key in self.world.reach(run, work):
+            self.ready(key)

@@ -1,0 +1,103 @@
+"""Where a run keeps its things: one folder, the same in every world.
+
+runs/NAME/1/
+  job.toml  cluster.toml  plan.json     what was run
+  metrics.jsonl                         progress, as the leader saw it: one object per logged step
+  events/PEER.jsonl                     the event log of each peer (steps, arrival order, peers lost): enough to replay
+  spans/PEER.jsonl                      spans of each peer, merged into timeline.json at the end
+  checkpoints/step-00000100/            one safetensors file per peer and a manifest, whole or absent
+  timeline.json  summary.json
+  epochs/0001/  replicas/PEER/          of a pooled run: each epoch's plan and cluster; see
+  `shoal.runtime.worker.replication`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import cast
+
+from shoal.errors import UserError
+from shoal.utils.files import locked
+
+
+def _inside(name: str) -> Path:
+    """An attribute of a folder: the path that has this name in it."""
+    return cast(Path, property(lambda folder: folder.root / name))
+
+
+@dataclass(frozen=True, slots=True)
+class RunFolder:
+    root: Path
+    job = _inside("job.toml")
+    cluster = _inside("cluster.toml")
+    plan = _inside("plan.json")
+    metrics = _inside("metrics.jsonl")
+    timeline = _inside("timeline.json")
+    summary = _inside("summary.json")
+    checkpoints = _inside("checkpoints")
+    epochs = _inside("epochs")
+
+    def replicas(self, peer: str) -> Path:
+        return self.root / "replicas" / peer
+
+    def events(self, peer: str) -> Path:
+        return self.root / "events" / f"{peer}.jsonl"
+
+    def spans(self, peer: str) -> Path:
+        return self.root / "spans" / f"{peer}.jsonl"
+
+    def make(self) -> RunFolder:
+        """Create the folder and its sub-folders."""
+        for folder in (self.root, self.root / "events", self.root / "spans", self.checkpoints):
+            folder.mkdir(parents=True, exist_ok=True)
+        return self
+
+    @contextmanager
+    def claimed(self) -> Iterator[None]:
+        """While it is entered no other process of this machine can enter it; a killed one has left it. Where the system
+        or the disk knows no such locks, anybody can.
+
+        Raises:
+            UserError: somebody else has.
+        """
+        with locked(self.root) as ours:
+            if not ours:
+                mend = "wait for its end, or start another run without --resume"
+                raise UserError("this run is going on already", file=str(self.root), mend=mend)
+            yield
+
+    @classmethod
+    def fresh(cls, runs: Path, name: str, *, after: int = 0) -> RunFolder:
+        """The next unused number under ``runs/name`` above `after`; two runs started at once get different ones."""
+        number = max(after, cls.last_number(runs / name))
+        while True:
+            number += 1
+            root = runs / name / str(number)
+            root.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                root.mkdir()
+            except FileExistsError:
+                continue
+            return cls(root).make()
+
+    @staticmethod
+    def last_number(folder: Path) -> int:
+        """The highest number of a run in `folder`; 0 without any."""
+        return max(_numbers(folder), default=0)
+
+    @classmethod
+    def newest_first(cls, runs: Path, name: str) -> list[RunFolder]:
+        """The runs of this name, the newest first."""
+        return [cls(runs / name / str(number)) for number in sorted(_numbers(runs / name), reverse=True)]
+
+    @classmethod
+    def latest(cls, runs: Path, name: str) -> RunFolder | None:
+        """The newest run of this name, or None."""
+        return next(iter(cls.newest_first(runs, name)), None)
+
+
+def _numbers(folder: Path) -> list[int]:
+    return [int(p.name) for p in folder.iterdir() if p.is_dir() and p.name.isdigit()] if folder.is_dir() else []

@@ -1,0 +1,485 @@
+"""Those with whom a worker of an open run trains: how it enters their group, and leaves a broken one.
+
+After a change all say what they have, and from that follows who hands what to whom
+(`shoal.runtime.worker.member_state`). Givers
+copy it and train on while it travels. Takers go on when they have it, and others wait for them only where they exchange
+something next: somebody new begins at the step where the others are.
+
+**A loss in mid-step.** No block is updated before the gate has decided about the gradients of all. Where it has, what
+is left of the step needs nobody else: blocks that still hold their gradient are updated with it, and the step counts.
+Where it has not, no block has changed: gradients are forgotten, and the step's samples are drawn again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any, cast
+
+import torch
+from pydantic import TypeAdapter, ValidationError
+
+from shoal.core.decisions import letter, read, settle
+from shoal.core.plan import Plan
+from shoal.core.state import Block, transfer
+from shoal.core.world import Members, Message, Payload, Peer, Tag, Task, Work, World, only_bytes, patiently
+from shoal.data import Drawn, Leases
+from shoal.errors import BadMessage, UserError
+from shoal.job import Job
+from shoal.mixing import Setting, Traits, mixing_of, traits_of, unfit
+from shoal.mixing._protocol import Lagging
+from shoal.runtime.worker.handshake import align_members, brief, refuse_unlike
+from shoal.runtime.worker.links import LinkMeter
+from shoal.runtime.worker.lora_phases import rest_a, turns_of
+from shoal.runtime.worker.member_state import NEW, Course, Standing, Take, course, heads_of, keeps_local_steps, owed
+from shoal.runtime.worker.replanning import remaining
+from shoal.runtime.worker.setup import Parts, assemble, hello
+from shoal.runtime.worker.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
+from shoal.utils import registry
+
+STANDING, STATE, WHERE, BEGINS = "standing", "state", "where", "begins"
+RESUMED = "resumed"
+"""The line of a checkpoint that knows of none."""
+BEHIND = -1
+"""Priority of what training does not wait for."""
+FAR = (1e9, 1.0)
+"""A way that is taken only if there is no other."""
+STATE_VECTORS = 3
+"""Like its parameters, in the state of a block; for timing mode."""
+REMEMBERED = 64
+"""Lines that a state knows to come from."""
+_STANDINGS = TypeAdapter(Standing)
+
+
+class Group:
+    """Args:
+    plan: that the run began with.
+
+    Raises:
+        UserError: the job has something that cannot go on when somebody is lost.
+    """
+
+    def __init__(self, world: World, job: Job, plan: Plan) -> None:
+        _refuse(job, plan)
+        self._world, self._job, self._first_plan = world, job, plan
+        self.plan = plan
+        """Of the present members."""
+        self._mine = Standing()
+        self._came = world.members.mark == 0
+        """Do I come to a run that is there?"""
+        self._first: dict[Peer, int] = {}
+        self._distrusted: set[Peer] = set()
+        self._cut_short = False
+        """Has my last step come to an end without what is exchanged in it?"""
+        self._brief: dict[str, str] = {}
+        self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
+        self._adaptive = is_adaptive(job) and plan.experts is None
+        self._links = LinkMeter(world)
+        self._chosen: object = None
+        self.note = ""
+        """What the user is to be told about a new choice of synchronisation or shares."""
+        self.since = self.doing = 0
+        """The first step of the present members, and the one in progress."""
+        self.inherited: Mapping[Peer, int] = {}
+        """Who went with the last change → its steps up to which others have what it has learnt."""
+        self.owes = self.owes_checkpoint = False
+        """Was what is due before that step broken off, or a checkpoint that was made beside training?"""
+
+    @property
+    def again(self) -> int:
+        """Samples whose work was lost with somebody, and which were drawn again."""
+        return self._mine.again
+
+    @property
+    def twice(self) -> int:
+        """Samples that two halves of the run have both seen while they were apart."""
+        return self._mine.twice
+
+    def distrust(self, peer: Peer) -> None:
+        """Take nothing from `peer` that somebody else has."""
+        self._distrusted.add(peer)
+
+    async def mend(self, parts: Parts, t: int) -> int:
+        """Step `t`, or what follows on it, was broken off, and nothing of it runs. Returns how many steps are done."""
+        if parts.mixing.traits.lags:
+            return await cast(Lagging, parts.mixing).rewind(t)
+        done = await finish_step(self._world, parts, t)
+        self._cut_short = done > t and not parts.mixing.traits.replicas_equal
+        return done
+
+    async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
+        """The world has other members. Returns what I go on with, and the step that I begin with; those before it, from
+        `since` on, I leave out.
+
+        Args:
+            parts: what I had.
+            done: my steps.
+            more: of `Standing`.
+
+        Raises:
+            UserError: the others train something else, or nobody who is left has the model.
+        """
+        world, members = self._world, self._world.members
+        if not parts.trainer.pace.speed and len(members.peers) > 1 and self._first_plan.experts is None:
+            half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
+            await parts.trainer.probe([1, min(parts.trainer.pipeline.micro, half_share)])
+        said = await self._hear_all(parts, done, more)
+        self.since = since = max(members.since, *(one.done for one in said.values()))
+        tuner = self._tuner(said)
+        choice = tuner.choose()
+        local = self._adaptive and choice.options is None
+        continues = local and keeps_local_steps(said)
+        found = course(said, [block.nbytes for block in parts.blocks], local=local)
+        if self._adaptive:
+            takes = (replace(take, mixing=LOCAL if continues else ADAPTIVE) for take in found.takes)
+            found = replace(found, takes=tuple(takes))
+        lines = {one.line for one in said.values() if one.line != NEW and one.done == since}  # who comes back is behind
+        halves = [[one for one in said.values() if one.line == line] for line in lines]
+        self.owes = owed([one.done == since > one.seen_to for one in half] for half in halves)
+        self.owes_checkpoint = owed([one.unsaved for one in half] for half in halves)
+        if not found.lines and world.numeric and (since or not any(one.founder for one in said.values())):
+            mend = "join another one, or go on from a checkpoint with --resume"
+            raise UserError("the run is over: nobody who is left has its model", mend=mend)
+        example = min((peer for peer, one in said.items() if one.line != NEW), default=members.leader)
+        refuse_unlike(said[world.me].hello, said[example].hello, example)
+        briefs = {peer: one.hello for peer, one in said.items()}
+        if await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
+            self._brief = {}
+        sends = await self._give(parts, found)
+        for block in parts.blocks if continues and not self._mine.local else ():
+            block.mixing_state.clear()
+        await self._take(parts, found, said)
+        for block in parts.blocks:
+            if not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
+                block.mixing_state.clear()
+            if local and not continues:  # more than any earlier state has
+                block.met, block.merged = max(since, *(max(one.met) for one in said.values())) + 1, {}
+        self._adopt(members, found, local=local)
+        self.plan = self._remaining({peer: one.speed for peer, one in said.items() if one.speed})
+        if self.plan.experts is None:
+            self._follow(parts, tuner, choice)
+        new = assemble(world, self._job, self.plan, before=parts)
+        new.trainer.pace = parts.trainer.pace
+        shares = {route.name: route.share for route in self.plan.routes}
+        new.trainer.drawn = Drawn(leases=found.leases, since=since, shares=((since, shares),))
+        self.doing = since
+        return new, await self._begin(new, found, sends)
+
+    async def _hear_all(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, Standing]:
+        """What all members say. They say it again if links had to be measured, or halves meet."""
+        unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
+        said = await self._exchange(parts, replace(self._say(parts, done), starts={}, unmeasured=unmeasured, **more), 0)
+        wanted = {peer: one.unmeasured for peer, one in said.items() if one.unmeasured}
+        if not wanted and len(heads_of(said)) < 2:
+            return said
+        await self._links.measure(wanted)
+        return await self._exchange(parts, replace(self._say(parts, done), **more), 1)
+
+    async def _exchange(self, parts: Parts, mine: Standing, turn: int) -> dict[Peer, Standing]:
+        world, members = self._world, self._world.members
+        tag = Tag(STANDING, members.since, (members.epoch, turn))
+        if world.numeric:
+            told = await settle(world, members.peers, tag, asdict(mine), lambda all_: {"said": all_})
+        else:
+            told = {"said": await _gathered_in_tags(world, tag, asdict(mine))}
+        return _read(members, told, len(parts.blocks))
+
+    def _tuner(self, said: Mapping[Peer, Standing]) -> Tuner:
+        """Knows what all have said of their speeds and links."""
+        tuner = Tuner(
+            plan=self._first_plan,
+            micro=max(1, min(one.micro for one in said.values())),
+            speeds={peer: one.speed for peer, one in said.items()},
+            links={peer: one.near for peer, one in said.items()},
+            fixed=self._job.mixing.extra if self._adaptive else None,
+        )
+        return tuner.after_local_steps(self._job.run.steps - self.since) if keeps_local_steps(said) else tuner
+
+    def _follow(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
+        """Train as `choice` says."""
+        self.plan = planned(self.plan, choice, adaptive=self._adaptive)
+        parts.trainer.pace.begin(tuner, choice)
+        if self._adaptive:
+            rest_a(self._job, parts, rests=choice.options is None)
+        chosen = choice.shares, choice.options
+        self.note, self._chosen = "" if chosen == self._chosen else tuner.describe(choice), chosen
+        fields = {"mixing": self.plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
+        self._world.event("synchronisation", step=self.since, step_s=choice.step_s, **fields)
+
+    def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
+        """Of the present members."""
+        return remaining(self._first_plan, self._world.members, speeds)
+
+    def kept(self, parts: Parts, done: int) -> dict[str, Any]:
+        """What a checkpoint says of me."""
+        return {"standing": asdict(replace(self._say(parts, done), near={}, hello={}))}
+
+    def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
+        """Go on with what `kept` gave; or with a checkpoint of a run that was not open, whose samples are all done."""
+        if "standing" not in meta:
+            shares = {self._world.me: self._job.batch.size}
+            parts.trainer.drawn = Drawn(
+                leases=Leases(done * self._job.batch.size), since=done, shares=((done, shares),)
+            )
+            self._mine = Standing(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
+            return
+        self._mine = one = _STANDINGS.validate_python(meta["standing"])
+        assert one.drawn is not None
+        parts.trainer.drawn, self._first = one.drawn, dict(one.first)
+        for block, met in zip(parts.blocks, one.met, strict=True):
+            block.met = max(0, met)
+
+    # ------------------------------------------------------------------------------------------- what I say of myself
+
+    def _say(self, parts: Parts, done: int) -> Standing:
+        links = self._links.links()
+        near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
+        near |= dict.fromkeys(self._distrusted & near.keys(), FAR)
+        if not self._brief and parts.ingredients is not None:
+            self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
+            self._brief["number of steps"] = str(self._job.run.steps)
+        drawn = None if self._mine.line == NEW else parts.trainer.drawn
+        workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
+        resumed = self._mine.local and parts.mixing.traits.replicas_equal  # its rounds are not known
+        compared = {name: what for name, what in self._brief.items() if name != "weights" or self._mine.line == NEW}
+        return replace(
+            self._mine,
+            founder=not self._came,
+            done=done,
+            merged={
+                peer: 0 if resumed else parts.mixing.merged(done - self._cut_short, peer) for peer in sorted(workers)
+            },
+            rested=parts.trainer.rested,
+            met=tuple(self._met(parts, block, done) for block in parts.blocks),
+            drawn=drawn,
+            first=self._first,
+            speed=parts.trainer.pace.speed or parts.trainer.speed,
+            micro=parts.trainer.pipeline.micro,
+            near=near,
+            hello=compared,
+        )
+
+    def _met(self, parts: Parts, block: Block, done: int) -> int:
+        traits = mixing_of(parts.mixing, block).traits
+        if self._mine.local:
+            return block.met
+        if traits.replicas_equal:
+            return done
+        return block.met if traits.common and self._topology[block.spec.name] is None else -1
+
+    def _adopt(self, members: Members, found: Course, *, local: bool) -> None:
+        """All go on with one state, on a line of their own."""
+        self._cut_short = False
+        name = f"{self.since}.{members.epoch}.{members.leader}"
+        while name in found.lines:  # a run that went on from a checkpoint counts its epochs anew
+            name += "'"
+        lines = dict([*found.lines.items(), (name, found.leases.seen)][-REMEMBERED:])
+        self._mine = Standing(
+            line=name,
+            lines=lines,
+            starts={line: start for line, start in self._mine.starts.items() if line in lines} | {name: found.leases},
+            trunk=found.trunk or name,
+            local=local,
+            alone=found.alone,
+            again=found.again,
+            twice=found.twice,
+        )
+        self.inherited = found.kept
+
+    # -------------------------------------------------------------------------------------------------- giving, taking
+
+    async def _give(self, parts: Parts, found: Course) -> dict[Peer, list[Task[None]]]:
+        """Copy what others need of me; it travels while I go on."""
+        copies, sends = dict[tuple[int | None, bool], Payload](), dict[Peer, list[Task[None]]]()
+        for take in found.takes:
+            if self._world.me not in take.givers or take.to == self._world.me:
+                continue
+            what = take.block, take.whole
+            if what not in copies:
+                work = Work("copy", touched_bytes=_touched(parts, [take]), lane="serve")
+                size = only_bytes(0 if take.block is None else STATE_VECTORS * parts.blocks[take.block].nbytes)
+                copies[what] = await self._world.run(partial(_told, parts, take), work, timing=size)
+            priority = BEHIND if take.whole else 0  # who is new can wait; training cannot
+            send = self._world.send(take.to, self._tag(take), copies[what], priority=priority)
+            sends.setdefault(take.to, []).append(self._world.spawn(send, STATE))
+        return sends
+
+    async def _take(self, parts: Parts, found: Course, said: Mapping[Peer, Standing]) -> None:
+        """Go on with what others have. It takes effect at once, when all of it is there."""
+        mine = [take for take in found.takes if take.to == self._world.me]
+        messages: list[list[Message | None]] = []
+        for take in mine:
+            recv = [None if giver == take.to else partial(self._recv, self._tag(take), giver) for giver in take.givers]
+            messages.append([None if take_one is None else await patiently(take_one) for take_one in recv])
+        if mine:
+            work = Work("take", touched_bytes=_touched(parts, mine), lane="update")
+            await self._world.run(partial(_install, parts, mine, messages, said), work)
+        for take in () if self._world.numeric else mine:
+            _count(parts, take, said)
+
+    async def _recv(self, tag: Tag, source: Peer) -> Message:
+        return await self._world.recv(tag, source=source)
+
+    def _tag(self, take: Take) -> Tag:
+        members = self._world.members
+        return Tag(STATE, members.since, (members.epoch, -1 if take.block is None else take.block))
+
+    # -------------------------------------------------------------------------------------------------- who comes late
+
+    async def _begin(self, parts: Parts, found: Course, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
+        """The first step that I do. While somebody new waited for the model, others may have gone on."""
+        world, since = self._world, self.since
+        self._first = {}
+        ahead = parts.mixing.awaited(since)
+        if (turns := turns_of(world, self._job, self.plan, parts)) is not None:
+            ahead = min(ahead, turns.next(since))
+        if ahead == since or not found.late or not world.numeric:
+            return since
+        for peer in found.late:
+            if peer != world.me:
+                world.spawn(self._hear_of(peer), BEGINS)
+        if world.me not in found.late:
+            for peer in found.late:
+                if peer in sends:
+                    world.spawn(self._say_where(peer, sends[peer]), WHERE)
+            return since
+        givers = sorted({giver for take in found.takes if take.to == world.me for giver in take.givers})
+        where = [_number(await patiently(partial(self._recv, Tag(WHERE, since), giver))) for giver in givers]
+        self._first[world.me] = first = max(since, min(ahead, *where))
+        for peer in world.peers:
+            if peer != world.me:
+                world.spawn(world.send(peer, Tag(BEGINS, since), letter(torch.tensor([first]))), BEGINS)
+        return first
+
+    async def _say_where(self, to: Peer, sends: Sequence[Task[None]]) -> None:
+        for send in sends:
+            await send
+        await self._world.send(to, Tag(WHERE, self.since), letter(torch.tensor([self.doing])))
+
+    async def _hear_of(self, peer: Peer) -> None:
+        tag = Tag(BEGINS, self.since)
+        self._first[peer] = _number(await patiently(partial(self._recv, tag, peer)))
+
+
+def _refuse(job: Job, plan: Plan) -> None:
+    """What cannot go on when somebody is lost."""
+    for sync in plan.sync:
+        name, _ = registry.split(sync.mixing)
+        for reason in unfit(name, traits_of(name, registry.options("mixing", sync.mixing)), Setting(open=True)):
+            raise UserError(reason.why, key=reason.key, value=name, mend=reason.mend)
+    if job.batch.drop_after == "auto":
+        why, mend = "it is found out by workers who are there all the time", "write seconds"
+        raise UserError(why, key="batch.drop_after", value="auto", mend=mend)
+
+
+async def _gathered_in_tags(world: World, tag: Tag, mine: Mapping[str, Any]) -> list[Any]:
+    """What all members say, in timing mode, where only the tag of a message arrives."""
+    leader, *others = world.peers
+
+    async def say(to: Peer, text: str) -> None:
+        await world.send(to, replace(tag, part=(*tag.part, text)), only_bytes(len(text)))
+
+    async def hear(source: Peer) -> Any:
+        message = await world.recv_any(tag.kind, match=lambda m: (m.source, m.tag.part[:-1]) == (source, tag.part))
+        return json.loads(str(message.tag.part[-1]))
+
+    if world.me != leader:
+        await say(leader, json.dumps(mine))
+        return await hear(leader)
+    said = [mine, *[await hear(peer) for peer in others]]
+    text = json.dumps(said)
+    for peer in others:
+        await say(peer, text)
+    return said
+
+
+def _read(members: Members, told: Mapping[str, Any], blocks: int) -> dict[Peer, Standing]:
+    """What all have said.
+
+    Raises:
+        BadMessage: it is not readable.
+    """
+    said = dict[Peer, Standing]()
+    for peer, raw in zip(members.peers, told.get("said", ()), strict=True):
+        try:
+            said[peer] = one = _STANDINGS.validate_python(raw)
+        except ValidationError as error:
+            why = error.errors(include_input=False)[0]["msg"]
+            raise BadMessage(peer, members.since, f"{STANDING}: not readable: {why}") from None
+        if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
+            raise BadMessage(peer, members.since, f"{STANDING}: a link without bandwidth")
+        if len(one.met) != blocks or (one.line != NEW) != (one.drawn is not None):
+            raise BadMessage(peer, members.since, f"{STANDING}: not of this model")
+    return said
+
+
+def _told(parts: Parts, take: Take) -> Payload:
+    if take.block is None:
+        assert parts.ingredients is not None
+        return transfer.pack(transfer.buffers(parts.ingredients.model))
+    return transfer.pack(_state(parts, take))
+
+
+def _state(parts: Parts, take: Take) -> transfer.State:
+    assert take.block is not None
+    block = parts.blocks[take.block]
+    traits = _traits(parts, block, take)
+    return transfer.told(block, traits.common, equal=traits.replicas_equal, whole=take.whole)
+
+
+def _install(
+    parts: Parts, takes: Sequence[Take], messages: Sequence[Sequence[Message | None]], said: Mapping[Peer, Standing]
+) -> None:
+    """My state becomes what `takes` say.
+
+    Raises:
+        BadMessage: what came is not of this model.
+    """
+    for take, came in zip(takes, messages, strict=True):
+        states = [_state(parts, take) if message is None else transfer.unpack(message) for message in came]
+        try:
+            state = transfer.mean([*zip(take.givers.values(), states, strict=True)])
+            if take.block is None:
+                assert parts.ingredients is not None
+                transfer.take_buffers(parts.ingredients.model, state)
+                continue
+            block = parts.blocks[take.block]
+            transfer.take(block, state, _traits(parts, block, take).common, goes_on=take.to in take.givers)
+            _count(parts, take, said)
+        except (UserError, ValueError) as error:
+            raise BadMessage(next(iter(take.givers)), said[take.to].done, f"{STATE}: {error}") from error
+
+
+def _count(parts: Parts, take: Take, said: Mapping[Peer, Standing]) -> None:
+    if take.block is not None:
+        parts.blocks[take.block].met = max(0, *(said[giver].met[take.block] for giver in take.givers))
+
+
+def _traits(parts: Parts, block: Block, take: Take) -> Traits:
+    return mixing_of(parts.mixing, block).traits if take.mixing is None else traits_of(take.mixing, None)
+
+
+def _touched(parts: Parts, takes: Sequence[Take]) -> float:
+    return sum(parts.blocks[take.block].update_bytes for take in takes if take.block is not None)
+
+
+async def finish_step(world: World, parts: Parts, t: int) -> int:
+    """Complete the interrupted step `t` if the gate had decided on it, else discard it. Returns the steps done."""
+    decided = parts.gate.decided
+    counts = decided is not None and decided[0] == t
+    for block in parts.blocks:
+        finish = partial(_finish, block, decided[1]) if decided and counts else block.drop
+        await world.run(finish, Work("mend", touched_bytes=block.update_bytes, lane="update"))
+    return t + counts
+
+
+def _finish(block: Block, scale: float) -> None:
+    """The update of a step that counts, if it was not done yet: then the block still holds its gradient."""
+    if block.weight():
+        block.step(scale=scale)
+
+
+def _number(message: Message) -> int:
+    return int(read(message, torch.zeros(1, dtype=torch.int64)))

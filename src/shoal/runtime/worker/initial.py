@@ -1,0 +1,123 @@
+"""Equal initial values on different processors.
+
+One seed gives values that differ in their last bits between processors and builds of torch. A tensor's description
+(`shoal.core.loading.describe`) has a sketch by which such rounding is told from other weights, or from a factory that
+ignores the seed. Rounding is removed here: every holder of a tensor takes the values of the first one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from shoal.core.decisions import settle
+from shoal.core.state import Block
+from shoal.core.world import Peer, Tag, Work, World, dense
+from shoal.errors import BadMessage
+from shoal.utils import slices
+from shoal.utils.tensors import once, to_bytes, write_bytes
+
+HOLDS, VALUES = "initial-holders", "initial-values"
+GIVEN, FIXED = "given", "fixed"
+_NUMBER = r"-?\d+(?:\.\d+)?(?:e[-+]\d+)?"
+_SKETCHED = re.compile(rf"(.*) ~({_NUMBER})±({_NUMBER}) \w+")
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A peer's part of the model, and the description of the whole model, which `align` keeps up to date."""
+
+    model: nn.Module
+    blocks: Sequence[Block]
+    described: list[tuple[str, str]]
+
+
+def kind_of(description: str) -> str:
+    """`GIVEN`, `FIXED`, or empty for a tensor that is trained."""
+    return next((word for word in description.split() if word in (GIVEN, FIXED)), "")
+
+
+def alike(one: str, other: str) -> bool:
+    """Whether two descriptions, or two summaries, are of values that differ at most by rounding."""
+    if one == other:
+        return True
+    a, b = _SKETCHED.fullmatch(one), _SKETCHED.fullmatch(other)
+    return bool(a and b and a[1] == b[1] and abs(float(a[2]) - float(b[2])) <= min(float(a[3]), float(b[3])))
+
+
+def summary(described: Sequence[tuple[str, str]]) -> str:
+    """One description for many tensors."""
+    found = [(name, text, _SKETCHED.fullmatch(text)) for name, text in described]
+    exact = [(name, match[1] if match else text) for name, text, match in found]
+    sketches = [match for _, _, match in found if match]
+    projection, tolerance = sum(float(match[2]) for match in sketches), math.hypot(*(float(m[3]) for m in sketches))
+    return f"{_digest(exact)} ~{projection:.9g}±{tolerance:.2g} {_digest(described)}"
+
+
+def _digest(described: Sequence[tuple[str, str]]) -> str:
+    return hashlib.sha256(repr(tuple(described)).encode()).hexdigest()[:16]
+
+
+async def align(world: World, held: Held | None, *, first: Peer, trained: bool) -> None:
+    """Called by all members: each takes the values of those of its tensors that their first holder describes otherwise.
+
+    Args:
+        first: comes before the other holders, who are in the members' order.
+        trained: also the tensors that are trained.
+
+    Raises:
+        BadMessage: what a peer has sent is not of this model.
+    """
+    assert held is not None, "only descriptions of tensors can differ by rounding"
+    members, described = world.members, dict(held.described)
+    tensors = dict([*held.model.named_parameters(), *held.model.named_buffers()])
+    mine = {name: described.get(slices.whole(name), "") for name in tensors}
+    mine = {name: text for name, text in mine.items() if _SKETCHED.fullmatch(text) and (trained or kind_of(text))}
+
+    def decide(said: list[dict[str, str]]) -> dict[str, Any]:
+        return _moves(dict(sorted(zip(members.peers, said, strict=True), key=lambda pair: pair[0] != first)))
+
+    moves = await settle(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), mine, decide)
+    work, taken = Work(VALUES, lane="update"), 0
+    for number, (name, (giver, text, takers)) in enumerate(moves.items()):
+        if world.me not in (giver, *takers):
+            continue
+        if name not in mine:
+            raise BadMessage(members.peers[0], members.since, f"{HOLDS}: {name!r} is not held here")
+        tag = Tag(VALUES, members.since, (members.epoch, number))
+        raw = await world.run(partial(to_bytes, once(tensors[name])), work)
+        if world.me == giver:
+            for taker in takers:
+                await world.send(taker, tag, dense(raw))
+            continue
+        raw = (await world.recv(tag, source=giver)).one(raw, finite=False)
+        await world.run(partial(_write, held, tensors[name], raw), work)
+        held.described[:] = [(each, text if each == name else before) for each, before in held.described]
+        taken += 1
+    if taken:
+        world.event("initial-values", tensors=taken)
+
+
+def _moves(said: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, str, list[Peer]]]:
+    """Name → its first holder, how that one describes it, and the holders that differ."""
+    found: dict[str, tuple[Peer, str, list[Peer]]] = {}
+    for peer, holds in said.items():
+        for name, text in holds.items():
+            _, there, takers = found.setdefault(name, (peer, text, []))
+            if text != there:
+                takers.append(peer)
+    return {name: move for name, move in found.items() if move[2]}
+
+
+def _write(held: Held, tensor: Tensor, raw: Tensor) -> None:
+    write_bytes(once(tensor), raw)
+    for block in held.blocks:
+        if any(p is tensor for p in block.params):
+            block.fetch()

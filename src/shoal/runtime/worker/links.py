@@ -1,0 +1,86 @@
+"""Latency and bandwidth between the members of a run, measured over their `World`.
+
+A sender transmits bursts of growing size until one takes long enough to time, and the receiver acknowledges each. In
+round k every member sends to its k-th successor, so no uplink or downlink carries two measurements at once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+
+import torch
+
+from shoal.core.world import Link, Payload, Peer, Tag, World, patiently
+
+BURST, ACK = "link-burst", "link-ack"
+BURST_BYTES = (1, 1 << 16, 1 << 18, 1 << 20, 1 << 22)
+"""The first one gives the round-trip time."""
+LONG_ENOUGH_S = 0.25
+ROUNDS = 4
+"""Successors that a member measures. Its other links are assumed to be like those."""
+ASSUMED_BYTES_PER_S = 2.5e6
+"""Before any measurement: a home uplink of 20 Mbit/s."""
+
+
+class LinkMeter:
+    """The links from this member to the others. A bandwidth that the world already knows is not measured."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._measured = world, dict[Peer, Link]()
+
+    def unmeasured(self) -> list[Peer]:
+        """Members to whom `measure` should send."""
+        world = self._world
+        at, count = world.peers.index(world.me), len(world.peers)
+        successors = [world.peers[(at + k) % count] for k in range(1, min(count, 1 + ROUNDS))]
+        return [p for p in successors if p not in self._measured and math.isinf(world.link(p).bandwidth_bytes_per_s)]
+
+    async def measure(self, wanted: Mapping[Peer, Collection[Peer]]) -> None:
+        """All members call this together, each with everybody's `unmeasured`."""
+        world = self._world
+        at, count = world.peers.index(world.me), len(world.peers)
+        for k in range(1, min(count, 1 + ROUNDS)):
+            to, source = world.peers[(at + k) % count], world.peers[(at - k) % count]
+            echo = world.spawn(self._echo(source), ACK) if world.me in wanted.get(source, ()) else None
+            if to in wanted.get(world.me, ()):
+                self._measured[to] = link = await self._time(to)
+                world.event("link", to=to, latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
+            if echo is not None:
+                await echo
+
+    def links(self) -> dict[Peer, Link]:
+        """To each other member."""
+        world = self._world
+        usual = min((link.bandwidth_bytes_per_s for link in self._measured.values()), default=ASSUMED_BYTES_PER_S)
+        found = {peer: self._measured.get(peer) or world.link(peer) for peer in world.peers if peer != world.me}
+        return {
+            peer: Link(link.latency_s, usual) if math.isinf(link.bandwidth_bytes_per_s) else link
+            for peer, link in found.items()
+        }
+
+    async def _time(self, to: Peer) -> Link:
+        await self._burst(to, 1)  # waits until the receiver has begun this round
+        seconds: list[float] = []
+        for size in BURST_BYTES:
+            seconds.append(await self._burst(to, size))
+            if seconds[-1] - seconds[0] >= LONG_ENOUGH_S:
+                break
+        await self._world.send(to, self._tag(BURST), Payload((), 0))
+        round_trip = min(seconds)
+        return Link(round_trip / 2, BURST_BYTES[len(seconds) - 1] / max(seconds[-1] - round_trip, 1e-3))
+
+    async def _burst(self, to: Peer, size: int) -> float:
+        world = self._world
+        began = world.now()
+        await world.send(to, self._tag(BURST), Payload((torch.zeros(size, dtype=torch.uint8),), size))
+        await patiently(lambda: world.recv(self._tag(ACK), source=to))
+        return world.now() - began
+
+    async def _echo(self, source: Peer) -> None:
+        world = self._world
+        while (await patiently(lambda: world.recv(self._tag(BURST), source=source))).body.nbytes:
+            await world.send(source, self._tag(ACK), Payload((), 0))
+
+    def _tag(self, kind: str) -> Tag:
+        return Tag(kind, part=(self._world.members.epoch,))

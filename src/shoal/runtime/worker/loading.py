@@ -1,0 +1,49 @@
+"""Loads one device's part of a model: build it without its memory, prune it, and read what is left."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from shoal.core import loading
+from shoal.core.loading import Ingredients
+from shoal.core.plan import BlockSpec, Plan
+from shoal.core.world import World
+from shoal.job import Job
+from shoal.memory import unspill
+from shoal.runtime.worker.local_experts import elsewhere, let_go
+from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.partition import partition
+from shoal.utils.placeholders import materialize
+
+if TYPE_CHECKING:
+    from shoal.core.graph.capture import Captured
+
+
+def load_part(
+    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], keeping: Keeping
+) -> tuple[Ingredients, list[tuple[str, str]], Captured | None]:
+    """The ingredients with only my tensors, in their places; a description of the whole model; and the graph, if my
+    stages need it.
+
+    Args:
+        specs: my blocks.
+
+    Raises:
+        UserError: the model cannot be loaded, or the plan is of another one.
+    """
+    if plan.experts is not None and any(keeping.home(spec) is not None for spec in specs):
+        raise job.error("memory.name", "experts on many machines stay on their devices", mend='write "resident"')
+    mine = plan.segments_of(world.me)
+    cut = bool(mine[0].ops)
+    spills = (cut or plan.experts is not None) and not keeping.on_disk
+    loaded = loading.unloaded(job) if spills else loading.skeleton(job, within=keeping.building())
+    described = loading.describe(loaded.model, loading.checkpoint_digest(job))
+    loaded, captured = partition(job, plan, loaded, mine, specs, world.device) if cut else (loaded, None)
+    for expert in elsewhere(plan, loaded.model, world.me):
+        let_go(expert)
+    if spills:
+        unspill(loaded.model, keeping.place)
+    materialize(loaded.model, keeping.place)
+    keeping.arrange(loaded.model, specs)
+    return loaded, described, captured

@@ -1,0 +1,131 @@
+"""The experts that live at one peer, and copies of others' that it keeps. Of all else it has no parameters.
+
+An expert may move: its state travels as that of a block does, and its module is filled anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+import torch
+from torch import nn
+
+from shoal.core.plan import BlockSpec, Plan
+from shoal.core.state import Block, transfer
+from shoal.core.state.matrices import hidden_matrices
+from shoal.core.world import Message, Owners, Payload
+from shoal.runtime.experts import Expert
+from shoal.runtime.experts.placement import Name
+from shoal.utils import placeholders
+
+Optimizer = Callable[[nn.Parameter, bool], torch.optim.Optimizer]
+"""Of a flat vector, with weight decay or without."""
+
+
+class Residents:
+    """Args:
+    plan: that the run began with; its blocks say what an expert consists of.
+    blocks: of the experts that live here.
+    model: that has them; None in timing mode.
+    """
+
+    def __init__(self, plan: Plan, blocks: Sequence[Block], model: nn.Module | None, optimizer: Optimizer) -> None:
+        self._plan, self._model, self._optimizer = plan, model, optimizer
+        names = dict.fromkeys(name for block in blocks if (name := plan.expert_of(block.spec)) is not None)
+        self.experts: dict[Name, Expert] = {
+            name: self._expert(name, [block for block in blocks if plan.expert_of(block.spec) == name])
+            for name in names
+        }
+        self.copies: dict[Name, Message] = {}
+        """Of experts elsewhere: the state of each, after the step that the message says."""
+
+    def keep(self, copy: Message) -> None:
+        """The tag of `copy` names the expert and the step."""
+        n, e = map(int, copy.tag.part)  # type: ignore[arg-type]
+        self.copies[n, e] = copy
+
+    def kept(self) -> transfer.State:
+        """All copies."""
+        mine = [message for name, message in sorted(self.copies.items()) if name not in self.experts]
+        return {key: value for message in mine for key, value in transfer.unpack(message).items()}
+
+    def hold(self, names: Collection[str]) -> None:
+        """Exactly the experts with parameters of these `names` live here. Their values are still to come."""
+        assert self._plan.experts is not None
+        wanted = {name for each in names if (name := self._plan.experts.find(each)) is not None}
+        self.move_out(self.experts.keys() - wanted)
+        for name in sorted(wanted - self.experts.keys()):
+            self.move_in(name, None)
+
+    def state(self, name: Name) -> Payload:
+        """Of an expert that lives here, to take along. Call it inside a computation."""
+        told = [transfer.told(block, (), equal=True, whole=True) for block in self.experts[name].blocks]
+        return transfer.pack({key: value for each in told for key, value in each.items()})
+
+    def move_in(self, name: Name, state: transfer.State | None, model: nn.Module | None = None) -> None:
+        """An expert lives here from now on. Call it inside a computation.
+
+        Args:
+            state: what `state` gave; None: it begins anew, as it is in `model`, or its values are still to come.
+
+        Raises:
+            UserError: the state is of another one.
+        """
+        assert self._model is not None
+        device, specs = next(self._model.parameters()).device, self._specs(name)
+        for piece in (piece for spec in specs for piece in spec.slices):
+            path, _, leaf = piece.name.rpartition(".")
+            value = torch.empty(piece.shape, dtype=getattr(torch, piece.dtype), device=device)
+            if model is not None:
+                value.copy_(placeholders.values(model.get_parameter(piece.name)))
+            self._model.get_submodule(path)._parameters[leaf] = nn.Parameter(value)
+        blocks = [self._block(spec) for spec in specs]
+        for block in blocks if state is not None else ():
+            inside = {piece.name for piece in block.spec.slices}
+            mine = {key: value for key, value in state.items() if key.partition("/")[2] in inside}  # type: ignore
+            transfer.take(block, mine, (), goes_on=False)
+        self.experts[name] = self._expert(name, blocks)
+
+    def move_out(self, names: Iterable[Name]) -> None:
+        """These experts live elsewhere."""
+        for name in [*names]:
+            self.experts.pop(name, None)
+            let_go(self._module(name))
+
+    def _expert(self, name: Name, blocks: Sequence[Block]) -> Expert:
+        assert self._plan.experts is not None
+        return Expert(numel=self._plan.experts.layers[name[0]].numel, module=self._module(name), blocks=tuple(blocks))
+
+    def _module(self, name: Name) -> nn.Module | None:
+        assert self._plan.experts is not None
+        path = f"{self._plan.experts.layers[name[0]].name}.experts.{name[1]}"
+        return None if self._model is None else self._model.get_submodule(path)
+
+    def _specs(self, name: Name) -> list[BlockSpec]:
+        return [spec for spec in self._plan.blocks if self._plan.expert_of(spec) == name]
+
+    def _block(self, spec: BlockSpec) -> Block:
+        assert self._model is not None
+        parameters: list[nn.Parameter] = [self._model.get_parameter(piece.name) for piece in spec.slices]
+        return Block(
+            spec,
+            Owners(0, spec.owners or ()),
+            parameters,
+            lambda flat: self._optimizer(flat, spec.decay),
+            update_bytes_per_element=self._plan.costs.update_bytes_per_element,
+            hidden=hidden_matrices(self._model),
+        )
+
+
+def let_go(module: nn.Module | None) -> None:
+    """Forget the parameters of an expert that lives elsewhere."""
+    for each in () if module is None else module.modules():
+        each._parameters.update(dict.fromkeys(each._parameters))
+
+
+def elsewhere(plan: Plan, model: nn.Module, me: str) -> Iterable[nn.Module]:
+    """The experts of `model` that live at others."""
+    for layer in plan.experts.layers if plan.experts else ():
+        for e, home in enumerate(layer.homes):
+            if home != me:
+                yield model.get_submodule(f"{layer.name}.experts.{e}")

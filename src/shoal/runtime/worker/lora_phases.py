@@ -1,0 +1,83 @@
+"""One factor of LoRA at a time, so that averaging is exact; see `shoal.models.lora`.
+
+Steps are divided into turns. In even ones B is trained and in odd ones A. Between two turns all take the mean of what
+they hold. So the factor that rests is the same everywhere throughout a turn, to the bit, whatever the mixing does.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from shoal.core.plan import Plan
+from shoal.core.state import Block
+from shoal.core.world import Tag, Work, World
+from shoal.job import Job
+from shoal.models.lora import Factor, factors
+from shoal.runtime.worker.consensus import mean_of
+from shoal.runtime.worker.setup import Parts, assemble
+from shoal.runtime.worker.tuning import is_adaptive
+
+MEET = "factors-meet"
+
+
+class Turns:
+    """Args: steps: of a turn."""
+
+    def __init__(self, world: World, steps: int) -> None:
+        self._world, self._steps = world, steps
+
+    def ends(self, t: int) -> bool:
+        """Do all meet before step `t`?"""
+        return t > 0 and t % self._steps == 0
+
+    def next(self, t: int) -> int:
+        """The first step from `t` on before which all meet."""
+        return max(1, -(-t // self._steps)) * self._steps
+
+    def begin(self, t: int, parts: Parts) -> None:
+        """Before step `t`: whose turn is it?"""
+        now: Factor = "A" if t // self._steps % 2 else "B"
+        if parts.ingredients is not None:
+            for factor, parameters in factors(parts.ingredients.model).items():
+                for parameter in parameters:
+                    parameter.requires_grad_(factor == now)
+
+    async def meet(self, t: int, job: Job, plan: Plan, parts: Parts) -> Parts:
+        """All go on with the mean of what they hold. The mixing has been left, and another one is built."""
+        for block in parts.blocks:
+            await self._mean(block, t)
+        anew = assemble(self._world, job, plan, before=parts)
+        anew.trainer.keep(parts.trainer.learned())
+        anew.trainer.drawn, anew.trainer.pace = parts.trainer.drawn, parts.trainer.pace
+        return anew
+
+    async def _mean(self, block: Block, t: int) -> None:
+        work = Work(MEET, touched_bytes=2.0 * block.nbytes, lane="update")
+        mean = await self._world.run(lambda: block.x.detach().clone(), work, timing=block.x)
+        await mean_of(self._world, mean, block.owners.peers, Tag(MEET, t, block.key), nbytes=block.nbytes)
+        await self._world.run(partial(block.step, mean, 0.0), work)
+
+
+def rest_a(job: Job, parts: Parts, *, rests: bool) -> None:
+    """A run that changes between gradients and local steps trains A only with gradients. So A is equal everywhere
+    during local steps, and nobody waits for a meeting."""
+    if parts.ingredients is not None and job.model.adapt.name != "none" and job.model.adapt.average == "alternate":
+        for parameter in factors(parts.ingredients.model)["A"]:
+            parameter.requires_grad_(not rests)
+
+
+def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> Turns | None:
+    """None where nothing has to take turns: without LoRA, or where all hold the same after every step anyway.
+
+    Raises:
+        UserError: devices hold parts of the model.
+    """
+    adapt, traits = job.model.adapt, parts.mixing.traits
+    if adapt.name == "none" or adapt.average != "alternate" or traits.replicas_equal or not traits.agrees:
+        return None
+    if world.open and is_adaptive(job):  # see `rest_a`
+        return None
+    if plan.pipelined:
+        mend = 'write "frozen-a", or mixing.name = "all-reduce"'
+        raise job.error("model.adapt.average", "factors take turns only where devices hold the whole model", mend=mend)
+    return Turns(world, adapt.turn)

@@ -1,0 +1,203 @@
+"""How a worker gets from one membership epoch to the next: who holds what, and where the training state comes from.
+
+`Fixed` is for workers that begin together and stop at a failure. `Replicas` is for open runs in which every member
+holds the whole model. `shoal.runtime.worker.pooling.Pool` plans anew at each change.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from shoal.core.plan import Plan
+from shoal.core.world import Members, Work, World
+from shoal.errors import PeerError, PeerLost
+from shoal.job import Job
+from shoal.runtime.worker.checkpointing import Saver
+from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.expert_group import ExpertGroup
+from shoal.runtime.worker.group import Group
+from shoal.runtime.worker.handshake import agree
+from shoal.runtime.worker.replanning import remaining
+from shoal.runtime.worker.reporting import Outcome, Report
+from shoal.runtime.worker.setup import Parts, assemble, hello, load
+from shoal.runtime.worker.stopping import Stopping
+
+LOAD = Work("load", lane="to_device", slow=True)
+
+
+class Membership(ABC):
+    """Owns the worker's part of the model between epochs.
+
+    Args:
+        plan: that the run began with.
+    """
+
+    reshards = False
+    """May a worker hold other parts of the model in the next epoch?"""
+
+    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes, history: History) -> None:
+        self._world, self._job, self._plan, self._wishes, self._history = world, job, plan, wishes, history
+        self._departing = False
+
+    @abstractmethod
+    async def prepare(self) -> None:
+        """What can be done before meeting the others."""
+
+    @abstractmethod
+    async def enter(self, last: Parts | None) -> Epoch | None:
+        """Begin to train among the world's present members, and set the history's step. None: my part is over.
+
+        Args:
+            last: what I trained with until now.
+        """
+
+    async def regroup(self) -> Members:
+        """Who takes part in the next step."""
+        return await self._world.regroup(self._history.done)
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        """`error` has interrupted the epoch, and nothing of it runs any more. Complete or discard the step."""
+        raise error
+
+    def saver(
+        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+    ) -> Saver | None:
+        """Writes the checkpoints of `epoch`; None where there is no folder or no values."""
+        folder = self._wishes.folder
+        if folder is None or epoch.parts.ingredients is None:
+            return None
+        return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
+
+    def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
+        """Agrees on stops and checkpoints during `epoch`."""
+        wishes = self._wishes
+        if before is not None:
+            return before.anew(forget=self._world.open)
+        by_clock = wishes.folder is not None and epoch.parts.ingredients is not None and wishes.saves is None
+        every = self._job.run.checkpoint_interval or math.inf if by_clock else math.inf
+        return Stopping(epoch.world, self._stops_all, wishes.last_step, save_every=every, saves=wishes.saves or ())
+
+    def _stops_all(self) -> bool:
+        return self._wishes.should_stop()
+
+    def saves_on_change(self) -> bool:
+        """Does an epoch end with a checkpoint?"""
+        return False
+
+    def stepping(self, t: int) -> None:  # noqa: B027 - optional
+        """Step `t` begins."""
+
+    def reported(self, report: Report) -> None:  # noqa: B027 - optional
+        """This worker has given `report` to its user."""
+
+    async def leave(self, parts: Parts, *, over: bool) -> None:  # noqa: B027 - optional
+        """The epoch has ended without a failure; with it the run, if that is `over`."""
+
+    def outcome(self, outcome: Outcome) -> Outcome:
+        return outcome
+
+    def _reader(self, parts: Parts) -> Saver | None:
+        """Reads the checkpoint to resume from, if that is wanted."""
+        if not self._wishes.resume:
+            return None
+        return self.saver(Epoch(world=self._world, plan=self._plan, parts=parts), lambda *_: None, lambda *_: None)
+
+
+class Fixed(Membership):
+    """All workers begin together. A failure ends the run; whole-model workers may leave at planned steps."""
+
+    async def prepare(self) -> None:
+        world, job, loaded = self._world, self._job, None
+        if world.numeric and (job.model.pretrained or job.model.weights):  # takes minutes; peers expect heartbeats
+            loaded = await world.run(partial(load, world, job, self._plan), Work("load", slow=True))
+        self._first = assemble(world, job, self._plan, loaded=loaded)
+
+    async def regroup(self) -> Members:
+        before, members = self._plan.peers, await super().regroup()
+        if members.peers != before:
+            if self._plan.experts and (gone := sorted({*before} - {*members.peers})):
+                raise PeerLost(gone[0], self._history.done, "it has left, and experts lived there")
+            self._plan = remaining(self._plan, members)
+        return members
+
+    async def enter(self, last: Parts | None) -> Epoch:
+        world, job, plan = self._world, self._job, self._plan
+        if last is not None:
+            return Epoch(world=world, plan=plan, parts=assemble(world, job, plan, before=last))
+        parts, fields = self._first, {}
+        if parts.ingredients is not None:
+            reader = self._reader(parts)
+            found = await agree(world, hello(plan, parts, reader.offers() if reader else []))
+            if found is not None and reader is not None:
+                await world.run(partial(reader.load, found), LOAD)
+                self._history.done = self._history.saved = found
+                world.event("resume", step=found)
+                fields = {"notes": notes} if (notes := reader.notes(found)) else {}
+        return Epoch(world=world, plan=plan, parts=parts, baseline=True, fields=fields)
+
+
+class Replicas(Membership):
+    """Every member holds the whole model, so the survivors of a failure go on without rolling back."""
+
+    async def prepare(self) -> None:
+        world, job, plan = self._world, self._job, self._plan
+        self._group = (ExpertGroup if plan.experts else Group)(world, job, plan)
+        self._first = parts = assemble(world, job, remaining(plan, world.members))
+        if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
+            self._history.done = self._history.seen_to = found[0]
+            self._group.resume(parts, *found)
+            world.event("resume", step=found[0])
+        if len(world.present) > len(world.peers):
+            await parts.trainer.measure()
+
+    async def regroup(self) -> Members:
+        if self._wishes.should_stop() and len(self._world.peers) > 1 and not self._departing:
+            self._departing = True
+            self._world.depart()
+        return await super().regroup()
+
+    async def enter(self, last: Parts | None) -> Epoch:
+        group, history = self._group, self._history
+        parts, begins = await group.enter(
+            last or self._first, history.done, seen_to=history.seen_to, unsaved=history.unsaved
+        )
+        history.done = group.since
+        return Epoch(
+            world=self._world,
+            plan=group.plan,
+            parts=parts,
+            begins=begins,
+            note=group.note,
+            owes=group.owes,
+            owes_checkpoint=group.owes_checkpoint,
+            fields={} if last is None else {"kept": dict(group.inherited), "again": group.again, "twice": group.twice},
+        )
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        if not isinstance(error, PeerLost):
+            self._group.distrust(error.peer)
+        self._history.done = await self._group.mend(last or self._first, self._history.done)
+
+    def saver(
+        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+    ) -> Saver | None:
+        saver = super().saver(epoch, whole, failed)
+        if saver is not None:
+            saver.more = partial(self._group.kept, epoch.parts)
+            saver.settles = not epoch.parts.mixing.traits.alone
+        return saver
+
+    def _stops_all(self) -> bool:
+        """Whoever is not the last one leaves instead."""
+        return self._wishes.should_stop() and len(self._world.peers) == 1
+
+    def stepping(self, t: int) -> None:
+        self._group.doing = t
+
+    def outcome(self, outcome: Outcome) -> Outcome:
+        return replace(outcome, again=self._group.again, twice=self._group.twice)

@@ -1,0 +1,67 @@
+"""Progress over all workers: each tells the leader what it did since the last report; the leader adds it up.
+
+The messages are a few dozen bytes, travel beside training and are summed in the order of peers, so the figures are the
+same in every world.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+
+from shoal.core.decisions import collect, settle
+from shoal.core.world import Tag, Task, World
+
+
+@dataclass(slots=True)
+class Tally:
+    """Sums since the last report."""
+
+    loss: float = 0.0
+    weight: float = 0.0
+    seconds: float = 0.0
+
+    def add(self, loss: float, weight: float, seconds: float = 0.0) -> None:
+        self.seconds += seconds
+        self.loss += loss
+        self.weight += weight
+
+    def mean(self) -> float | None:
+        return self.loss / self.weight if self.weight else None
+
+
+class Meter:
+    """Sums numbers over peers at the leader without holding up training.
+
+    `gather` may be called by all peers with the same (kind, step) and equally many values.
+
+    Args:
+        everyone: is told of all values, and not only the leader; and waits for whoever comes late.
+    """
+
+    def __init__(self, world: World, *, everyone: bool = False) -> None:
+        self._world, self._peers, self._everyone = world, world.peers, everyone
+        self._pending: list[Task[None]] = []
+
+    def gather(self, kind: str, step: int, values: Sequence[float], then: Callable[[list[list[float]]], None]) -> None:
+        """Send `values` to the leader; there, or everywhere, call `then` with those of all peers in their order."""
+        self._pending = [task for task in self._pending if not task.done()]
+        self._pending.append(self._world.spawn(self._collect(Tag(kind, step), list(values), then), f"meter {kind}"))
+
+    async def flush(self) -> None:
+        """Returns when everything has been told."""
+        for task in self._pending:
+            await task
+        self._pending.clear()
+
+    async def _collect(self, tag: Tag, values: list[float], then: Callable[[list[list[float]]], None]) -> None:
+        mine = torch.tensor(values, dtype=torch.float64)
+        if self._everyone:
+            like = mine.new_zeros(len(self._peers), len(values))
+            rows = [*await settle(self._world, self._peers, tag, mine, torch.stack, answer=like, patient=True)]
+        else:
+            rows = await collect(self._world, self._peers, tag, mine)
+        if rows is not None:
+            then([row.tolist() for row in rows])

@@ -1,0 +1,89 @@
+"""A stage that runs the model's own modules (see `shoal.core.graph.eager`) instead of a captured graph."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.graph import eager
+from shoal.core.graph.deferred import Deferring
+from shoal.core.graph.export import weight_tensor
+from shoal.core.graph.loss import total_and_weight
+from shoal.core.graph.recomputing import own_statistics, recomputing
+from shoal.core.loading import Ingredients
+from shoal.core.plan import Plan, Route
+from shoal.core.state import Block
+from shoal.errors import BadMessage
+from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.stage import Inputs, Kept, Stage
+
+
+class ModuleStage(Stage):
+    """Args:
+    ingredients: their model holds this device's parameters alone.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        route: Route,
+        place: int,
+        blocks: Sequence[Block],
+        *,
+        ingredients: Ingredients,
+        device: torch.device,
+        keeping: Keeping | None,
+    ) -> None:
+        super().__init__(plan, route, place, blocks, model=ingredients.model, device=device, keeping=keeping)
+        assert self.segment.span is not None
+        self._span, self._runner = self.segment.span, eager.Runner(self.segment.span)
+        self._own, self._loss = ingredients.model, ingredients.loss
+        self.loss, self.weight, self.reads_batch = "loss", "weight", True
+        if self.last:
+            self.losses, self.targets = (self.loss,), self.weight
+        self.recomputes = self.segment.recompute and not self._span.by_block
+
+    def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
+        with eager.borrowing(self._own, self._span, self._variables):  # for blocks that are recomputed
+            return super().backward(m, gradients, inputs)
+
+    def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
+        return self.infer(values, inputs, model, partial(self._losses, model, inputs))
+
+    def infer(
+        self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, compute: Callable[[], dict[str, Tensor]]
+    ) -> dict[str, Tensor]:
+        """My part of `compute`, which calls `model` once: the values that I give, or in the last stage its result."""
+        with self._present("evaluate", model), torch.no_grad():
+            return self._pass(values, inputs, model, compute)
+
+    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+        model, by_block = self._own, self.segment.recompute and self._span.by_block
+        contexts: list[AbstractContextManager[object]] = [
+            own_statistics(model) if again else nullcontext(),
+            recomputing(model) if by_block else nullcontext(),
+            nullcontext() if kept.later is None else Deferring(kept.later),
+        ]
+        with contexts[0], contexts[1], contexts[2]:
+            return self._pass(kept.leaves, inputs, model, partial(self._losses, model, inputs))
+
+    def _losses(self, model: nn.Module, inputs: Inputs) -> dict[str, Tensor]:
+        total, weight = total_and_weight(self._loss, model, tuple(inputs.batch), gradient=False)
+        return {self.loss: total.reshape(()), self.weight: weight_tensor(weight)}
+
+    def _pass(
+        self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, compute: Callable[[], Any]
+    ) -> dict[str, Tensor]:
+        try:
+            with eager.borrowing(model, self._span, values):
+                made = self._runner(model, compute, [values[edge.value] for edge in self.takes], inputs.seed)
+        except eager.WrongShape as wrong:
+            edge = self.takes[wrong.position]
+            source = self.route.segments[edge.source].device
+            raise BadMessage(source, inputs.step, f"value of {edge.value}: {wrong}") from None
+        return made if self.last else {edge.value: value for edge, value in zip(self.gives, made, strict=True)}

@@ -1,0 +1,107 @@
+"""Where my tensors are between their uses, as the plan says for each of my segments: see `shoal.memory`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any
+
+from torch import Tensor, nn
+
+from shoal import memory
+from shoal.core.plan import BlockSpec, Segment
+from shoal.core.state.storage import Below, Home
+from shoal.core.streaming import refusal
+from shoal.core.world import Work, World
+from shoal.job import Job
+from shoal.memory import Keeper
+from shoal.utils.tensors import is_given
+
+
+class Keeping:
+    """Segments of one choice share a keeper. A block that several segments hold is kept as the first of them says, and
+    so are frozen parameters.
+    """
+
+    def __init__(self, world: World, job: Job, segments: Sequence[Segment]) -> None:
+        def beside(fn: Callable[[], Any], label: str, lane: Any, nbytes: float) -> Callable[[], Any]:
+            return world.beside(fn, Work(label, touched_bytes=nbytes, lane=lane))
+
+        self._device, made = world.device, dict[str, Keeper]()
+        for segment in segments:
+            if (problem := refusal(job, segment.memory, world.device.type)) is not None:
+                raise problem
+            if repr(segment.memory) not in made:
+                made[repr(segment.memory)] = memory.make(segment.memory).keeper(world.device, job.base, beside)
+        self._of = {segment.name: made[repr(segment.memory)] for segment in segments}
+        self._of_block = {name: self._of[segment.name] for segment in reversed(segments) for name in segment.blocks}
+        self._keepers = tuple(made.values())
+        self._below = [(keeper, keeper.place) for keeper in self._keepers if keeper.place is not None]
+        self._names: dict[Keeper, set[str]] = {keeper: set() for keeper, _ in self._below}
+
+    @property
+    def on_disk(self) -> bool:
+        """Whether `building` puts large parameters into files, where they stay."""
+        return bool(self._below) and self._device.type == "cpu"
+
+    def building(self) -> AbstractContextManager[object]:
+        """For the time in which the model is made."""
+        return self._below[0][1].building() if self._below else nullcontext()
+
+    def place(self, tensor: Tensor) -> Tensor:
+        """Move a parameter that has just been read to the device, or below it; `arrange` has the last word."""
+        if not self._below:
+            return tensor.to(self._device)
+        return self._below[0][1].keep(tensor) if memory.is_large(tensor) else tensor
+
+    def home(self, spec: BlockSpec) -> Home | None:
+        """Of a block; None: it is where its parameters are."""
+        keeper = self._keeper(spec)
+        if keeper.place is None or keeper.gradients is None:
+            return None
+        return Below(keeper.place, keeper.gradients, keeper.note_writing)
+
+    def arrange(self, model: nn.Module, specs: Sequence[BlockSpec]) -> None:
+        """What does not live below goes to the device. Blocks are still to be made."""
+        if not self._below:
+            model.to(self._device)
+            return
+        for spec in specs:
+            if (keeper := self._keeper(spec)) in self._names:
+                self._names[keeper].update(piece.name for piece in spec.slices)
+        there, (first, place) = set[str]().union(*self._names.values()), self._below[0]
+        for name, p in model.named_parameters():
+            if not p.requires_grad and memory.is_large(p):
+                p.data = place.keep(p.data)
+                self._names[first].add(name)
+            elif name not in there:
+                p.data = p.data.to(self._device)
+        for keeper, names in self._names.items():
+            keeper.take(model, names)
+        for module in model.modules():
+            for name, b in module._buffers.items():
+                module._buffers[name] = None if b is None else b.to(self._device)
+
+    @contextmanager
+    def present(self, model: nn.Module, kind: Hashable) -> Iterator[None]:
+        """For computations with the parameters of `model`, mine or a copy. See `Keeper.present`."""
+        with ExitStack() as stack:
+            for keeper, _ in self._below:
+                stack.enter_context(keeper.present(model, kind))
+            yield
+
+    def saving(self, segment: Segment, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
+        """For a forward pass of `segment` whose backward pass is still to come. See `Keeper.saving`."""
+        return self._of[segment.name].saving(lasting)
+
+    def copies(self, model: nn.Module) -> dict[int, nn.Parameter]:
+        """Copies of the parameters of `model` that live below, by the `id` of the parameter."""
+        found = {}
+        for keeper, place in self._below:
+            for name, p in model.named_parameters():
+                if name in self._names[keeper] and not is_given(p):  # those are shared
+                    found[id(p)] = nn.Parameter(place.copy(p.detach()), p.requires_grad)
+        return found
+
+    def _keeper(self, spec: BlockSpec) -> Keeper:
+        return self._of_block.get(spec.name, self._keepers[0])

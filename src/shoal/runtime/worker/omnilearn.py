@@ -1,0 +1,138 @@
+"""Unequal workers get unequal shares of a step's samples, after the times that they were seen to need (OmniLearn).
+
+Every so many steps each worker says how long its computing took. With times t and shares b a proportional controller
+wants ``b_i t̄ / t_i``, which with times proportional to shares makes all equal; a change of less than the dead band is
+not made. The shares are then brought back to whole numbers within their bounds that sum to the global batch, in
+proportion (the source shifts all by the same number, which makes equal times unequal again). Gradients are weighted by
+samples, so the mean gradient stays that of the whole batch.
+
+Source: Tyagi and Sharma, "OmniLearn: A Framework for Distributed Deep Learning over Heterogeneous Clusters", TPDS 2025.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from shoal.core.decisions import settle
+from shoal.core.world import Peer, Tag, World
+
+DEAD_BAND = 0.2
+SHARES, SHARE = "shares", "share"
+
+
+class BatchController:
+    """Args:
+    shares: samples of each worker; their sum is kept.
+    minimum, maximum: bounds of a share.
+    dead_band: changes below this share of the wanted value are not made.
+
+    Raises:
+        ValueError: no whole numbers within the bounds have that sum.
+    """
+
+    def __init__(
+        self, shares: Sequence[int], *, minimum: int = 1, maximum: int | None = None, dead_band: float = DEAD_BAND
+    ) -> None:
+        self.shares = list(shares)
+        self._least, self._most = minimum, sum(shares) if maximum is None else maximum
+        self._band = dead_band
+        if not len(shares) * self._least <= sum(shares) <= len(shares) * self._most:
+            raise ValueError(f"{len(shares)} shares of {self._least} to {self._most} cannot sum to {sum(shares)}")
+
+    def update(self, times: Sequence[float]) -> list[int]:
+        """The new shares, from the seconds that each worker took for its old one."""
+        mean = sum(times) / len(times)
+        wanted = [b * mean / t if t > 0 else float(b) for b, t in zip(self.shares, times, strict=True)]
+        kept = [abs(w - b) < self._band * w for b, w in zip(self.shares, wanted, strict=True)]
+        if not all(kept):
+            near = [float(b) if keep else w for b, w, keep in zip(self.shares, wanted, kept, strict=True)]
+            self.shares = self._whole(self._bounded(near))
+        return self.shares
+
+    def _bounded(self, wanted: Sequence[float]) -> list[float]:
+        """In proportion to `wanted`, within the bounds, with the sum of the shares: what is cut off goes to others."""
+        total, fixed = float(sum(self.shares)), dict[int, float]()
+        while True:
+            free = [k for k in range(len(wanted)) if k not in fixed]
+            rest = total - sum(fixed.values())
+            scale = rest / sum(wanted[k] for k in free) if free else 0.0
+            tried = {k: wanted[k] * scale for k in free}
+            over = sum(max(0.0, x - self._most) for x in tried.values())
+            under = sum(max(0.0, self._least - x) for x in tried.values())
+            # Whichever is cut off more is certain; the others' turn comes with what that leaves.
+            beyond = [k for k in free if (tried[k] > self._most if over >= under else tried[k] < self._least)]
+            if not beyond or not (over or under):
+                return [fixed.get(k, tried.get(k, 0.0)) for k in range(len(wanted))]
+            fixed |= dict.fromkeys(beyond, float(self._most if over >= under else self._least))
+
+    def _whole(self, shares: Sequence[float]) -> list[int]:
+        """Rounded by largest remainders."""
+        down = [int(x) for x in shares]
+        left = sum(self.shares) - sum(down)
+        order = sorted(range(len(shares)), key=lambda k: (down[k] - shares[k], k))
+        for k in [k for k in order if down[k] < self._most][:left]:
+            down[k] += 1
+        return down
+
+
+def by_speed(shares: Mapping[Peer, int], speeds: Mapping[Peer, float]) -> dict[Peer, int]:
+    """Equal `shares` in proportion to what was measured of each worker, in samples per second, if that differs by more
+    than the dead band. A worker of which nothing is known is taken for a usual one."""
+    known = [speeds[peer] for peer in shares if speeds.get(peer, 0.0) > 0]
+    if not known or min(known) >= (1 - DEAD_BAND) * max(known) or sum(shares.values()) < len(shares):
+        return dict(shares)
+    usual = sum(known) / len(known)
+    times = [share / (speeds.get(peer, 0.0) or usual) for peer, share in shares.items()]
+    return dict(zip(shares, BatchController([*shares.values()], dead_band=0.0).update(times), strict=True))
+
+
+class Shares:
+    """What each worker has of a step's samples, the same at all of them.
+
+    Args:
+        shares: at the beginning.
+        every: steps between two looks at the times; 0: never.
+    """
+
+    def __init__(self, world: World, shares: Mapping[Peer, int], every: int) -> None:
+        self._world, self._every = world, every
+        self.now = dict(shares)
+        self._workers = [peer for peer in world.peers if shares.get(peer)] if every else []
+        self._controller = BatchController([shares[peer] for peer in self._workers]) if every else None
+        self._seconds: list[float] = []
+
+    def keep(self, shares: Mapping[Peer, int]) -> None:
+        """Go on with shares that were learned before, by the same workers."""
+        if self._controller is not None and sorted(shares) == sorted(self.now):
+            self._take(torch.tensor([shares[peer] for peer in self._workers]))
+
+    async def learn(self, t: int, seconds: float) -> None:
+        """Step `t` is done, and my computing took so long. All workers call it alike."""
+        world = self._world
+        if self._controller is None or not world.numeric:  # numbers do not travel in timing mode
+            return
+        self._seconds.append(seconds)
+        if (t + 1) % self._every:
+            return
+        mine, self._seconds = sum(self._seconds) / len(self._seconds), []
+        if world.me not in self._workers:
+            return
+        time, like = torch.tensor([mine], dtype=torch.float64), torch.zeros(len(self._workers), dtype=torch.int64)
+        self._take(await settle(world, self._workers, Tag(SHARES, t), time, partial(self._decide, t), answer=like))
+
+    def _decide(self, t: int, times: Sequence[Tensor]) -> Tensor:
+        """The new shares, from the time of each worker."""
+        assert self._controller is not None
+        new = [self._world.decide(SHARE, share) for share in self._controller.update([float(time) for time in times])]
+        if new != [self.now[peer] for peer in self._workers]:
+            self._world.event("shares", step=t, shares=dict(zip(self._workers, new, strict=True)))
+        return torch.tensor(new)
+
+    def _take(self, shares: Tensor) -> None:
+        assert self._controller is not None
+        self._controller.shares = shares.tolist()
+        self.now |= dict(zip(self._workers, self._controller.shares, strict=True))

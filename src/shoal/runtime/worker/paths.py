@@ -1,0 +1,66 @@
+"""Who computes each stage of each micro-batch of a step.
+
+Mostly that is a route's devices, for all of its micro-batches. Routes may share devices, if they are cut alike: then
+the micro-batches of all of them are numbered together (`shoal.schedule.in_turns`), and a device holds every stage that
+it has in any of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shoal.core.plan import Edge, Plan
+from shoal.core.world import Key, Peer
+from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
+
+
+class Paths:
+    """As device `me` sees them.
+
+    Attributes:
+        turns: for each micro-batch of a step its route and its number there; empty where my route is its devices' own.
+        partners: who computes something of a micro-batch of mine, me included, sorted.
+    """
+
+    def __init__(self, plan: Plan, me: Peer, micro: int) -> None:
+        self._me, route = me, plan.route_of(me)
+        self._routes = [Stages.of_route(each) for each in (plan.routes if plan.shared else [route])]
+        self._part = route.part_of(me)
+        self.turns = in_turns([-(-each.share // micro) for each in plan.routes]) if plan.shared else ()
+        self.partners = tuple(sorted({each[k] for each in self._routes if me in each for k in self._part}))
+
+    def at(self, stage: int, m: int) -> Peer:
+        """Who computes `stage` of micro-batch `m`."""
+        return self._routes[self.turns[m][0] if self.turns else 0][stage]
+
+    def order(self, schedule: Schedule, microbatches: int) -> Sequence[Action]:
+        """What I do in a step."""
+        if self.turns:
+            return shared_orders(schedule, self._routes, self.turns)[self._me]
+        return schedule(self._routes[0], microbatches)[self._me]
+
+    def lot(self, stage: int) -> Key:
+        """A name for the micro-batches that a device has at `stage`."""
+        return (stage,) if self.turns else ()
+
+    def judges(self, stage: int) -> list[Peer]:
+        """Who else computes losses of the micro-batches that I have at `stage`, sorted."""
+        return sorted({each[self._part[-1]] for each in self._routes if each[stage] == self._me} - {self._me})
+
+    def judged(self, microbatches: int) -> dict[tuple[Peer, Key], set[int]]:
+        """(Another device, a `lot` of it) → the micro-batches of that whose losses I compute; sorted."""
+        found: dict[tuple[Peer, Key], set[int]] = {}
+        for m in range(microbatches):
+            for stage in self._part if self.at(self._part[-1], m) == self._me else ():
+                if (peer := self.at(stage, m)) != self._me:
+                    found.setdefault((peer, self.lot(stage)), set()).add(m)
+        return {key: found[key] for key in sorted(found)}
+
+    def lender(self, edge: Edge, peer: Peer) -> Peer:
+        """From whom `peer` takes the parameter `edge`; from itself, if it has it."""
+        holders = [each[edge.source] for each in self._routes if peer in each]
+        return peer if peer in holders else holders[0]
+
+    def borrowers(self, edge: Edge, stage: int) -> list[Peer]:
+        """Who takes the parameter `edge` from me, of those who hold `stage`, sorted."""
+        return sorted(peer for peer in {each[stage] for each in self._routes} if self.lender(edge, peer) == self._me)

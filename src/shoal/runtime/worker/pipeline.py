@@ -1,0 +1,198 @@
+"""A route as its devices see it: my stages, in which order they work, who else has one, and what an action costs.
+
+Data-parallel training is the case of one stage: it computes the whole model, and waits for nobody.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
+
+import torch
+from torch import Generator, Tensor
+
+from shoal.core import link_codecs
+from shoal.core.graph.capture import Captured
+from shoal.core.loading import Ingredients
+from shoal.core.plan import Edge, Plan
+from shoal.core.state import Block
+from shoal.core.streaming import Passes
+from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, World
+from shoal.errors import PeerLost
+from shoal.job import Job
+from shoal.runtime.worker.adaptive_codecs import Adapting
+from shoal.runtime.worker.compute import fetch
+from shoal.runtime.worker.drop_compute import DropCompute
+from shoal.runtime.worker.module_stage import ModuleStage
+from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.paths import Paths
+from shoal.runtime.worker.queues import Queues
+from shoal.runtime.worker.stage import Inputs, Stage, Whole
+from shoal.runtime.worker.wire import Mask, Wire
+from shoal.schedule import Action, Stages
+from shoal.utils import registry
+from shoal.utils.gpu import Number
+
+LABELS = {"F": "forward", "B": "backward", "I": "backward-input", "W": "backward-weight"}
+
+
+class Pipeline:
+    """`norm` is the constant that every loss is divided by. `adapting` changes the codecs of `wire` as links prove
+    slow; None keeps to the plan. `drop` says which micro-batches come too late to be computed, in a route of one stage.
+
+    Args:
+        blocks: those of my stages.
+        ingredients: None in timing mode; its model may hold this device's part alone.
+        captured: None where the model is not cut or stages run its own modules, and in timing mode.
+        keeping: None in timing mode.
+        before: the same stages among other peers, and what they keep of a step.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        job: Job,
+        plan: Plan,
+        *,
+        blocks: Sequence[Block],
+        ingredients: Ingredients | None,
+        captured: Captured | None,
+        keeping: Keeping | None = None,
+        before: Pipeline | None = None,
+    ) -> None:
+        captured = captured if before is None else before.captured
+        self.world, self.job, self.ingredients, self.captured = world, job, ingredients, captured
+        self.keeping = keeping
+        self.route, self.routes = plan.route_of(world.me), plan.whole_routes
+        self.any_shape = self.route.segments[0].span is not None or job.plan.layers is not None
+        """Do stages run modules, which take batches of any shape?"""
+        self._parameter_shapes = {piece.name: piece.shape for spec in plan.blocks for piece in spec.slices}
+        self.devices = Stages.of_route(self.route)
+        self.part = self.route.part_of(world.me)
+        self.fetching_s = 0.0
+        """For which my passes have waited for samples, since somebody asked."""
+        self.first_evaluated: tuple[int, Sequence[int], tuple[Number, Number] | None] | None = None
+        """Step, samples and my result of the latest evaluation's first micro-batch, for the check of lossy codecs."""
+        self.queues = Queues(world, self.devices, job.plan.queue)
+        tokens = 1 if ingredients is None else ingredients.corpus.tokens_per_sample
+        self.norm = job.batch.size * tokens / (1 if plan.flows else len(plan.routes))
+        self._draws = "flows" if plan.flows or plan.shared else self.route.name
+        self.micro = plan.micro or job.batch.micro
+        self.paths = Paths(plan, world.me, self.micro)
+        made = {stage.place: stage for stage in self._make_stages(plan, blocks)} if before is None else before.stages
+        self.stages: dict[int, Stage] = made
+        self._passes = Passes([stage.segment for stage in made.values()], self.micro)
+        me, devices = world.me, self.paths.partners if plan.shared else self.route.devices
+        there = {to: codec for to in devices if (codec := plan.codec(me, to)) is not None}
+        here = {src: codec for src in devices if (codec := plan.codec(src, me)) is not None}
+        self.wire, self.adapting = Wire(world, there, here), None
+        if job.compress.policy == "adaptive" and job.compress.every:
+            samples, policy = min(plan.micro, self.route.share), link_codecs.policy(job)
+            self.adapting = Adapting(
+                world, self.route, self.wire, samples=samples, policy=policy, every=job.compress.every
+            )
+        limit = job.batch.drop_after
+        self.drop = None if limit is None else DropCompute(world, None if limit == "auto" else limit)
+        self._schedule = registry.strategy("schedule", plan.schedule or "1f1b")
+        self.order = cache(self._order)
+
+    def _make_stages(self, plan: Plan, blocks: Sequence[Block]) -> Iterator[Stage]:
+        by_name, ingredients = {block.spec.name: block for block in blocks}, self.ingredients
+        for place, route in plan.places_of(self.world.me).items():
+            segment = route.segments[place]
+            if not segment.ops:
+                yield Whole(plan, route, blocks, ingredients=ingredients, norm=self.norm, keeping=self.keeping)
+                continue
+            own = [by_name[name] for name in segment.blocks]
+            if segment.span is not None and ingredients is not None:
+                device = self.world.device
+                yield ModuleStage(plan, route, place, own, ingredients=ingredients, device=device, keeping=self.keeping)
+            else:
+                model, device = None if ingredients is None else ingredients.model, self.world.device
+                loaded = {"captured": self.captured, "model": model, "device": device, "keeping": self.keeping}
+                yield Stage(plan, route, place, own, **loaded)
+
+    def _order(self, microbatches: int) -> Sequence[Action]:
+        """What I do in a step of so many micro-batches."""
+        found = self.paths.order(self._schedule, microbatches)
+        return [a for a in found if a.kind != "F" or not self.stages[a.stage].fused]
+
+    def unpacked(
+        self, message: Message, edge: Edge, samples: int, mask: Mask | None = None, shape: tuple[int, ...] | None = None
+    ) -> tuple[Tensor, Mask | None]:
+        """As `Wire.unpack`; without a `shape`, the planned one is expected if there is one."""
+        if shape is None and self.captured is not None and (edge.per_step or not self.any_shape):
+            shape = self.captured.shape(edge.value, samples)
+        elif shape is None and edge.per_step:
+            shape = self._parameter_shapes[edge.value]
+        return self.wire.unpack(message, shape, edge, mask)
+
+    def packed(
+        self, value: Tensor, to: Peer, edge: Edge, generator: Callable[[], Generator]
+    ) -> tuple[Payload, Mask | None]:
+        """As `Wire.pack`, of an activation."""
+        return self.wire.pack(value, to, edge, generator, with_shape=self.any_shape)
+
+    def receivers(self, edge: Edge, m: int | None = None) -> list[Peer]:
+        """The other devices that need the value, each once; None: on the route that I evaluate."""
+        at = self.devices.__getitem__ if m is None else partial(self.paths.at, m=m)
+        return sorted({at(k) for k in edge.targets} - {self.world.me})
+
+    def inputs(self, stage: Stage, samples: Sequence[int], t: int, m: int, *, train: bool = True) -> Inputs:
+        """Call it inside a computation."""
+        batch: Sequence[Tensor] = ()
+        if stage.reads_batch:
+            assert self.ingredients is not None
+            began = self.world.now()
+            batch = fetch(self.ingredients, self.job, self.world.device, samples, train=train)
+            self.fetching_s += self.world.now() - began
+            if self.captured is not None and not self.any_shape:
+                self.captured.check_batch(batch)
+        return Inputs(samples=len(samples), batch=batch, seed=partial(self._seed, t, m), step=t)
+
+    def _seed(self, t: int, m: int, op: str) -> None:
+        """Seed the device's default generator for one random operator of one micro-batch."""
+        number = self.world.rng("compute", self._draws, t, m, op).initial_seed()
+        torch.default_generator.manual_seed(number)
+        if self.world.device.type != "cpu":
+            torch.get_device_module(self.world.device).manual_seed(number)
+
+    def work(self, stage: Stage, kind: str, samples: int, t: int, m: int) -> Work:
+        """What an action of a step costs, and is called."""
+        flops, touched = stage.cost(kind, samples)
+        if stage.fused:
+            label, place = "forward-backward", ()
+        else:
+            label, place = LABELS[kind], (stage.place,)
+        moves = self._passes.moves(stage.segment, "FB" if stage.fused else kind, samples, t)
+        return Work(label, flops=flops, touched_bytes=touched, seed=("compute", self._draws, t, m, *place), moves=moves)
+
+
+class Sending:
+    """Messages that leave beside the computations of a step: ``send(to, tag, body)``.
+
+    Who has finished, or is lost, gets no message that is not `needed`; whoever needs a lost one finds out by itself.
+    """
+
+    def __init__(self, world: World, adapting: Adapting | None) -> None:
+        self._world, self._adapting = world, adapting
+        self._tasks: list[Task[None]] = []
+
+    def __call__(self, to: Peer, tag: Tag, body: Payload, *, needed: bool = True) -> None:
+        self._tasks.append(self._world.spawn(self._timed(to, tag, body, needed), tag.kind))
+
+    async def done(self) -> None:
+        """Returns when all of them have left."""
+        for task in self._tasks:
+            await task
+
+    async def _timed(self, to: Peer, tag: Tag, body: Payload, needed: bool) -> None:
+        began = self._world.now()
+        try:
+            await self._world.send(to, tag, body)
+        except PeerLost:
+            if needed:
+                raise
+            return
+        if self._adapting is not None:
+            self._adapting.observe(to, body.nbytes, self._world.now() - began)

@@ -1,0 +1,485 @@
+"""Open runs whose members pool their memory: each membership epoch has a plan of its own.
+
+At each change the members
+
+1. tell each other their devices, links and which shards of the training state they have;
+2. find the latest whole state, live or in a checkpoint (`shoal.runtime.worker.resharding`);
+3. get a plan from the one of them that knows the last plan (`shoal.runtime.worker.placement`), or wait for more
+members;
+4. download and load their stages, and take their parameters' state from whoever has it.
+
+A failure at any point starts this over. Samples and random numbers are functions of the step, so steps that were rolled
+back are repeated exactly. Members outside the plan are spares: they keep copies of checkpoints and prefetch weights.
+
+Steps may go back, but `World.regroup` counts only forwards. It is therefore given a clock of its own: the epoch's
+`Members.since` plus the steps done in it.
+"""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from shoal import cluster as clusters
+from shoal.core import loading
+from shoal.core.decisions import letter, read
+from shoal.core.plan import Plan
+from shoal.core.world import Members, Peer, Work, World, patiently
+from shoal.errors import BadMessage, PeerError, UserError
+from shoal.job import Job
+from shoal.planners.sync import traits_of
+from shoal.runtime.worker import replication, resharding
+from shoal.runtime.worker.census import Loaded, Order, Status, gather, interrupted, tag, valid
+from shoal.runtime.worker.checkpointing import Saver, manifest_meta
+from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.flow_trainer import FlowTrainer
+from shoal.runtime.worker.group import finish_step
+from shoal.runtime.worker.handshake import agree, brief, refuse_unlike
+from shoal.runtime.worker.links import LinkMeter
+from shoal.runtime.worker.membership import LOAD, Membership
+from shoal.runtime.worker.placement import (
+    ANY,
+    Chooser,
+    Machine,
+    Placement,
+    assumed,
+    cluster_of,
+    layers_of,
+    neighbours_of,
+    parameters_of,
+)
+from shoal.runtime.worker.pools import Ways
+from shoal.runtime.worker.replication import Replicator, Store
+from shoal.runtime.worker.reporting import Report
+from shoal.runtime.worker.resharding import Held, Shard, State, Version
+from shoal.runtime.worker.setup import Parts, assemble, hello, load, same_stages
+from shoal.runtime.worker.spares import Notices, among
+from shoal.runtime.worker.stopping import Stopping
+from shoal.runtime.worker.weights import LocalWeights, download
+from shoal.utils import registry
+from shoal.utils.text import size
+
+WAIT_S = 24 * 3600.0
+"""For members that bring what is lacking: as long as an invitation holds by default."""
+REPLICATE_S, REPLICATION_SHARE = 30.0, 0.05
+"""The least time between checkpoints, and the largest share of the time for which one is being written or copied."""
+
+
+def is_pooled(job: Job) -> bool:
+    """Does an open run of `job` plan anew at each change? It does unless every member holds the whole model and the
+    survivors of a failure can go on synchronising without rolling back."""
+    whole = getattr(registry.load("planners", job.plan.name), "whole", False)
+    return not whole or not all(traits_of(part).reforms for part in job.by_mixing)
+
+
+class Pool(Membership):
+    reshards = True
+
+    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes, history: History) -> None:
+        super().__init__(world, job, plan, wishes, history)
+        if not world.numeric:
+            raise UserError("members that hold stages cannot come and go in timing mode", mend="leave out --timing")
+        self._own = wishes.cluster or assumed({*plan.peers, world.me})
+        self._links, self._chooser = LinkMeter(world), Chooser(job)
+        self._store = None if wishes.folder is None else Store(wishes.folder, world.me, job)
+        traits = [traits_of(part) for part in job.by_mixing]
+        self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
+        """Is all that workers keep between steps their parameters and optimizer state, the same at all replicas?"""
+        given = plan.pipelined and {*plan.peers} <= {*self._own.peers}
+        self._placement = Placement(plan, self._own) if given else None
+        self._number = 0 if wishes.folder is None else wishes.folder.last_number(wishes.folder.epochs)
+        self._names: list[str] = []  # of the parameters, where weights are downloaded
+        self._parts: Parts | None = None
+        self._live: tuple[Held, Shard | None] | None = None  # the shard, if `_parts` do not hold it any more
+        self._version: Version | None = None  # of the epoch in which I train
+        self._replicator: Replicator | None = None
+        self._notices = Notices(world, world.me, ())
+        self._upcoming: Collection[str] = ()  # parameters to download, after which I ask for a new plan
+        self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
+        self._move_s, self._waiting_since, self._leaving = 0.0, None, False
+
+    async def prepare(self) -> None:
+        if not isinstance(self._wishes.weights, LocalWeights):
+            self._names = [name for name, _ in loading.skeleton(self._job).model.named_parameters()]
+        if self._store is not None:
+            self._store.open(resume=self._wishes.resume)
+
+    # ---------------------------------------------------------------------------------------------- while training
+
+    async def regroup(self) -> Members:
+        if self._version is not None:
+            if self._wishes.should_stop() and not self._leaving:  # the next epoch saves my state, and then I depart
+                self._leaving = True
+                self._world.renew()
+            self._poll_downloads()
+        return await self._world.regroup(self._clock)
+
+    @property
+    def _clock(self) -> int:
+        return self._offset + self._history.done
+
+    def saver(
+        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+    ) -> Saver | None:
+        if self._replicator is None:
+            return None
+        return replication.ReplicatingSaver(
+            epoch.world,
+            epoch.parts,
+            self._replicator,
+            partial(self._saved, whole),
+            partial(self._saved, failed),
+            self._saving,
+        )
+
+    def _saving(self, step: int, began: float) -> None:
+        self._saving_since = began
+        self._notices.tell(save=step)
+
+    def _saved(self, tell: Callable[[int, Any], None], step: int, result: Any) -> None:
+        self._schedule_checkpoint((self._world.now() - self._saving_since) / REPLICATION_SHARE)
+        tell(step, result)
+
+    def _schedule_checkpoint(self, at_least_s: float) -> None:
+        if self._replicator is not None and (interval := self._job.run.checkpoint_interval):
+            self._stopping.save_in(min(interval, max(REPLICATE_S, at_least_s)))
+
+    def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
+        self._stopping = Stopping(epoch.world, lambda: False, self._wishes.last_step, saves=self._wishes.saves or ())
+        self._schedule_checkpoint(0.0)
+        return self._stopping
+
+    def reported(self, report: Report) -> None:
+        if report.kind in Notices.FORWARDED:
+            self._notices.tell(kind=report.kind, fields=report.fields)
+
+    def saves_on_change(self) -> bool:
+        return not self._synchronous
+
+    async def leave(self, parts: Parts, *, over: bool) -> None:
+        self._parts = parts
+        self._keep_live()
+        await self._notices.end(self._clock, self._history.done, over=over)
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        history, parts = self._history, self._parts
+        if self._version is not None and parts is not None and self._synchronous:
+            if isinstance(parts.trainer, FlowTrainer) and (parts.gate.decided or (-1,))[0] != history.done:
+                await self._world.run(parts.trainer.take_back, Work("mend", lane="update"))  # its work may be kept
+            else:
+                history.done = await finish_step(self._world, parts, history.done)
+        self._keep_live()
+        if "has finished" in error.why and not self._held():
+            raise UserError("the run is over: its members have finished", mend="join another one") from error
+
+    def _keep_live(self) -> None:
+        """Training has stopped at a step's boundary."""
+        version, self._version = self._version, None
+        if version is not None and self._synchronous:
+            self._live = Held(version=version, step=self._history.done, shards=(self._world.me,), saved=False), None
+
+    def _held(self) -> tuple[Held, ...]:
+        return (*(() if self._store is None else self._store.held()), *(() if self._live is None else self._live[:1]))
+
+    # ---------------------------------------------------------------------------------------------- between epochs
+
+    async def enter(self, last: Parts | None) -> Epoch | None:
+        world, history = self._world, self._history
+        while world.me in (members := await world.regroup(world.members.since)).peers:
+            self._offset = members.since - history.done
+            said = await self._meet()
+            state = resharding.newest({peer: status.held for peer, status in said.items()})
+            self._confirmed = max(status.confirmed for status in said.values())
+            order = await self._order(said, state)
+            entered = await self._reshard(said, state, order) if order.plan else order.why
+            if isinstance(entered, Epoch):
+                return entered
+            if entered is not None:
+                await self._save_live(said, state)
+                if state is not None:
+                    history.done = state.step
+                finished = history.done >= self._job.run.steps and entered != ""  # nobody waits only to evaluate
+                if finished or all(status.leaving for status in said.values()):
+                    return None
+                self._wait(entered)
+            if await self._stand_by():
+                return None
+        return None
+
+    async def _meet(self) -> dict[Peer, Status]:
+        world, weights = self._world, self._wishes.weights
+        await self._links.measure(await gather(world, "links", self._links.unmeasured(), list[Peer]))
+        self._leaving = self._leaving or self._wishes.should_stop()
+        trainer = None if self._parts is None else self._parts.trainer
+        book = trainer.begun if isinstance(trainer, FlowTrainer) else None
+        mine = Status(
+            machine=Machine.of(self._own, world.me, self._links.links()),
+            held=self._held(),
+            confirmed=max(self._confirmed, 0 if self._store is None else self._store.confirmed),
+            seen_to=self._history.seen_to,
+            epoch=self._number,
+            knows_plan=self._placement is not None,
+            missing=tuple(weights.missing_bytes([name]) for name in self._names),
+            move_s=self._move_s,
+            leaving=self._leaving,
+            ways=book.ways if book is not None and book.t == self._history.done else None,
+        )
+        return await gather(world, "status", asdict(mine), Status)
+
+    async def _order(self, said: Mapping[Peer, Status], state: State | None) -> Order:
+        world, step = self._world, 0 if state is None else state.step
+        if any(status.leaving for status in said.values()):
+            return Order()
+        if step < self._confirmed:
+            return Order(why=f"no member has all of the checkpoint of step {self._confirmed}")
+        holders = () if state is None else state.holders
+        planner = max(said, key=lambda peer: (said[peer].knows_plan, peer in holders, said[peer].epoch))
+        if world.me != planner:
+            told = read(await patiently(partial(world.recv, tag(world, "order"), source=planner)), {})
+            return valid(planner, "order", Order, lambda: told)
+        order = await world.run(partial(self._choose, said, self._job.run.steps - step), Work("plan", slow=True))
+        for peer in world.peers:
+            if peer != world.me:
+                await world.send(peer, tag(world, "order"), letter(asdict(order)))
+        return order
+
+    def _choose(self, said: Mapping[Peer, Status], steps: int) -> Order:
+        def missing(peer: Peer, parameters: Collection[str]) -> float:
+            sizes = zip(self._names, said[peer].missing, strict=False)
+            return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
+
+        machines, move_s = {p: status.machine for p, status in said.items()}, max(s.move_s for s in said.values())
+        found = self._chooser.choose(machines, self._placement, steps=steps, move_s=move_s, missing=missing)
+        if self._job.model.pretrained:
+            gc.collect()  # the planner's skeleton of the model
+        upcoming = found.upcoming and {p: tuple(parameters_of(found.upcoming, p)) for p in found.upcoming.peers}
+        return Order(plan="" if found.plan is None else found.plan.to_json(), why=found.why, upcoming=upcoming)
+
+    async def _reshard(self, said: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
+        """Carry out `order`. Returns my epoch; None if I am a spare; or why nobody can train."""
+        world, history = self._world, self._history
+        plan = valid(world.members.leader, "plan", Plan, partial(Plan.from_json, order.plan), checked=True)
+        if not {*plan.peers} <= {*world.peers}:
+            raise BadMessage(world.members.leader, history.done, "plan: it is for other members")
+        self._wishes.check_plan(plan)
+        placement = Placement(plan, cluster_of({peer: status.machine for peer, status in said.items()}))
+        step, active = 0 if state is None else state.step, among(world, plan.peers)
+        current = await self._set_aside(plan, state)
+        mine = self._shards(state)
+        others = [peer for peer in plan.peers if peer != world.me] if mine else []
+        serving = [world.spawn(resharding.serve(world, peer, mine), "serve") for peer in others]
+        loaded = Loaded()
+        if world.me in plan.peers:
+            ways = interrupted(said, state) if plan.flows else None
+            loaded = await self._load(
+                active, plan, None if current else state, mine, said[world.me].machine, step, ways
+            )
+            await resharding.release(world, () if state is None else state.holders)
+        for task in serving:
+            await task
+        ready = await gather(world, "loaded", asdict(loaded), Loaded)
+        if any(one.problem for one in ready.values()):
+            return next(one.problem for one in ready.values() if one.problem)
+        example = min(plan.peers, key=lambda peer: state is None or peer not in state.holders)
+        refuse_unlike(loaded.hello or {}, ready[example].hello or {}, example)
+        if state is None and self._parts is not None:
+            await agree(active, hello(plan, self._parts, []))
+        about = (world.members, order.plan, step, state and state.version.name)
+        contents = {peer: ready[peer].contents for peer in plan.peers}
+        equal = self._synchronous and not plan.splits
+        version = Version.of(hashlib.sha256(repr(about).encode()).hexdigest()[:12], contents, equal=equal)
+        self._number = 1 + max(status.epoch for status in said.values())
+        await self._begin(placement, version, step, order)
+        if self._parts is None:
+            return None
+        self._version = version
+        owes = state is not None and not state.saved and any(said[peer].seen_to < step for peer in state.holders)
+        history.seen_to = step - owes
+        counts = {"again": 0, "twice": 0}
+        return Epoch(
+            world=active, plan=plan, parts=self._parts, owes=owes, baseline=True, saves_last=True, fields=counts
+        )
+
+    async def _set_aside(self, plan: Plan, state: State | None) -> bool:
+        """Free my stages unless `plan` gives me the same ones. Returns whether they stay, and hold `state` already."""
+        parts, held = self._parts, None if self._live is None else self._live[0]
+        chosen = held is not None and state is not None and (held.version, held.step) == (state.version, state.step)
+        if not chosen:
+            self._live = None
+        stays = (
+            parts is not None and self._synchronous and state is not None and same_stages(parts, plan, self._world.me)
+        )
+        if parts is None or stays:
+            return stays and self._live is not None and self._live[1] is None
+        if self._live is not None and self._live[1] is None:
+            shard = resharding.live(parts)
+            if self._store is not None:  # so that old and new optimizer state are not in memory together
+                shard = await self._world.run(partial(self._store.spill, shard), replication.DISK)
+            self._live = self._live[0], shard
+        self._parts = parts = None
+        return False
+
+    def _shards(self, state: State | None) -> dict[Peer, Shard]:
+        """Those that I have of `state`."""
+        if state is None or self._world.me not in state.holders:
+            return {}
+        if state.saved:
+            assert self._store is not None
+            return self._store.shards(state.version, state.step)
+        assert self._live is not None
+        shard = self._live[1]
+        if shard is None:
+            assert self._parts is not None
+            shard = resharding.live(self._parts)
+        return {self._world.me: shard}
+
+    async def _load(
+        self,
+        active: World,
+        plan: Plan,
+        state: State | None,
+        mine: Mapping[Peer, Shard],
+        machine: Machine,
+        step: int,
+        ways: Ways | None,
+    ) -> Loaded:
+        """Build my part of `plan`, with the values of `state` if there is one."""
+        world, job, loaded = self._world, self._job, None
+        if self._parts is None and (problem := await self._download(plan)):
+            return Loaded(problem=problem)
+        began = world.now()
+        if self._parts is None:
+            loaded = await world.run(partial(_load_anew, active, job, plan, collect=bool(job.model.pretrained)), LOAD)
+        before, parts = self._parts, assemble(active, job, plan, before=self._parts, loaded=loaded)
+        if before is not None and isinstance(before.trainer, FlowTrainer) and ways is None:
+            await world.run(lambda: [block.drop() for block in parts.blocks], Work("mend", lane="update"))
+        if isinstance(parts.trainer, FlowTrainer):
+            last = before.trainer if before is not None and isinstance(before.trainer, FlowTrainer) else None
+            parts.trainer.go_on(last, step, ways and (ways.flows, ways.pools))
+        self._parts = parts
+        if state is not None:
+            links = machine.links
+            nearest = [world.me, *sorted(links, key=lambda peer: (-links[peer].bandwidth_bytes_per_s, peer))]
+            await resharding.take(world, parts, state, resharding.sources(state, nearest), mine)
+        assert parts.ingredients is not None
+        self._meta = manifest_meta(job, parts.corpus, parts.ingredients.frozen)
+        self._move_s = self._move_s if loaded is None else world.now() - began
+        compared = {what: it for what, it in brief(hello(plan, parts, [])).items() if what != "weights"}
+        run = job.run.model_dump(include={"steps", "seed", "log_every", "eval_every", "checkpoint_every", "sample"})
+        compared["plan"] = hashlib.sha256(repr((run, job.batch.size, job.optimizer.lr)).encode()).hexdigest()[:16]
+        return Loaded(contents=tuple(resharding.contents(resharding.live(parts))), hello=compared)
+
+    def _expanded(self, parameters: Collection[str]) -> Collection[str]:
+        return self._names if ANY in parameters else parameters
+
+    async def _download(self, plan: Plan) -> str:
+        def progress(done: int, total: int) -> None:
+            self._tell("waiting", text=f"downloading this member's layers: {size(done)} of {size(total)}")
+
+        wishes, parameters = self._wishes, self._expanded(parameters_of(plan, self._world.me))
+        return await download(self._world, wishes.weights, parameters, progress, wishes.should_stop)
+
+    async def _begin(self, placement: Placement, version: Version, step: int, order: Order) -> None:
+        """All members have their part of the new plan."""
+        world, history, plan, folder = self._world, self._history, placement.plan, self._wishes.folder
+        spares = [peer for peer in world.peers if peer not in plan.peers]
+        rolled_back = max(0, history.done - step)
+        if step != history.done:
+            history.since.loss = history.since.weight = 0.0
+        history.done, history.evaluated, history.saved = step, -1, -1
+        self._placement, self._live, self._waiting_since = placement, None, None
+        self._offset, self._notices = world.members.since - step, Notices(world, plan.peers[0], spares)
+        self._replicator = self._replicating(version, plan.peers, placement.cluster)
+        wanted = self._expanded((order.upcoming or {}).get(world.me, ()))
+        self._upcoming = wanted if self._wishes.weights.missing_bytes(wanted) else ()
+        near = (
+            {ANY} if world.me in spares else {n for p in neighbours_of(plan, world.me) for n in parameters_of(plan, p)}
+        )
+        self._wishes.weights.prefetch(self._upcoming or self._expanded(near))
+        layers = {peer: layers_of(plan, peer) for peer in plan.peers}
+        world.event("epoch", number=self._number, step=step, peers=list(plan.peers), layers=layers.get(world.me, ""))
+        fields = {"epoch": self._number, "layers": layers, "spares": spares, "rolled_back": rolled_back}
+        self._tell("plan", **fields)
+        if folder is not None and self._store is not None:
+            self._store.drop_spilled()
+            await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
+
+    def _replicating(self, version: Version, writers: Collection[Peer], cluster: clusters.Cluster) -> Replicator | None:
+        if self._store is None:
+            return None
+        hosts, epoch = {device.name: device.host for device in cluster.devices}, self._world.members.epoch
+        known = {"world": self._world, "job": self._job, "store": self._store, "hosts": hosts, "epoch": epoch}
+        return Replicator(version=version, writers=tuple(sorted(writers)), **known)
+
+    async def _save_live(self, said: Mapping[Peer, Status], state: State | None) -> None:
+        """Nobody trains for a while, or somebody leaves: make a checkpoint of what exists only in memory."""
+        if state is None or state.saved or not state.step or self._store is None:
+            return
+        replicator = self._replicating(
+            state.version, state.holders, cluster_of({p: s.machine for p, s in said.items()})
+        )
+        assert replicator is not None
+        mine: dict[str, Any] = {}
+        for shard in self._shards(state).values():
+            mine = await self._world.run(partial(replicator.write, state.step, shard, self._meta), replication.DISK)
+        self._replicated(state.step, await replicator.replicate(state.step, mine))
+
+    def _replicated(self, step: int, result: Path | str) -> None:
+        if isinstance(result, Path):
+            self._history.checkpoint = str(result)
+            self._wishes.tell(Report(kind="checkpoint", fields={"step": step, "path": str(result)}))
+        else:
+            self._wishes.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {result}"}))
+
+    def _wait(self, why: str) -> None:
+        """Nobody trains in this epoch."""
+        world = self._world
+        self._notices, self._replicator = Notices(world, world.peers[0], world.peers[1:], idle=True), None
+        self._waiting_since, self._why = self._waiting_since or world.now() or 1e-9, why
+        if why:
+            world.event("waiting", why=why)
+            self._tell("waiting", text=f"waiting for members: {why}")
+
+    async def _stand_by(self) -> bool:
+        """Be a spare, or wait, until the members change. Returns whether the run has ended instead."""
+        history = self._history
+        while True:
+            notice = await self._notices.next(self._poll)
+            if notice.save is not None and self._replicator is not None:
+                self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
+            elif notice.report is not None:
+                self._wishes.tell(notice.report)
+                history.eval_loss = notice.report.fields["loss"] if notice.report.kind == "eval" else history.eval_loss
+            history.done = history.done if notice.step is None else notice.step
+            if notice.last:
+                return notice.over
+
+    def _poll(self) -> None:
+        if (self._leaving or self._wishes.should_stop()) and not self._departing:
+            self._departing = True
+            self._world.depart()
+        if self._waiting_since is not None and self._world.now() > self._waiting_since + WAIT_S:
+            mend = "bring more members, and go on with --resume"
+            raise UserError(f"waited {WAIT_S / 3600:g} hours in vain: {self._why}", mend=mend)
+        self._poll_downloads()
+
+    def _poll_downloads(self) -> None:
+        if self._upcoming and not self._wishes.weights.missing_bytes(self._upcoming):
+            self._upcoming = ()
+            self._world.renew()
+
+    def _tell(self, kind: Any, **fields: Any) -> None:
+        self._wishes.tell(
+            Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
+        )
+
+
+def _load_anew(world: World, job: Job, plan: Plan, *, collect: bool) -> Any:
+    if collect:
+        gc.collect()  # modules and their hooks form cycles, which keep the former stage in memory
+    return load(world, job, plan)

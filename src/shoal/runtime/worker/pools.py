@@ -1,0 +1,113 @@
+"""Who computes what of a step, where a stage of the model is held by a pool of peers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from shoal.core.plan import Edge, Plan, Route, split
+from shoal.core.world import Members, Peer
+from shoal.errors import UserError
+
+Job = tuple[int, int]
+"""A micro-batch and a stage."""
+
+
+def pools(plan: Plan) -> tuple[tuple[Peer, ...], ...]:
+    """The peers that hold each stage, sorted."""
+    depth = len(plan.routes[0].segments)
+    return tuple(tuple(sorted({route.segments[k].device for route in plan.routes})) for k in range(depth))
+
+
+def crossing(route: Route) -> list[list[Edge]]:
+    """For each stage the values of a micro-batch that it hands to the next one: what it makes and what it passes on,
+    for any later stage. So a stage knows its neighbours in a flow, and nobody else."""
+    return [
+        [e for e in route.edges if not e.per_step and e.source <= k < max(e.targets)]
+        for k in range(len(route.segments))
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class Ways:
+    """The way of every micro-batch of a step: `flows` has the peers of its stages, `pools` who may take their places.
+
+    Whoever sees the same losses finds the same substitutes, without asking anybody.
+    """
+
+    flows: tuple[tuple[Peer, ...], ...]
+    pools: tuple[tuple[Peer, ...], ...]
+
+    def holder(self, m: int, k: int, gone: Collection[Peer]) -> Peer | None:
+        """Who computes stage `k` of micro-batch `m`, now that some are gone: the flow's own peer, else the next of its
+        pool, another one for each micro-batch. None: nobody is left who holds the weights."""
+        first = self.flows[m][k]
+        if first not in gone:
+            return first
+        pool = self.pools[k]
+        return next((peer for n in range(len(pool)) if (peer := pool[(m + n) % len(pool)]) not in gone), None)
+
+    def of(self, peer: Peer, gone: Collection[Peer], stages: Collection[int]) -> list[Job]:
+        """What `peer` computes of these stages."""
+        return [(m, k) for k in stages for m in range(len(self.flows)) if self.holder(m, k, gone) == peer]
+
+
+def reformed(plan: Plan, members: Members, holds: Mapping[Peer, Collection[int]]) -> Plan:
+    """`plan` for `members`: those who hold stages keep them, and each newcomer joins the pool that has most to compute
+    for each of its peers.
+
+    Raises:
+        UserError: nobody is left who holds a stage.
+    """
+    template = plan.routes[0]
+    depth = len(template.segments)
+    found: list[list[Peer]] = [[peer for peer in members.peers if k in holds.get(peer, ())] for k in range(depth)]
+    for k, pool in enumerate(found):
+        if not pool:
+            which = " to ".join(dict.fromkeys((template.segments[k].layers[0], template.segments[k].layers[-1])))
+            mend = "go on from a checkpoint with --resume"
+            raise UserError(f"the run is over: nobody is left who holds the part {which}", mend=mend)
+    together = _together(found)
+    work = {
+        ks: sum(sum(plan.work(template.segments[k]).cost(kind, 1)[0] for kind in "FB") for k in ks) for ks in together
+    }
+    for peer in members.peers:
+        if not holds.get(peer):
+            most = max(together, key=lambda ks: (work[ks] / len(found[min(ks)]), -min(ks)))
+            for k in most:
+                found[k] = sorted([*found[k], peer])
+    count = max(map(len, found))
+    shares = split(sum(route.share for route in plan.routes), [str(n) for n in range(count)])
+    routes = tuple(
+        replace(
+            template,
+            name=f"route-{n}",
+            share=share,
+            segments=tuple(
+                replace(segment, device=pool[n % len(pool)])
+                for segment, pool in zip(template.segments, found, strict=True)
+            ),
+        )
+        for n, share in enumerate(shares.values())
+    )
+    owners = {name: tuple(found[k]) for k, segment in enumerate(template.segments) for name in segment.blocks}
+    return replace(
+        plan,
+        routes=routes,
+        blocks=tuple(replace(spec, owners=owners[spec.name]) for spec in plan.blocks),
+        island={peer: plan.island.get(peer, 0) for peer in members.peers},
+    )
+
+
+def _together(pools: Sequence[Sequence[Peer]]) -> list[tuple[int, ...]]:
+    """Stages that the same peers hold: the data nodes' first and last one."""
+    found: dict[tuple[Peer, ...], list[int]] = {}
+    for k, pool in enumerate(pools):
+        found.setdefault(tuple(pool), []).append(k)
+    return [tuple(ks) for ks in found.values()]
+
+
+def plain(pools: Sequence[Sequence[Peer]], count: int) -> tuple[tuple[Peer, ...], ...]:
+    """Ways for `count` micro-batches, each peer's turn coming round. They end where they began, if the same peers hold
+    the first and the last stage."""
+    return tuple(tuple(pool[m % len(pool)] for pool in pools) for m in range(count))

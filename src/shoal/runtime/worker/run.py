@@ -1,0 +1,177 @@
+"""The run loop of one worker: membership epochs, one after another, until the last step is done.
+
+A run with fixed membership has a single epoch, and a failure ends it. In an open run the failure of a member ends only
+the `World.attempt`; the survivors agree on who goes on, and enter the next epoch.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from shoal.core.plan import Plan
+from shoal.core.world import Members, World
+from shoal.errors import PeerError, PeerLost
+from shoal.job import Job
+from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.membership import Fixed, Replicas
+from shoal.runtime.worker.pooling import Pool, is_pooled
+from shoal.runtime.worker.reporting import Outcome, Report
+from shoal.runtime.worker.setup import Parts
+from shoal.runtime.worker.stopping import Stopping
+from shoal.runtime.worker.training import Training
+
+
+class Run:
+    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes) -> None:
+        self._world, self._job, self._wishes = world, job, wishes
+        self._history = History(reported_at=world.now())
+        kind = Fixed if not world.open else Pool if is_pooled(job) else Replicas
+        self._membership = kind(world, job, plan, wishes, self._history)
+        self._training: Training | None = None
+        self._stopping: Stopping | None = None
+        self._members: Members | None = None
+        """Of the last epoch in which I trained."""
+        self._outcome: Outcome | None = None
+
+    async def go(self) -> Outcome:
+        """From loading the model to the last checkpoint."""
+        await self._membership.prepare()
+        try:
+            return await (self._survive() if self._world.open else self._take_part())
+        finally:
+            if self._stopping is not None:
+                self._stopping.cancel()
+
+    async def _survive(self) -> Outcome:
+        """`_take_part`, again after each failure of another member."""
+        world, history = self._world, self._history
+        while world.me in (await self._membership.regroup()).peers:
+            try:
+                return await world.attempt(self._take_part())
+            except PeerError as error:
+                if self._outcome is not None:
+                    return self._outcome
+                if not isinstance(error, PeerLost):
+                    await self._exclude(error)
+                doing = history.done
+                await self._membership.recover(self._parts, error)
+                world.event("broken-off", step=doing, counts=history.done > doing)
+                history.interrupted()
+        return await self._left()
+
+    async def _exclude(self, bad: PeerError) -> None:
+        """A member that sends nothing, or nonsense, is treated as lost."""
+        if bad.peer == self._world.me or bad.peer not in self._world.peers:
+            raise bad
+        self._world.event("refused", step=self._history.done, source=bad.peer, why=bad.why)
+
+        async def lose() -> None:
+            raise PeerLost(bad.peer, bad.step, bad.why)
+
+        with suppress(PeerLost):
+            await self._world.attempt(lose())
+
+    async def _take_part(self) -> Outcome:
+        """Train until the run ends, is stopped, or I leave."""
+        while await self._enter():
+            if await self._train():
+                break
+            if self._world.me not in self._world.peers:
+                return await self._left()
+        return self._outcome or await self._close()
+
+    async def _enter(self) -> bool:
+        """Begin the next epoch, if there is one for me."""
+        history = self._history
+        history.unsaved = self._training is not None and self._training.unsaved
+        if self._membership.reshards:
+            self._training = None  # so that its stages can be freed
+        epoch = await self._membership.enter(self._parts)
+        if epoch is None:
+            return False
+        self._training = Training(self._job, epoch, self._membership, self._wishes, history, self._stopping)
+        self._stopping = self._training.stopping
+        self._announce(self._training, epoch)
+        await self._training.begin()
+        return True
+
+    async def _train(self) -> bool:
+        """The steps of one epoch. True if the run has ended with it."""
+        training, history = self._training, self._history
+        assert training is not None
+        while history.done < self._job.run.steps:
+            if await self._membership.regroup() != self._members:
+                await training.pause(save=self._membership.saves_on_change())
+                await training.release()
+                await self._membership.leave(training.parts, over=False)
+                return False
+            if not await training.stopping.may_begin(history.done):
+                break
+            await training.advance()
+        await training.end()
+        self._outcome = await self._close()
+        await training.release()
+        await self._membership.leave(training.parts, over=True)
+        return True
+
+    @property
+    def _parts(self) -> Parts | None:
+        return None if self._training is None else self._training.parts
+
+    def _announce(self, training: Training, epoch: Epoch) -> None:
+        world, done = self._world, self._history.done
+        before, self._members = self._members, world.members
+        if before is None:
+            self._history.first = done
+            world.event("start", step=done)
+            training.tell(Report(kind="start", fields=self._start_fields(epoch) | dict(epoch.fields)))
+            return
+        fields: dict[str, Any] = {"step": done, "peers": list(world.peers)}
+        if world.open:
+            fields |= {
+                "came": sorted({*world.peers} - {*before.peers}),
+                "left": sorted({*before.peers} - {*world.peers}),
+            }
+            training.tell(Report(kind="members", fields=fields | dict(epoch.fields)))
+        world.event("members", **fields, **epoch.fields)
+
+    def _start_fields(self, epoch: Epoch) -> dict[str, Any]:
+        job, plan, ingredients = self._job, epoch.plan, epoch.parts.ingredients
+        tokens = plan.tokens_per_sample if ingredients is None else ingredients.corpus.tokens_per_sample
+        return {
+            "peers": list(plan.peers),
+            "steps": job.run.steps,
+            "first_step": self._history.done,
+            "parameters": sum(piece.numel for spec in plan.blocks for piece in spec.slices),
+            "tokens_per_step": job.batch.size * tokens,
+            "baselines": {} if ingredients is None else dict(ingredients.corpus.baselines()),
+        }
+
+    async def _left(self) -> Outcome:
+        """I am no member any more. I keep a checkpoint if I hold the whole model, or if nobody else is left."""
+        training = self._training
+        keeps = training is not None and (training.holds_all or not self._world.peers)
+        if training is not None and keeps and self._world.open and not self._membership.reshards:
+            await training.save_alone()
+        return await self._close()
+
+    async def _close(self) -> Outcome:
+        world, history, training = self._world, self._history, self._training
+        digest = "" if training is None else await training.digest(history.done)
+        if world.open or world.me == world.members.leader:
+            fields = {"step": history.done, "seconds": world.now(), "loss": history.eval_loss}
+            self._wishes.tell(Report(kind="done", fields=fields))
+        outcome = Outcome(
+            peer=world.me,
+            step=history.done,
+            stopped=history.done < self._job.run.steps,
+            train_loss=history.train_loss,
+            eval_loss=history.eval_loss,
+            digest=digest,
+            seconds=world.now(),
+            sent_bytes=world.sent_bytes,
+            received_bytes=world.received_bytes,
+            checkpoint=history.checkpoint,
+        )
+        return self._membership.outcome(outcome)

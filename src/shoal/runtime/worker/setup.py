@@ -1,0 +1,247 @@
+"""From a job and a plan to the parts of a worker: model, blocks, gate, mixing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import nn
+
+from shoal import optim, topology
+from shoal.core.loading import Ingredients
+from shoal.core.plan import BlockSpec, Plan
+from shoal.core.state import Block, Gate, make_blocks
+from shoal.core.world import Owners, Peer, World
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.mixing import Context, Groups, Mixing
+from shoal.runtime.worker.expert_trainer import ExpertTrainer
+from shoal.runtime.worker.flow_trainer import FlowTrainer
+from shoal.runtime.worker.handshake import Hello, engine
+from shoal.runtime.worker.initial import Held
+from shoal.runtime.worker.loading import load_part
+from shoal.runtime.worker.local_experts import Residents
+from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.pipeline import Pipeline
+from shoal.runtime.worker.trainer import Trainer
+from shoal.utils import registry
+
+if TYPE_CHECKING:
+    from shoal.core.graph.capture import Captured
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Parts:
+    """What a worker is made of.
+
+    Args:
+        ingredients: None in timing mode; where the plan cuts the model, its model holds this device's part alone.
+        keeping: where my tensors are between their uses; None in timing mode.
+        described: the whole model, as `ingredients.describe` says it, for the hand-shake.
+        corpus: the digest of the data.
+        gate: knows whose contributions were left out, and which step counts.
+        trainer: does a step.
+        replicas: the peers that hold the same part of the model as I, me included.
+        residents: the experts that live here, where they are shared out.
+    """
+
+    ingredients: Ingredients | None
+    keeping: Keeping | None
+    described: list[tuple[str, str]]
+    corpus: str
+    blocks: list[Block]
+    gate: Gate
+    mixing: Mixing
+    trainer: Trainer
+    replicas: tuple[Peer, ...]
+    residents: Residents | None = None
+
+
+class Loaded(NamedTuple):
+    """My part of the model, as in `Parts`; `captured` is the operator graph, if my stages run it."""
+
+    keeping: Keeping | None
+    ingredients: Ingredients | None
+    described: list[tuple[str, str]]
+    captured: Captured | None
+    blocks: list[Block]
+
+
+def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None, loaded: Loaded | None = None) -> Parts:
+    """Build this peer's part of the plan.
+
+    Args:
+        before: goes on with its model and blocks, among the world's present peers; its stages stay the same.
+        loaded: what `load` has given.
+
+    Raises:
+        UserError: the plan is of other peers or another model, or a strategy cannot be used.
+    """
+    _check_peers(world, plan)
+    route = plan.route_of(world.me)
+    if before is None:
+        keeping, ingredients, described, captured, blocks = loaded or load(world, job, plan)
+    else:
+        ingredients, described, blocks = before.ingredients, before.described, before.blocks
+        keeping, captured = before.keeping, before.trainer.pipeline.captured
+        groups, specs = _owners(world, plan, plan.blocks), {spec.name: spec for spec in plan.blocks}
+        for block in blocks:
+            block.owners = groups[specs[block.spec.name].owners]
+    residents = None if before is None else before.residents
+    if plan.experts is not None and residents is None:
+        model = None if ingredients is None else ingredients.model
+        residents = Residents(plan, [b for b in blocks if plan.expert_of(b.spec)], model, partial(_optimizer, job))
+        blocks = [block for block in blocks if plan.expert_of(block.spec) is None]
+    pooled = plan.flows or plan.shared
+    replicas = _replicas(plan, world.me) if route.segments[0].ops else world.peers
+    gate = Gate(
+        world,
+        blocks,
+        clip=job.optimizer.clip,
+        max_bad_steps=job.run.max_bad_steps,
+        deadline_s=job.run.wait_deadline,
+        route=plan.peers if pooled else route.partners_of(world.me),
+        copies=pooled,
+    )
+    mixing = _mixing(world, job, plan, blocks, gate)
+    pipeline = Pipeline(
+        world,
+        job,
+        plan,
+        blocks=blocks,
+        ingredients=ingredients,
+        captured=captured,
+        keeping=keeping,
+        before=before.trainer.pipeline if before and plan.flows else None,
+    )
+    rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps)
+    of_experts = None if residents is None else partial(ExpertTrainer, residents=residents)
+    kind = FlowTrainer if plan.flows else of_experts or Trainer
+    trainer = kind(world, plan, pipeline, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
+    return Parts(
+        ingredients=ingredients,
+        keeping=keeping,
+        described=described,
+        corpus=before.corpus if before else "" if ingredients is None else ingredients.corpus.digest(),
+        blocks=blocks,
+        gate=gate,
+        mixing=mixing,
+        trainer=trainer,
+        replicas=replicas,
+        residents=residents,
+    )
+
+
+def _check_peers(world: World, plan: Plan) -> None:
+    if plan.peers != world.peers:
+        raise UserError("the plan is of other devices", value=list(plan.peers), mend="make the plan anew")
+
+
+def load(world: World, job: Job, plan: Plan) -> Loaded:
+    """The slow part of `assemble`, which may run inside a computation. Errors as there."""
+    _check_peers(world, plan)
+    mine = plan.segments_of(world.me)
+    names, cut = {name for segment in mine for name in segment.blocks}, bool(mine[0].ops)
+    specs = [spec for spec in plan.blocks if spec.name in names or not cut]
+    if plan.experts is not None:
+        specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
+    if not world.numeric:
+        return Loaded(None, None, [], None, _shapes(world, plan, specs))
+    keeping = Keeping(world, job, mine)
+    ingredients, described, captured = load_part(world, job, plan, specs, keeping)
+    return Loaded(
+        keeping, ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
+    )
+
+
+def _owners(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:
+    """Who holds what, by `BlockSpec.owners`; blocks of the same owners share the object."""
+    epoch = world.members.epoch
+    return {spec.owners: Owners(epoch, spec.owners or world.peers, island=plan.island) for spec in specs}
+
+
+def _shapes(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> list[Block]:
+    """My blocks in timing mode."""
+    groups, cost = _owners(world, plan, specs), plan.costs.update_bytes_per_element
+    return [Block.shape_only(spec, groups[spec.owners], update_bytes_per_element=cost) for spec in specs]
+
+
+def _blocks(
+    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], model: nn.Module, keeping: Keeping
+) -> list[Block]:
+    return make_blocks(
+        model,
+        specs,
+        _owners(world, plan, specs),
+        partial(_optimizer, job),
+        update_bytes_per_element=plan.costs.update_bytes_per_element,
+        home=keeping.home,
+    )
+
+
+def _optimizer(job: Job, flat: nn.Parameter, decay: bool) -> torch.optim.Optimizer:
+    return optim.build(
+        job.optimizer.name,
+        [flat],
+        lr=job.optimizer.lr,
+        weight_decay=job.optimizer.weight_decay if decay else 0.0,
+        options=job.optimizer.extra,
+    )
+
+
+def _replicas(plan: Plan, me: Peer) -> tuple[Peer, ...]:
+    """The devices whose segments compute the same operators as mine; me alone where routes are cut differently."""
+    ops = {device: _ops_of(plan, device) for device in plan.peers}
+    return tuple(device for device in plan.peers if ops[device] == ops[me])
+
+
+def _ops_of(plan: Plan, device: Peer) -> frozenset[str]:
+    return frozenset(op for s in plan.segments_of(device) for op in s.ops)
+
+
+def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
+    """What this peer is about to train, for the others to compare."""
+    assert parts.ingredients is not None
+    return Hello(
+        plan=plan.digest(),
+        corpus=parts.corpus,
+        engine=engine(),
+        checkpoints=tuple(checkpoints),
+        model=tuple(parts.described),
+        held=Held(parts.ingredients.model, parts.blocks, parts.described),
+    )
+
+
+def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate) -> Mixing:
+    """What mixes all blocks, or each group of them."""
+    parts: list[tuple[str, Mixing, Sequence[Block]]] = []
+    for sync in plan.sync:
+        name, _ = registry.split(sync.mixing)
+        options = (
+            job.options.get("mixing")
+            if sync.mixing == job.mixing.name and not job.mixing.group
+            else registry.options("mixing", sync.mixing)
+        )
+        context = Context(
+            world=world,
+            blocks=[block for block in blocks if block.spec.name in sync.blocks],
+            gate=gate,
+            topology=None if sync.topology is None else topology.make(sync.topology),
+            options=options or registry.NoOptions(),
+            idle=tuple(peer for peer in plan.peers if not plan.route_of(peer).share),
+        )
+        parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
+    return parts[0][1] if len(parts) == 1 else Groups(parts)
+
+
+def same_stages(parts: Parts, plan: Plan, me: Peer) -> bool:
+    """Can `parts` go on with their model and blocks under `plan`?"""
+    if me not in plan.peers or plan.splits:
+        return False
+    before, after = [stage.segment for stage in parts.trainer.pipeline.stages.values()], plan.segments_of(me)
+    kept = [[(s.name, s.ops, s.span, s.memory, s.blocks) for s in segments] for segments in (before, after)]
+    specs = {spec.name: replace(spec, owners=None) for spec in plan.blocks}
+    return kept[0] == kept[1] and all(replace(b.spec, owners=None) == specs.get(b.spec.name) for b in parts.blocks)

@@ -1,0 +1,297 @@
+"""One segment of a route on this device: what it takes in, computes, keeps until the backward pass, and hands out.
+
+Everything here is synchronous and runs inside `World.run` or `World.reach`. A backward pass needs the passes' own
+tensors, so a stage keeps them by micro-batch; with recomputation it keeps the inputs alone and makes the rest again,
+with the same random numbers and without writing running statistics a second time.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import accumulate
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.graph.capture import Captured
+from shoal.core.graph.deferred import Weights
+from shoal.core.graph.program import Pass, Program
+from shoal.core.graph.recomputing import recomputing
+from shoal.core.loading import Ingredients
+from shoal.core.plan import Edge, Plan, Route, Segment
+from shoal.core.state import Block, Watch
+from shoal.runtime.worker.offloading import Keeping
+
+
+@dataclass(slots=True)
+class Kept:
+    """Of one micro-batch. `later`: weight gradients that wait for their action."""
+
+    leaves: dict[str, Tensor]
+    outputs: dict[str, Tensor] = field(default_factory=dict)
+    later: list[Weights] | None = None
+    shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Inputs:
+    """What a micro-batch is computed from, besides the values of other stages."""
+
+    samples: int
+    batch: Sequence[Tensor]
+    seed: Callable[[str], None]
+    step: int = 0
+
+
+class Stage:
+    """It `takes` and `gives` values of every micro-batch. Once a step it `borrows` parameters of other stages and
+    `lends` its own; it `awaits` the gradients of those that are trained.
+
+    Args:
+    place: of `segment` in `route`.
+    blocks: those that hold the segment's parameters.
+    captured, model, keeping: None in timing mode; the model may hold this device's part alone.
+    """
+
+    fused = False
+    """Is a micro-batch's forward pass a part of its backward pass?"""
+
+    def __init__(
+        self,
+        plan: Plan,
+        route: Route,
+        place: int,
+        blocks: Sequence[Block],
+        *,
+        captured: Captured | None = None,
+        model: nn.Module | None = None,
+        device: torch.device | None = None,
+        keeping: Keeping | None = None,
+    ) -> None:
+        self.route, self.place, segment = route, place, route.segments[place]
+        self._model, self._device, self._keeping = model, device, keeping
+        self.segment = replace(segment, work=plan.work(segment))
+        once, always = ([edge for edge in route.edges if edge.per_step == how] for how in (True, False))
+        self.takes = tuple(edge for edge in always if place in edge.targets)
+        self.gives = tuple(edge for edge in always if edge.source == place)
+        self.borrows = tuple(edge for edge in once if place in edge.targets)
+        self.lends = tuple(edge for edge in once if edge.source == place)
+        self.recomputes = segment.recompute  # as a whole, from its inputs
+        self.last = place == len(route.segments) - 1
+        self.awaits = tuple(edge for edge in self.lends if edge.gradient)
+        self.watch, self.marks = Watch(blocks), self._ready(blocks)
+        self._parameters = {} if model is None else dict(model.named_parameters())
+        self._buffers = {} if model is None else dict(model.named_buffers())
+        self._factors = {
+            id(p): partial(b.note_factors, k) for b in blocks if b.spec.rows for k, p in enumerate(b.params)
+        }
+        self._kept: dict[int, Kept] = {}
+        self._variables: dict[str, Tensor] = {}  # values that hold for the whole step, and gather gradients over it
+        self.loss, self.weight = ("", "") if captured is None else (captured.graph.loss, captured.graph.weight)
+        self.losses: tuple[str, ...] = ()  # from which backward passes start
+        self.targets = ""  # who counts them; empty where there is no loss
+        self._judged: Program | None = None  # what is evaluated, if that is less
+        self._program = None if captured is None or device is None else self._compile(captured, device)
+        self.reads_batch = self._program is not None and bool(self._program.batch)
+
+    def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
+        """Block → share of the stage's last backward pass after which its gradients are there."""
+        order = sorted(blocks, key=lambda block: block.spec.ready)
+        total = sum(block.numel for block in blocks) or 1
+        return {block.key: n / total for block, n in zip(order, accumulate(b.numel for b in order), strict=True)}
+
+    def _compile(self, captured: Captured, device: torch.device) -> Program:
+        graph = captured.graph
+        ends = [end for end in graph.ends if end.loss in self.segment.ops]
+        self.losses = (*(end.loss for end in ends), *([graph.loss] if self.last else ()))
+        self.targets = graph.weight if self.last else ends[-1].weight if ends else ""
+        outputs = [edge.value for edge in self.gives]
+        outputs += [*self.losses, self.targets] if self.losses else []
+        if ends:  # their heads only serve to learn
+            wanted = [edge.value for edge in self.gives] + ([graph.loss, graph.weight] if self.last else [])
+            self._judged = captured.program(captured.behind(wanted, self.segment.ops), wanted, device=device)
+        return captured.program(self.segment.ops, outputs, device=device)
+
+    def cost(self, kind: str, samples: int) -> tuple[float, float]:
+        """(FLOPs, bytes touched) of an action on a micro-batch."""
+        return segment_work(self.segment, kind, samples)
+
+    def variable(self, edge: Edge) -> Tensor:
+        """The parameter that `edge` hands out."""
+        return self._parameters[edge.value].detach().to(self._device)
+
+    def take_variable(self, edge: Edge, value: Tensor) -> None:
+        self._variables[edge.value] = value.requires_grad_(edge.gradient)
+
+    def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
+        """Compute micro-batch `m`; returns what others need, without gradient history.
+
+        Args:
+            values: of the other stages, by operator.
+            split: weight gradients will be made by `weights`, not by `backward`.
+        """
+        taken = {edge.value: values[edge.value].detach().requires_grad_(edge.gradient) for edge in self.takes}
+        kept = Kept(taken | self._variables, later=[] if split else None)
+        self._kept[m] = kept
+        if self.recomputes:
+            with self._present("F"), torch.no_grad():
+                made = self._run(kept, inputs)
+        else:
+            with self._present("F"), self._saving((*kept.leaves.values(), *inputs.batch)):
+                made = kept.outputs = self._run(kept, inputs)
+        kept.shapes = {name: tuple(value.shape) for name, value in made.items()}
+        return {name: value.detach() for name, value in made.items()}
+
+    def shape(self, edge: Edge, m: int) -> tuple[int, ...] | None:
+        """Of what I gave for micro-batch `m`, and so of its gradient; None: I did not."""
+        return self._kept[m].shapes.get(edge.value) if m in self._kept else None
+
+    def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
+        """Back through micro-batch `m`; returns the gradients of the values it took that are due now.
+
+        Args:
+            gradients: of what `forward` handed out, by operator, already summed over its readers.
+            inputs: those of the forward pass, where that is made again.
+        """
+        kept = self._kept[m]
+        with self._present("B"):
+            if self.recomputes:
+                assert inputs is not None
+                kept.outputs = self._run(kept, inputs, again=True)
+            roots = [(kept.outputs[name], gradient) for name, gradient in gradients.items()]
+            roots = [(value, gradient) for value, gradient in roots if value.requires_grad]
+            if roots:
+                torch.autograd.backward([value for value, _ in roots], [gradient for _, gradient in roots])
+        leaves = kept.leaves
+        kept.outputs, kept.leaves = {}, {}  # what may still wait for `weights` needs neither
+        if kept.later is None:
+            del self._kept[m]
+        return {edge.value: _gradient(leaves[edge.value]) for edge in self.takes if edge.gradient}
+
+    def weights(self, m: int) -> None:
+        """Make the weight gradients of micro-batch `m` that `backward` left."""
+        later = self._kept.pop(m).later or []
+        with self._present("W"):
+            while later:
+                later.pop(0).add()
+
+    def variable_gradients(self) -> dict[str, Tensor]:
+        """The step's gradients of the variables of other devices; forgets the variables."""
+        found = {e.value: _gradient(self._variables[e.value]) for e in self.borrows if e.gradient}
+        self._variables.clear()
+        return found
+
+    def add_to_variable(self, edge: Edge, gradient: Tensor) -> None:
+        """Add what other devices found for a parameter of mine."""
+        parameter = self._parameters[edge.value]
+        with self._present("variables"):
+            torch.autograd.backward([parameter.view_as(parameter)], [gradient])
+
+    def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
+        """A forward pass outside training, with the parameters and buffers of `model`."""
+        program = self._judged or self._program
+        assert program is not None
+        how = Pass(samples=inputs.samples, seed=inputs.seed, training=False)
+        parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
+        with self._present("evaluate", model), torch.no_grad():
+            values = ChainMap(dict(values), parameters)  # type: ignore[arg-type]
+            return program(how, values=values, parameters=parameters, buffers=buffers, batch=inputs.batch)
+
+    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+        assert self._program is not None
+        buffers = self._own_statistics() if again else self._buffers
+        values = ChainMap(kept.leaves, self._parameters)  # type: ignore[arg-type]  # frozen variables are here
+        how = Pass(samples=inputs.samples, seed=inputs.seed, later=kept.later, factors=self._factors)
+        return self._program(how, values=values, parameters=self._parameters, buffers=buffers, batch=inputs.batch)
+
+    def _present(self, kind: str, model: nn.Module | None = None) -> AbstractContextManager[object]:
+        """For computations with the parameters of mine, or of a copy of the model."""
+        model = self._model if model is None else model
+        return (
+            nullcontext()
+            if self._keeping is None or model is None
+            else self._keeping.present(model, (kind, self.place))
+        )
+
+    def _saving(self, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
+        """For a forward pass. What is `lasting` is on the device anyway, and so are the parameters and buffers."""
+        if self._keeping is None or self._model is None:
+            return nullcontext()
+        return self._keeping.saving(self.segment, (*lasting, *self._model.parameters(), *self._model.buffers()))
+
+    def _own_statistics(self) -> Mapping[str, Tensor]:
+        """Buffers for a recomputation: what a pass writes is a copy."""
+        assert self._program is not None
+        return {name: b.clone() if name in self._program.written else b for name, b in self._buffers.items()}
+
+
+class Whole(Stage):
+    """The model and its loss as they are, in a route of one stage. Nothing is captured, so any module will do.
+
+    Args:
+        norm: the constant that every loss is divided by.
+    """
+
+    fused = True
+
+    def __init__(
+        self,
+        plan: Plan,
+        route: Route,
+        blocks: Sequence[Block],
+        *,
+        ingredients: Ingredients | None,
+        norm: float,
+        keeping: Keeping | None,
+    ) -> None:
+        super().__init__(plan, route, 0, blocks, keeping=keeping)
+        self._model = None if ingredients is None else ingredients.model
+        self.loss, self.weight, self.reads_batch = "loss", "weight", True
+        self.losses, self.targets = (self.loss,), self.weight
+        self._ingredients, self._norm = ingredients, norm
+        self._total: Tensor | None = None
+
+    def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
+        return {block.key: block.spec.ready for block in blocks}
+
+    def cost(self, kind: str, samples: int) -> tuple[float, float]:
+        flops, touched = super().cost(kind, samples)
+        if kind == "F":
+            return flops, touched
+        forward, read = super().cost("F", samples)
+        return forward + flops, read + touched
+
+    def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
+        assert self._ingredients is not None
+        model = self._ingredients.model
+        again = recomputing(model) if self.segment.recompute else nullcontext()
+        with again, self._present("F"), self._saving(inputs.batch):
+            self._total, weight = self._ingredients.loss(model, tuple(inputs.batch))
+        return {self.loss: self._total.detach(), self.weight: weight}
+
+    def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
+        assert self._total is not None
+        total, self._total = self._total, None
+        with self._present("B"):
+            (total / self._norm).backward()
+        return {}
+
+    def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
+        assert self._ingredients is not None
+        with self._present("evaluate", model), torch.no_grad():
+            total, weight = self._ingredients.loss(model, tuple(inputs.batch))
+        return {self.loss: total, self.weight: weight}
+
+
+def _gradient(leaf: Tensor) -> Tensor:
+    """Whoever made the value waits for a gradient, even if nothing that was computed from it needs one."""
+    return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
+
+
+def segment_work(segment: Segment, kind: str, samples: int) -> tuple[float, float]:
+    """(FLOPs, bytes touched) of an action on a micro-batch, as slow as was measured."""
+    return (0.0, 0.0) if segment.work is None else segment.work.cost(kind, samples, segment.recompute)

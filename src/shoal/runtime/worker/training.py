@@ -1,0 +1,331 @@
+"""The steps of one membership epoch, and what happens between them: reports, evaluation, checkpoints, samples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from torch import nn
+
+from shoal.core import loading
+from shoal.core.world import Work
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.runtime.worker import sampling
+from shoal.runtime.worker.checkpointing import Saver
+from shoal.runtime.worker.codec_check import check_codecs, lossy_activation_codecs
+from shoal.runtime.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
+from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.gathering import gather, parts_of, small
+from shoal.runtime.worker.lora_phases import turns_of
+from shoal.runtime.worker.membership import Membership
+from shoal.runtime.worker.meter import Meter, Tally
+from shoal.runtime.worker.reporting import Report
+from shoal.runtime.worker.stopping import Stopping
+from shoal.utils.tensors import is_given
+
+
+class Training:
+    """Everything that knows the peers of an epoch.
+
+    Args:
+        before: of the previous epoch.
+    """
+
+    def __init__(
+        self, job: Job, epoch: Epoch, membership: Membership, wishes: Wishes, history: History, before: Stopping | None
+    ) -> None:
+        self._job, self._epoch, self._membership, self._wishes, self._history = job, epoch, membership, wishes, history
+        self._world, self._plan, self.parts = epoch.world, epoch.plan, epoch.parts
+        self._speaks = self._world.open or self._world.me == self._world.members.leader
+        """In an open run every member has a user who watches."""
+        self._meter = Meter(self._world, everyone=self._world.open)
+        self._mean: MeanModel | None = None
+        self._apart = (0.0, 0.0)
+        self._begun = {} if self.parts.ingredients is None else sizes_of(self.parts.ingredients.model)
+        self._turns = turns_of(self._world, job, self._plan, self.parts)
+        self.saver = membership.saver(epoch, self._whole, self._unsaved)
+        self.stopping = membership.stopping(epoch, before)
+
+    def tell(self, report: Report) -> None:
+        if self._speaks:
+            self._wishes.tell(report)
+            self._membership.reported(report)
+
+    async def begin(self) -> None:
+        """What is due before the epoch's first step."""
+        epoch, done = self._epoch, self._history.done
+        if done == self._history.first:
+            self._history.reported_at = self._world.now()  # loading and joining are no part of the throughput
+        if epoch.note:
+            self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
+        if epoch.baseline and done == 0 and (self._job.model.pretrained or self._job.model.weights):
+            await self._evaluate(0)  # what there is to improve on
+            await self._show_sample(0)
+        if epoch.owes:
+            await self._between(done)
+        if epoch.owes_checkpoint:
+            await self._save(done)
+
+    async def advance(self) -> None:
+        """The next step, and what is due after it."""
+        t = self._history.done
+        await self._check_codecs(t)
+        self._membership.stepping(t)
+        await (self.parts.trainer.leave_out(t) if t < self._epoch.begins else self._step(t))
+        self._history.done += 1
+        await self._between(t + 1)
+
+    async def pause(self, *, save: bool = False) -> None:
+        """The members change: leave nothing in flight."""
+        await self.parts.mixing.leave()
+        if save:
+            await self._save(self._history.done)
+        await self._flush()
+
+    async def end(self) -> None:
+        """The run is over, or stopped: evaluate, save, and leave nothing in flight."""
+        done = self._history.done
+        stopped = done < self._job.run.steps
+        if not stopped and self._world.open:
+            await self.parts.trainer.complete(done)
+        await self.parts.mixing.leave()
+        if stopped:
+            self.tell(Report(kind="stopping", fields={"step": done}))
+        elif self.parts.ingredients is not None:
+            await self._evaluate(done)
+        if done > self._history.first or self._epoch.saves_last:
+            await self._save(done)
+        await self._flush()
+        if self.saver is not None and self.saver.problem:
+            await self._try_again(self.saver, done)
+        if not stopped:
+            await self._show_sample(done)
+
+    async def release(self) -> None:
+        """Returns when no peer of this epoch needs me any more."""
+        await self.parts.trainer.finish()
+        await self.stopping.finish()
+
+    @property
+    def unsaved(self) -> bool:
+        """Was a checkpoint interrupted?"""
+        return self.saver is not None and self.saver.broken_off
+
+    @property
+    def holds_all(self) -> bool:
+        return not (self._plan.pipelined or self._plan.experts)
+
+    async def save_alone(self) -> None:
+        """Write a checkpoint that is complete without the others."""
+        if self.saver is not None:
+            self.saver.be_alone()
+            await self._save(self._history.done)
+            await self.saver.flush()
+
+    async def _check_codecs(self, t: int) -> None:
+        """Before the first step. Members of an open run have no first step in common but step 0."""
+        first = 0 if self._world.open else self._history.first
+        if t == first and self.parts.ingredients and lossy_activation_codecs(self._plan):
+            fresh = self._mean is not None and self._history.evaluated == t
+            mean = self._mean if self._mean is not None and fresh else await self._mean_model(t)
+            await check_codecs(self.parts.trainer.pipeline, self._plan, mean.copy, t, meter=self._meter, tell=self.tell)
+
+    async def _step(self, t: int) -> None:
+        """Do step `t` and count it, after a checkpoint if it is time for one."""
+        if self.stopping.saves_before(t):
+            await self._save(t, counted=False)
+        if self._turns is not None:
+            if self._turns.ends(t):
+                await self.pause()
+                self.parts = await self._turns.meet(t, self._job, self._plan, self.parts)
+                self.saver = self._membership.saver(replace(self._epoch, parts=self.parts), self._whole, self._unsaved)
+            self._turns.begin(t, self.parts)
+        tally = await self.parts.trainer.step(t)
+        self._world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
+        self._history.since.add(tally.loss, tally.weight)
+
+    async def _between(self, done: int) -> None:
+        """After `done` steps: what is due every so often."""
+        run, ingredients = self._job.run, self.parts.ingredients
+        self._name_refused(done)
+        if done % run.log_every == 0 or done == run.steps:
+            self._report(done)
+            if ingredients is not None:
+                self._look_for_thawed(done, ingredients.model)
+        if ingredients is not None and run.eval_every and done % run.eval_every == 0:
+            await self._evaluate(done)
+        if ingredients is not None and run.checkpoint_every and done % run.checkpoint_every == 0:
+            await self._save(done)
+        self._history.seen_to = done
+
+    async def _try_again(self, saver: Saver, done: int) -> None:
+        """The last checkpoint is the one that counts, and there is more room by now."""
+        await saver.save(done)
+        await saver.flush()
+        if saver.problem:
+            folder, mend = self._wishes.folder, "make room there, and go on with --resume"
+            where = str(folder and folder.checkpoints)
+            raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=where, mend=mend)
+
+    def _name_refused(self, done: int) -> None:
+        """Say, once, whose contributions the mean does without. Every worker judges for itself."""
+        for peer, why in self.parts.gate.refused.items():
+            if peer not in self._history.named:
+                self._history.named.add(peer)
+                text = f"{peer} sent what cannot be averaged, and is left out whenever it does: {why}"
+                fields = {"step": done, "source": peer, "by": self._world.me, "text": text}
+                self._wishes.tell(Report(kind="refused", fields=fields))
+
+    def _look_for_thawed(self, done: int, model: nn.Module) -> None:
+        """Say so, once, if parameters have come to require gradients that no block holds: nothing trains them."""
+        trained = {piece.name for block in self.parts.trainer.blocks for piece in block.spec.slices}
+        wanted = {name for name, p in model.named_parameters() if p.requires_grad and name not in trained}
+        if new := sorted(wanted - self._history.thawed):
+            self._history.thawed |= wanted
+            more = f" and {len(new) - 1} more" if len(new) > 1 else ""
+            text = (
+                f"{new[0]}{more} were frozen when the run began, and nothing trains them; to train them from here on,"
+                " let the factory leave requires_grad on, and the model's forward switch it off until then"
+            )
+            self.tell(Report(kind="untrained", fields={"step": done, "text": text}))
+
+    async def _flush(self) -> None:
+        """Returns when every checkpoint is whole, and all has been told."""
+        if self.saver is not None:
+            await self.saver.flush()
+        await self._meter.flush()
+
+    def _report(self, done: int) -> None:
+        world, since = self._world, self._history.since
+        began, self._history.reported_at = self._history.reported_at, world.now()
+        since.seconds += world.now() - began
+        values = [since.loss, since.weight, float(world.sent_bytes), float(world.received_bytes)]
+        if world.open:  # members may be steps apart, so each measures its own throughput
+            values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
+        self._history.train_loss = since.mean()
+        self._history.since, self._history.reporting = Tally(), since
+
+        def then(rows: list[list[float]]) -> None:
+            self._history.reporting = Tally()
+            loss, weight, sent, received, *rate = (sum(column) for column in zip(*rows, strict=True))
+            seconds = self._world.now() - began
+            fields = {
+                "step": done,
+                "loss": loss / weight if weight else None,
+                "tokens_per_s": rate[0] if rate else weight / seconds if seconds > 0 else None,
+                "sent_bytes": int(sent),
+                "received_bytes": int(received),
+                "seconds": self._world.now(),
+            }
+            self.tell(Report(kind="step", fields=fields))
+
+        self._meter.gather("metric", done, values, then)
+
+    async def _evaluate(self, done: int) -> None:
+        """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
+        ingredients = self.parts.ingredients
+        if self._history.evaluated == done or ingredients is None or len(ingredients.corpus.held_out) == 0:
+            return
+        self._history.evaluated = done
+        mean = await self._mean_model(done)
+        apart, unlike = self._apart, mean.unlike
+        agrees = self.parts.mixing.traits.agrees
+        loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=not agrees)
+
+        def then(rows: list[list[float]]) -> None:
+            losses, weights, distances, norms = zip(*rows, strict=True)
+            loss, weight = sum(losses), sum(weights)
+            self._history.eval_loss = loss / weight if weight else None
+            fields = {
+                "step": done,
+                "loss": self._history.eval_loss,
+                "consensus": consensus_distance(distances, len(self._plan.routes)) if agrees else None,
+                "drift": drift(distances, norms) if agrees else None,
+                "baselines": dict(ingredients.corpus.baselines()),
+            }
+            self.tell(Report(kind="eval", fields=fields))
+            if fields["drift"] is not None:
+                self._alarm(done, fields["drift"], unlike)
+
+        self._meter.gather("eval", done, [loss, weight, *apart], then)
+
+    def _alarm(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
+        """Say so if the workers' models are so far apart that their mean may be worse than any of them."""
+        text = drifted(share, unlike, alarm=self._job.run.drift_alarm)
+        if text is not None:
+            self._world.event("drifting", step=done, drift=share)
+            self.tell(Report(kind="drifting", fields={"step": done, "drift": share, "text": text}))
+
+    async def _mean_model(self, done: int) -> MeanModel:
+        assert self.parts.ingredients is not None
+        if self.parts.mixing.traits.lags:
+            await self.parts.mixing.settle()
+        if self._mean is None:
+            traits, keeping = self.parts.mixing.traits, self.parts.keeping
+            self._mean = MeanModel(
+                self._world,
+                self.parts.ingredients.model,
+                self.parts.blocks,
+                there=None if keeping is None else keeping.copies(self.parts.ingredients.model),
+                in_place=traits.replicas_equal and not traits.asynchronous,
+                begun=self._begun,
+                average_parameters=traits.agrees and not traits.replicas_equal,
+                average_buffers=traits.agrees,
+                replicas=self.parts.replicas,
+                idle=[peer for peer in self.parts.replicas if self._plan.route_of(peer).share == 0],
+            )
+        self._apart = await self._mean.refresh(done)
+        return self._mean
+
+    async def _save(self, done: int, *, counted: bool = True) -> None:
+        if self.saver is not None and self._history.saved != done:
+            self._history.saved = done
+            await self.digest(done)
+            await self.saver.save(done, counted=counted)
+        self.stopping.saved()
+
+    def _whole(self, step: int, path: Path) -> None:
+        self._history.checkpoint = str(path)
+        self.tell(Report(kind="checkpoint", fields={"step": step, "path": str(path)}))
+
+    def _unsaved(self, step: int, why: str) -> None:
+        self._world.event("unsaved", step=step, why=why)
+        self.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {why}; training goes on"}))
+
+    async def _show_sample(self, done: int) -> None:
+        """The mean model writes, if the data is text: in the leader's pipeline, or put together at the leader."""
+        ingredients, mean, world, plan = self.parts.ingredients, self._mean, self._world, self._plan
+        if not self._job.run.sample or ingredients is None or mean is None or ingredients.corpus.vocab is None:
+            return
+        leader, pipeline, corpus = world.peers[0], self.parts.trainer.pipeline, ingredients.corpus
+        devices, written = parts_of(plan, leader), None
+        prompt = sampling.prompt_of(corpus, pretrained=self._job.model.pretrained is not None)
+        if world.me not in devices:
+            return
+        if pipeline.route.segments[0].span is not None:
+            written = await sampling.through_stages(pipeline, mean.copy, prompt, done)
+        elif not plan.pipelined and not plan.experts:
+            written = await sampling.alone(pipeline, mean.copy, prompt, keep=True)
+        elif not small(self._job, plan, devices, pipeline.captured):
+            text = 'no sample: the model is too large for one worker; stages write it if plan.execution = "modules"'
+            self.tell(Report(kind="note", fields={"step": done, "text": text}))
+        elif (whole := await gather(world, self._job, plan, devices, mean.copy, done)) is not None:
+            written = await sampling.alone(pipeline, whole.eval(), prompt, keep=False)
+        if written is not None:
+            fields = {"step": done, "prompt": corpus.decode(prompt.ids), "text": corpus.decode([*prompt.ids, *written])}
+            self.tell(Report(kind="sample", fields=fields))
+
+    async def digest(self, done: int) -> str:
+        """Of a large model it takes longer than others wait for a sign of life, so the loop goes on meanwhile; and no
+        update comes between."""
+        if self.parts.ingredients is None:
+            return ""
+        model = self.parts.ingredients.model
+        legacy = self._job.model.kernels == "legacy"  # the recorded digests of earlier versions cover frozen weights
+        tensors = [*(p for p in model.parameters() if legacy or not is_given(p)), *model.buffers()]
+        digest = await self._world.run(partial(loading.digest_of, tensors), Work("digest", lane="update", slow=True))
+        self._world.event("digest", step=done, digest=digest)
+        return digest

@@ -1,0 +1,171 @@
+"""Values and gradients between stages, on their way: encoded for their link, and checked when they arrive.
+
+The sender decides how a message is encoded and the message says so, so the codec may change at any of them. What is no
+gradient-carrying floating-point value (ids, masks) and what holds for a whole step (parameters) always goes as it is.
+
+A value of which only some elements arrived has a gradient at those elements alone: the others were zeros, whatever they
+had been. So its gradient comes back at just these, without indices (`MASKED`). To choose the largest elements of the
+gradient anew would pass on derivatives of what was never used; small models do not learn with that.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Generator, Tensor
+
+from shoal import compress
+from shoal.compress import Codec, Packet
+from shoal.compress.top_k import TopK
+from shoal.core import encoded
+from shoal.core.graph.opgraph import ITEM_BYTES
+from shoal.core.plan import Edge
+from shoal.core.world import Message, Payload, Peer, World, dense, only_bytes
+from shoal.errors import BadMessage
+
+DENSE, MASKED = "dense", "masked/"
+"""`MASKED` is followed by the codec of the vector that holds these elements."""
+SHAPED = "shaped/"
+"""Precedes the codec of a message that states its tensor's shape: ``"shaped/2x17x576/int8/256"``."""
+_SHAPE = re.compile(r"(?:[0-9]{1,10}(?:x[0-9]{1,10}){0,7})?")
+_MAX_NUMEL = 1 << 31
+_MAX_NUMEL_PER_BYTE = 1 << 12
+"""A stated shape decides what the receiver allocates, so a short message may not claim a huge one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mask:
+    """Of a sparse value: the ascending indices of the elements that were sent, and how they were encoded."""
+
+    index: Tensor
+    values: Codec
+
+
+class Wire:
+    """Args:
+    codecs: peer → codec of what I send there.
+    incoming: peer → codec of what it sends me, as far as is planned; for timing mode.
+    """
+
+    def __init__(self, world: World, codecs: Mapping[Peer, Codec], incoming: Mapping[Peer, Codec]) -> None:
+        self._world, self.codecs, self._incoming = world, dict(codecs), dict(incoming)
+
+    def codec(self, to: Peer, edge: Edge) -> Codec | None:
+        """None: dense."""
+        return self.codecs.get(to) if edge.coded else None
+
+    def pack(
+        self, value: Tensor, to: Peer, edge: Edge, generator: Callable[[], Generator], *, with_shape: bool = False
+    ) -> tuple[Payload, Mask | None]:
+        """The message, and which elements it carries; None: all. Call it inside a computation.
+
+        Args:
+            with_shape: a compressed message states the tensor's shape, for a receiver that does not know it.
+        """
+        codec = self.codec(to, edge)
+        if codec is None or not value.is_floating_point() or codec.lossless:
+            return dense(value.contiguous()), None
+        # Some operators compute in another precision under autocast; what is decoded has the planned one.
+        value = value.to(getattr(torch, edge.dtype))
+        name = f"{SHAPED}{'x'.join(map(str, value.shape))}/{codec.name}" if with_shape else codec.name
+        if not isinstance(codec, TopK):
+            return replace(encoded.encode(codec, value, generator()), codec=name), None
+        packet, index = codec.encode_sparse(value)
+        return Payload(packet.parts, packet.nbytes, name), None if index is None else Mask(index, codec.values)
+
+    def size(self, to: Peer, edge: Edge, samples: int) -> Payload:
+        """What `pack` would cost, for timing mode."""
+        return only_bytes(edge.nbytes(samples, self.codecs.get(to)))
+
+    def pack_gradient(
+        self, gradient: Tensor, to: Peer, edge: Edge, mask: Mask | None, generator: Callable[[], Generator]
+    ) -> Payload:
+        """The gradient of a value from `to`, of which only a part arrived; None: all did. In a computation."""
+        if mask is None:
+            return self.pack(gradient, to, edge, generator)[0]
+        body = encoded.encode(
+            mask.values, gradient.reshape(-1).index_select(0, mask.index).to(getattr(torch, edge.dtype))
+        )
+        return replace(body, codec=MASKED + body.codec)
+
+    def gradient_size(self, to: Peer, edge: Edge, samples: int) -> Payload:
+        """What `pack_gradient` would cost, for timing mode."""
+        codec, numel, item = self._incoming.get(to), edge.numel(samples), ITEM_BYTES[edge.dtype]
+        k = codec.sent(numel, getattr(torch, edge.dtype)) if isinstance(codec, TopK) else numel
+        if edge.per_step or not isinstance(codec, TopK) or k == numel:
+            return self.size(to, edge, samples)
+        return only_bytes(codec.values.nbytes(k, item))
+
+    def unpack(
+        self, message: Message, shape: tuple[int, ...] | None, edge: Edge, mask: Mask | None = None
+    ) -> tuple[Tensor, Mask | None]:
+        """The tensor of a message, on my device, and which elements came; None: all. Call it inside a computation.
+
+        Args:
+            shape: None: any shape that the message itself states.
+            mask: of a gradient: which elements of the value I sent.
+
+        Raises:
+            BadMessage: it has another shape or kind than the plan says, or cannot be decoded.
+        """
+        body, dtype, device = message.body, getattr(torch, edge.dtype), self._world.device
+        if body.codec == DENSE:
+            got = body.tensors[0] if len(body.tensors) == 1 else None
+            if got is None or shape not in (None, tuple(got.shape)) or not _same_kind(got, dtype):
+                expected = edge.dtype if shape is None else f"{shape} {edge.dtype}"
+                raise self._bad(message, edge, f"got {_said(got)}, expected {expected}")
+            return got.to(device), None
+        packet = Packet(tuple(part.to(device) for part in body.tensors))
+        try:
+            name, shape = _codec_and_shape(body.codec, packet, shape)
+            if name.startswith(MASKED):
+                if mask is None:
+                    raise ValueError("part of a tensor all of which was sent")
+                like = torch.empty(mask.index.numel(), dtype=dtype, device=device)
+                part = compress.parse(name.removeprefix(MASKED)).decode(packet, like)
+                return part.new_zeros(math.prod(shape)).index_copy_(0, mask.index, part).view(shape), mask
+            codec, like = compress.parse(name), torch.empty(shape, dtype=dtype, device=device)
+            if not isinstance(codec, TopK):
+                return codec.decode(packet, like), None
+            value, index = codec.decode_sparse(packet, like)
+        except ValueError as error:
+            raise self._bad(message, edge, str(error)) from error
+        return value, None if index is None else Mask(index, codec.values)
+
+    def _bad(self, message: Message, edge: Edge, why: str) -> BadMessage:
+        return BadMessage(message.source, message.tag.step, f"{message.tag.kind} of {edge.value}: {why}")
+
+
+def _codec_and_shape(name: str, packet: Packet, expected: tuple[int, ...] | None) -> tuple[str, tuple[int, ...]]:
+    """The codec's own name and the shape of the tensor, for a message whose codec field is `name`.
+
+    Raises:
+        ValueError: the shape is missing, malformed, not the expected one, or too large for the packet.
+    """
+    if not name.startswith(SHAPED):
+        if expected is None:
+            raise ValueError("a compressed tensor without its shape")
+        return name, expected
+    text, _, name = name.removeprefix(SHAPED).partition("/")
+    if not _SHAPE.fullmatch(text):
+        raise ValueError(f"{text[:40]!r} is not a shape")
+    shape = tuple(int(size) for size in text.split("x") if size)
+    if expected not in (None, shape):
+        raise ValueError(f"got shape {shape}, expected {expected}")
+    limit = min(_MAX_NUMEL, max(1 << 20, _MAX_NUMEL_PER_BYTE * packet.nbytes))
+    if expected is None and math.prod(max(1, size) for size in shape) > limit:
+        raise ValueError(f"shape {shape} is too large for a message of {packet.nbytes} bytes")
+    return name, shape
+
+
+def _same_kind(got: Tensor, expected: torch.dtype) -> bool:
+    """Under autocast a float32 value may be computed, and come, as bfloat16."""
+    return got.dtype == expected or (got.is_floating_point() and expected.is_floating_point)
+
+
+def _said(got: Tensor | None) -> str:
+    return "no single tensor" if got is None else f"{tuple(got.shape)} {got.dtype}"

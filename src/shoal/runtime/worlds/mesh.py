@@ -1,0 +1,34 @@
+"""A transport as `shoal.transport.peering.Links`: the peers of a rendezvous connect once, and a connection that ends
+is gone."""
+
+from __future__ import annotations
+
+from shoal.core.world import Peer
+from shoal.transport import Meeting, OnFrame, OnLost, Transport
+from shoal.transport.peering import OnMet, Way
+
+
+class Mesh:
+    """Args: pin: as for `Transport.start`."""
+
+    address = ""
+
+    def __init__(self, meeting: Meeting, transport: Transport, *, pin: bool) -> None:
+        self.me, self.meeting, self._transport, self._pin = meeting.hello.peer, meeting, transport, pin
+        self.send, self.heard, self.close = transport.send, transport.heard, transport.close
+
+    async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
+        """Returns when I am connected to all others; `on_met` is never called."""
+        await self._transport.start(self.meeting, on_frame=on_frame, on_lost=on_lost, pin=self._pin)
+
+    def seek(self, peer: Peer, address: str) -> None:
+        """Nobody is called again."""
+
+    def forget(self, peer: Peer) -> None:
+        """The connection stays, so that a peer that was only suspended reads that it was given up."""
+
+    def told(self, peer: Peer) -> str:
+        return ""
+
+    def way(self, peer: Peer) -> Way:
+        return Way()

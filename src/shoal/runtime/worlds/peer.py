@@ -1,0 +1,266 @@
+"""What a peer's world does in the same way whatever its clock: take messages and note it, draw numbers, keep tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Literal, TypeVar
+
+from torch import Generator, Tensor
+
+from shoal.core.world import Key, Members, Message, Peer, Tag
+from shoal.errors import PeerLost, ShoalError
+from shoal.runtime.worlds.inbox import Inbox, Match
+from shoal.runtime.worlds.roster import Roster
+from shoal.runtime.worlds.seeds import generator
+from shoal.runtime.worlds.task_group import Crew
+from shoal.utils.trace import Span, Trace
+
+T = TypeVar("T")
+Take = tuple[str, Peer, int, tuple[Hashable, ...]]
+"""(kind, source, step, part) of a message that `recv_any` took, or (what, "", choice, ()) of a decision."""
+
+ROSTER = "roster"
+"""The kind of message in which worlds agree on the members of an open run."""
+IDLE_S = 0.005
+"""A peer that does not compute at two moments so far apart waits for others."""
+
+Replay = Mapping[str, deque[tuple[Peer, Tag]]]
+"""What one peer's `recv_any` must take and `decide` choose, in this order per kind; when it runs out, what arrives
+first and what the protocol itself would choose."""
+
+
+def replay_of(takes: Iterable[Take]) -> Replay:
+    replay: dict[str, deque[tuple[Peer, Tag]]] = {}
+    for kind, source, step, part in takes:
+        replay.setdefault(kind, deque()).append((source, Tag(kind, step, part)))
+    return replay
+
+
+class PeerWorld(ABC):
+    """The half of `shoal.core.world.World` that all worlds share."""
+
+    def __init__(
+        self, me: Peer, members: Members, inbox: Inbox, trace: Trace, crew: Crew, seed: int, replay: Replay
+    ) -> None:
+        self.me, self.members = me, members
+        self._loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+        self._inbox, self._trace, self._crew, self._seed, self._replay = inbox, trace, crew, seed, replay
+        self.roster: Roster | None = None
+        """Of an open run."""
+        self._undisturbed = 0
+        self._early: list[Message] = []  # of members of whom I have not heard yet
+        self._past: set[int] = set()  # marks of those among whom I am no more
+        self._attempt: asyncio.Task[Any] | None = None
+        self._lasting = False
+
+    @abstractmethod
+    def now(self) -> float: ...
+
+    @abstractmethod
+    def event(self, kind: str, **fields: Any) -> None: ...
+
+    @abstractmethod
+    def _notice(self, step: int | None) -> None:
+        """This peer is about to take a message, of `step` if that is known."""
+
+    @abstractmethod
+    async def _sum(self, x: Tensor, peers: Sequence[Peer], tag: Tag, nbytes: int | None, order: Sequence[Key]) -> None:
+        """What `collective` does."""
+
+    @abstractmethod
+    async def _planned(self, t: int) -> Members:
+        """`regroup` in a closed run."""
+
+    @abstractmethod
+    def _computes(self) -> bool:
+        """Is a computation running or waiting for its turn?"""
+
+    @abstractmethod
+    async def _at_rest(self) -> None:
+        """Returns when no computation runs, and forgets those that have not begun: nobody wants their results."""
+
+    @property
+    def peers(self) -> tuple[Peer, ...]:
+        return self.members.peers
+
+    # ------------------------------------------------------------------------------------------------ open runs
+
+    @property
+    def open(self) -> bool:
+        return self.roster is not None
+
+    @property
+    def present(self) -> tuple[Peer, ...]:
+        return self.members.peers if self.roster is None else tuple(sorted(self.roster.here))
+
+    def depart(self) -> None:
+        if self.roster is not None:
+            self.roster.depart()
+
+    def renew(self) -> int | None:
+        return None if self.roster is None else self.roster.renew()
+
+    async def regroup(self, t: int) -> Members:
+        self._notice(None)
+        if self.roster is None:
+            members = await self._planned(t)
+        elif self._attempt is None:
+            members = await self.roster.stop(t)
+        elif (found := await self.roster.begin(t)) is not None:
+            members = found
+        else:
+            raise self._loss()
+        if members is not self.members:
+            self._enter(members)
+        return members
+
+    async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
+        before, crew = (self._crew, self._attempt, self._lasting), Crew(self._loop, forgives=self._forgives)
+        self._crew, self._lasting = crew, lasting
+        main = self._attempt = crew.spawn(coro, "attempt")
+        if self.roster is not None and self.roster.interrupted:
+            self.interrupt(*self.roster.interrupted)
+        try:
+            await crew.over
+            return main.result()
+        except PeerLost as lost:
+            if main.done() and not main.cancelled() and main.exception() is None:
+                return main.result()
+            if self.roster is not None and before[1] is None:
+                self.roster.missed(lost.peer, lost.why)
+            raise
+        finally:
+            await crew.wind_up()
+            await self._at_rest()
+            self._crew, self._attempt, self._lasting = before
+            if self.roster is not None and self.roster.interrupted:
+                self.interrupt(*self.roster.interrupted)
+
+    @contextmanager
+    def undisturbed(self) -> Iterator[None]:
+        self._undisturbed += 1
+        try:
+            yield
+        finally:
+            self._undisturbed -= 1
+
+    def interrupt(self, peer: Peer, why: str) -> None:
+        """What is under way cannot be finished, for `peer` is lost: end it as soon as this peer only waits."""
+        if self._attempt is not None and not self._lasting:
+            self._fade(self._crew, PeerLost(peer, 0, why))
+
+    def _fade(self, crew: Crew, error: PeerLost, idle: int = 0) -> None:
+        if crew.over.done() or self._crew is not crew:
+            return
+        idle = 0 if self._undisturbed or self._computes() else idle + 1
+        if idle > 2:
+            crew.stop(error)
+        else:
+            self._loop.call_later(IDLE_S, self._fade, crew, error, idle)
+
+    def _forgives(self, task: asyncio.Task[Any], error: BaseException) -> bool:
+        """In an open run a loss is what `interrupt` makes of it; whoever awaits the task hears of it at once."""
+        if self.roster is None or task is self._attempt or not isinstance(error, PeerLost):
+            return False
+        self.interrupt(error.peer, error.why)
+        return True
+
+    def _loss(self) -> PeerLost:
+        assert self.roster is not None
+        peer, why = self.roster.interrupted or (self.me, "does not take part")
+        return PeerLost(peer, 0, why)
+
+    def _enter(self, members: Members) -> None:
+        """These take part from now on. What was broken off before a loss never arrives after it."""
+        before, self.members = self.members, members
+        self._inbox.regroup(members)
+        if members.mark != before.mark:
+            self._past.add(before.mark)
+            self._inbox.purge(members.mark)
+            early, self._early = self._early, []
+            for message in early:
+                if message.mark == members.mark:
+                    self._inbox.put(message)
+
+    def _mark(self, to: Peer) -> int:
+        """Of a message to `to`."""
+        return self.members.mark if to in self.members.peers else 0
+
+    def receive(self, message: Message) -> None:
+        """A message has arrived."""
+        if self.roster is not None and message.tag.kind == ROSTER:
+            (text,) = message.tag.part
+            self.roster.take(message.source, str(text))
+        elif message.mark in (0, self.members.mark):
+            self._inbox.put(message)
+        elif message.mark not in self._past:
+            self._early.append(message)
+
+    # ------------------------------------------------------------------------------------------------- messages
+
+    async def recv(self, tag: Tag, *, source: Peer, within: float | None = None) -> Message:
+        self._notice(tag.step)
+        since = self.now()
+        message = await self._inbox.take(tag, source, within)
+        self._waited(since, message)
+        return message
+
+    async def recv_any(self, kind: str, *, match: Match | None = None, within: float | None = None) -> Message:
+        self._notice(None)
+        since = self.now()
+        replay = self._replay.get(kind)
+        if replay:
+            source, tag = replay.popleft()
+            message = await self._inbox.take(tag, source, within)
+            if match is not None and not match(message):
+                raise ShoalError(
+                    f"the replay has left the recorded run: {self.me!r} would not have taken {source!r}'s {tag}"
+                )
+        else:
+            message = await self._inbox.take_any(kind, match, within)
+        self._waited(since, message)
+        tag = message.tag
+        self.event("take", message_kind=kind, source=message.source, step=tag.step, part=tag.part)
+        return message
+
+    def inbox(self, kind: str) -> Sequence[Message]:
+        return self._inbox.look(kind)
+
+    def decide(self, what: str, choice: int) -> int:
+        replay = self._replay.get(what)
+        choice = replay.popleft()[1].step if replay else choice
+        self.event("decision", what=what, choice=choice)
+        return choice
+
+    def discard(self, kind: str, *, before_step: int) -> int:
+        return self._inbox.discard(kind, before_step)
+
+    async def collective(
+        self,
+        op: Literal["sum"],
+        x: Tensor,
+        peers: Sequence[Peer],
+        tag: Tag,
+        *,
+        nbytes: int | None = None,
+        order: Sequence[Key] = (),
+    ) -> None:
+        if op != "sum":
+            raise ValueError(f"no collective {op!r}; there is 'sum'")
+        await self._sum(x, peers, tag, nbytes, order)
+
+    def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+        return self._crew.spawn(coro, name)
+
+    def rng(self, *key: Hashable) -> Generator:
+        return generator(self._seed, *key)
+
+    def _waited(self, since: float, message: Message) -> None:
+        now = self.now()
+        if now > since:
+            args = {"from": message.source, **message.tag.told}
+            self._trace.span(Span(self.me, "wait", message.tag.kind, since, now, args))

@@ -1,0 +1,405 @@
+"""The real world: one peer per process, connected to the others by `shoal.transport.peering.Links`.
+
+Peers either meet at a rendezvous and begin together (`run_process`), or come one by one (`run_open`). In an elastic
+world a `Roster` agrees on who takes part; in any other, the loss of a peer ends the run. Either way a peer runs its
+program, says goodbye, and leaves no thread, socket or port behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import closing, nullcontext, suppress
+from dataclasses import replace
+from time import monotonic
+from typing import Any, TypeVar, Unpack
+
+import torch
+from torch import Tensor
+
+from shoal.cluster.file import KINDS
+from shoal.core.world import Key, Link, Members, Message, Payload, Peer, Tag, Work
+from shoal.errors import PeerLost, UserError
+from shoal.runtime.worlds.ballot import first_members
+from shoal.runtime.worlds.machine import MachineWorld
+from shoal.runtime.worlds.mesh import Mesh
+from shoal.runtime.worlds.peer import ROSTER
+from shoal.runtime.worlds.process_addresses import lead_engines
+from shoal.runtime.worlds.process_engine import Engine
+from shoal.runtime.worlds.process_peers import Peers
+from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, meet
+from shoal.runtime.worlds.ring import position, ring_all_reduce
+from shoal.runtime.worlds.roster import Roster
+from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
+from shoal.transport import Frame, Meeting
+from shoal.transport.peering import Links
+from shoal.utils import registry
+from shoal.utils.gpu import gpu_of
+from shoal.utils.schema import one_of
+from shoal.utils.trace import Span, Trace
+
+T = TypeVar("T")
+Program = Callable[["ProcessWorld"], Coroutine[Any, Any, T]]
+
+EXCLUDED = "excluded"
+LOSS_GRACE = 0.25
+"""Seconds that a program has to end by itself when a peer is lost, before it is ended from outside. Waits for that peer
+fail at once, with their own step; this is for a program that waits for something else, or computes."""
+COMPUTE_GRACE = 1.0
+"""Seconds that a computation has to end (at its next mark) when the world has failed."""
+FAILURE_GRACE = 1.0
+"""Seconds in which the others may take the news of this peer's failure."""
+
+
+class ProcessWorld(MachineWorld):
+    """One peer's outside.
+
+    Args:
+        links: not yet started.
+        first: who begin the run together; nobody, if I join one that goes on.
+        more: as `MachineWorld` takes it.
+    """
+
+    def __init__(
+        self, links: Links, settings: WorldSettings, first: Sequence[Peer], *, elastic: bool, **more: Any
+    ) -> None:
+        members = first_members(first) if elastic and first else Members(0, tuple(first) or (links.me,))
+        super().__init__(links.me, members, links, settings, open=elastic, **more)
+        self._meeting = links.meeting if isinstance(links, Mesh) else None
+        self._others = Peers(self.me, lambda: self.present, links, deadline=settings.peer_deadline, on_gone=self._gone)
+        self._addresses: dict[Peer, str] = {}
+        self._tasks: set[asyncio.Task[None]] = set()  # sends that nobody awaits
+        self._watch: asyncio.Task[None] | None = None
+        self._culprit: Peer | None = None  # the peer whose loss ends this run
+        self._ending: asyncio.TimerHandle | None = None
+        self._closed = False
+        self._engine: Engine | None = None
+        if elastic:
+            self.roster = Roster(
+                self._loop,
+                self.me,
+                members if first else None,
+                tell=lambda to, text: self._tell(to, Frame(Tag(ROSTER, 0, (text,)))),
+                on_broken=self.interrupt,
+                patience=settings.wait_deadline,
+                welcome=settings.start_deadline,
+                address=lambda: links.address,
+                on_address=self.seek,
+            )
+            self.roster.here.update(first)
+        elif settings.collective == "engine" and self._meeting is not None:
+            self._meeting.refuse_port_range("the engine of collectives")
+            lead_engines(self._meeting.host)
+            self._engine = Engine(
+                self.me,
+                self.peers,
+                store=self._meeting.store,
+                host=self._meeting.host,
+                device=self.device,
+                deadline=settings.wait_deadline,
+                tell=self._others.tell,
+                prepare=self._lanes.prepare,
+                until_done=self._lanes.until_done,
+            )
+
+    # ---------------------------------------------------------------------------------------------- messages
+
+    async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
+        """As `World.send`. A higher `priority` overtakes messages to the same peer that still wait for their turn.
+
+        Bounded by the peer's deadline: a peer that lives takes what is sent to it, one that is silent is given up.
+        """
+        if to == self.me or not (self.open or to in self.peers):
+            raise ValueError(f"{self.me!r} cannot send to {to!r}: peers of this run are {', '.join(self.peers)}")
+        if (why := self._inbox.lost(to)) is not None or to not in self.present:
+            raise PeerLost(to, tag.step, why or "is not connected")
+        self._notice(tag.step)
+        start, frame = self.now(), Frame(tag, body, mark=self._mark(to))
+        self.sent_bytes += body.nbytes
+        try:
+            await (self._hand_over_or_abandon if self.open else self._hand_over)(to, frame, priority)
+        except PeerLost:
+            if self._culprit not in (None, to):
+                await asyncio.sleep(2 * LOSS_GRACE)  # `to` has stopped for the same reason as this one is about to
+            raise
+        args = {"to": to, "bytes": body.nbytes, **tag.told}
+        self._trace.span(Span(self.me, "send", tag.kind, start, self.now(), args))
+
+    async def _hand_over_or_abandon(self, to: Peer, frame: Frame, priority: int) -> None:
+        """After a loss nobody waits for what has half left: it arrives among other members, and is dropped there."""
+        task = self._loop.create_task(self._hand_over(to, frame, priority), name=f"send to {to}")
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            self._keep(task).cancel()
+            if self.roster is not None and self.roster.interrupted is None:
+                await asyncio.wait([task])
+            raise
+
+    def _tell(self, to: Peer, frame: Frame) -> None:
+        self._keep(self._loop.create_task(self._others.tell(to, frame), name=f"note to {to}"))
+
+    def _keep(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody wants to know
+        return task
+
+    async def _sum(self, x: Tensor, peers: Sequence[Peer], tag: Tag, nbytes: int | None, order: Sequence[Key]) -> None:
+        """The ring's messages, or the engine's own sum in an order that all peers share."""
+        position(peers, self.me)
+        self._notice(tag.step)
+        if self._engine is None:
+            await ring_all_reduce(self, x, peers, tag, nbytes=nbytes)
+            return
+        start = self.now()
+        await self._lanes.settled()
+        await self._engine.all_reduce(x, peers, tag, order)
+        share = 2 * x.numel() * x.element_size() * (len(peers) - 1) // len(peers)  # what an all-reduce moves at least
+        self.sent_bytes += share
+        self.received_bytes += share
+        args = {"bytes": share, **tag.told, "ring": len(peers)}
+        self._trace.span(Span(self.me, "send", tag.kind, start, self.now(), args))
+
+    def _arrived(self, peer: Peer, frame: Frame) -> None:
+        if self._inbox.lost(peer) is not None:
+            return  # it was given up, and speaks again
+        try:
+            if frame.purpose == "message":
+                self.received_bytes += frame.body.nbytes
+                self._deliver(Message(peer, frame.tag, frame.body, frame.mark))
+            elif frame.purpose in ("ready", "go"):
+                if self._engine is not None:
+                    self._engine.take(peer, frame)
+            elif frame.purpose == "abort" and frame.tag.kind == EXCLUDED and self._meeting is not None:
+                self._all.stop(PeerLost(self.me, self._step, f"was given up by {peer!r}: {frame.tag.part[0]}"))
+            else:
+                if frame.purpose in ("bye", "abort"):
+                    self._addresses.pop(peer, None)  # it knows where we are if it comes back
+                self._others.take(peer, frame)
+        except (LookupError, TypeError, ValueError) as error:
+            what = frame.tag.kind if frame.purpose == "message" else frame.purpose
+            self._others.gone(peer, f"sent a {what!r} that makes no sense: {error!r}"[:500])
+
+    # ------------------------------------------------------------------------------------------- who is there
+
+    async def _planned(self, t: int) -> Members:
+        """Who begins a closed run stays until its end."""
+        return self.members
+
+    def seek(self, peer: Peer, address: str) -> None:
+        """`peer` can be reached at `address`."""
+        self._addresses[peer] = address
+        self._links.seek(peer, address)
+
+    def _met(self, peer: Peer) -> None:
+        assert self.roster is not None
+        self._others.back(peer)
+        self._inbox.greet(peer)
+        self.event("met", peer=peer)
+        self.roster.met(peer)
+
+    def _gone(self, peer: Peer, why: str, failed: bool) -> None:
+        """Waits for `peer` fail. If it has failed, so does this peer, unless the world is elastic and has started."""
+        self._lose(peer, why)
+        if failed or self.open:
+            self.event("peer-lost" if failed else "peer-ended", peer=peer, step=self._step, why=why)
+        if self.roster is not None and (self._watch is not None or self._meeting is None):
+            self._links.forget(peer)
+            if failed and self._meeting is not None:  # it cannot return, and must not train on alone
+                self._tell(peer, Frame(Tag(EXCLUDED, self._step, (why[:500],)), purpose="abort"))
+            elif failed and peer in self._addresses:
+                self._links.seek(peer, self._addresses[peer])
+            (self.roster.lost if failed else self.roster.ended)(peer, why)
+        elif failed and self._culprit is None:
+            self._culprit = peer
+            self._ending = self._loop.call_later(LOSS_GRACE, self._all.stop, PeerLost(peer, self._step, why))
+
+    # ----------------------------------------------------------------------------------------- life and death
+
+    async def live(self, program: Program[T], known: Mapping[Peer, str]) -> T:
+        """Connect, run the program and all that it spawns, then say goodbye or what went wrong.
+
+        Args:
+            known: members → their addresses, of a run that goes on.
+
+        Raises:
+            PeerLost: a peer of the rendezvous is missing, refused, or was lost before all were connected.
+        """
+        try:
+            await self._links.start(on_frame=self._arrived, on_lost=self._others.gone, on_met=self._met)
+            for peer, address in known.items():
+                self.seek(peer, address)
+            if self._meeting is not None:
+                await self._begin_together(self._meeting)
+            self._watch = self._loop.create_task(self._others.watch(), name="watch")
+            return await self._play(program)
+        finally:
+            await self.close(0.0)
+
+    async def _begin_together(self, meeting: Meeting) -> None:
+        """Returns when all are connected to all, which is the time 0."""
+
+        async def get_ready() -> None:
+            if self._engine is not None:
+                cards = {} if self.gpu is None else await meeting.exchange("card", self.gpu.card)
+                await self._engine.connect(shared=len({*cards.values()}) < len(cards))
+            await meeting.exchange("connected", "")
+
+        ready = self._loop.create_task(get_ready(), name="get ready")
+        await asyncio.wait({ready, self._all.over}, return_when=asyncio.FIRST_COMPLETED)
+        if not ready.done():
+            ready.cancel()
+            await asyncio.wait([ready])
+            self._all.over.result()
+        ready.result()
+        self._zero = monotonic()
+
+    async def _play(self, program: Program[T]) -> T:
+        main = self._all.spawn(program(self), "main")
+        try:
+            await self._all.over
+            result = main.result()
+        except BaseException as error:
+            winding_up = self._loop.create_task(self._all.wind_up(), name="wind up")
+            await self._leave(self._others.say_failure(error, self._step), FAILURE_GRACE)
+            await winding_up
+            raise
+        await self._leave(self._others.say_goodbye(), self._settings.peer_deadline)
+        return result
+
+    async def _leave(self, last_words: Coroutine[Any, Any, None], grace: float) -> None:
+        """I take part no more, and look for nobody."""
+        if self.roster is not None:
+            self.roster.close()
+        for peer in self._addresses.keys() - {*self.present}:
+            self._links.forget(peer)
+        self._addresses.clear()
+        with suppress(TimeoutError):  # somebody does not take them; the connection's end will tell
+            async with asyncio.timeout(grace):
+                await last_words
+        await self.close(grace)
+
+    async def close(self, grace: float) -> None:
+        """End everything that this world has started. What has been said is given `grace` seconds to arrive."""
+        if self._closed:
+            return
+        self._closed = True
+        if self._ending is not None:
+            self._ending.cancel()
+        if self._pace is not None:
+            self.event("pace", asked_s=self._pace.of_steps.asked_s, debt_s=self._pace.of_steps.debt_s)
+        if self._all.over.done():
+            self._all.over.exception()  # has been seen
+        if self._watch is not None:
+            self._watch.cancel()
+            await asyncio.wait([self._watch])
+        await self._links.close(grace)
+        for task in self._tasks:
+            task.cancel()
+        for part in (self._engine, self._staging, self._lanes):
+            if part is not None:
+                part.close(COMPUTE_GRACE)
+
+
+async def take_part(
+    program: Program[T],
+    settings: WorldSettings | None = None,
+    *,
+    links: Links,
+    known: Mapping[Peer, str] | None = None,
+    elastic: bool = True,
+    device: torch.device | None = None,
+    trace: Trace | None = None,
+    predicted: Mapping[Peer, Link] | None = None,
+    seconds: Callable[[Work], float] | None = None,
+    **chosen: Unpack[WorldKeywords],
+) -> T:
+    """Run ``await program(world)`` as `links.me`, and end `links`. Arguments and errors as for `run_process`.
+
+    Args:
+        known: members → their addresses, of an open run that goes on. Nobody: I begin it.
+        predicted: links to the others, until more is known.
+
+    Raises:
+        Late: nobody lets me in.
+    """
+    device, settings = device or torch.device("cpu"), replace(settings or WorldSettings(), **chosen)
+    first = links.meeting.peers if isinstance(links, Mesh) else () if known else (links.me,)
+    trace = trace or Trace(span_limit=0, on_event=lambda event: None)
+    more = {"device": device, "gpu": gpu_of(device), "trace": trace, "predicted": predicted or {}, "seconds": seconds}
+    return await ProcessWorld(links, settings, first, elastic=elastic, **more).live(program, known or {})
+
+
+def run_open(
+    program: Program[T], settings: WorldSettings, *, links: Callable[[], Links], device: torch.device, **more: Any
+) -> T:
+    """`take_part` in an event loop of its own; `links` makes them on it."""
+
+    async def live() -> T:
+        return await take_part(program, settings, links=links(), device=device, **more)
+
+    return _run(live, device, settings.threads)
+
+
+def run_process(
+    program: Program[T],
+    settings: WorldSettings | None = None,
+    *,
+    me: Peer,
+    peers: Sequence[Peer],
+    coordinator: Coordinator | None = None,
+    device: torch.device | None = None,
+    digest: str = "",
+    elastic: bool = False,
+    trace: Trace | None = None,
+    links: Mapping[Peer, Link] | None = None,
+    seconds: Callable[[Work], float] | None = None,
+    **chosen: Unpack[WorldKeywords],
+) -> T:
+    """Be peer `me`: find the others, run ``await program(world)``, say goodbye; returns what the program returned.
+
+    Tasks that the program has spawned are awaited before its result counts. Nothing is left behind, whatever happens.
+
+    Args:
+        settings: the defaults if there are none; what is `chosen` overrules them.
+        peers: all peers of the run, `me` included.
+        coordinator: where the peers find one another; read from the environment by default. One peer needs none.
+        device: where to compute; the CPU by default.
+        digest: of the plan; peers with another one refuse each other.
+        elastic: once all are connected, the others continue when one fails.
+        links: predicted links to the others.
+        seconds: how long computations are to take, for a device that is not here; None: as long as they do.
+
+    Raises:
+        PeerLost: a peer did not come, died, fell silent or failed; names it and the step.
+        BadMessage: a peer was handed another plan.
+        UserError: an address, port, interface or device cannot be used.
+        Exception: whatever the program or one of its tasks raised.
+    """
+    settings = replace(settings or WorldSettings(), **chosen)
+    device = device or torch.device("cpu")
+    if device.type not in KINDS:
+        raise UserError("nothing trains on it", key="device.kind", value=device.type, mend=f"write {one_of(KINDS)}")
+    if me not in peers or len(set(peers)) != len(peers):
+        raise ValueError(f"{me!r} must be one of distinct peers, got {list(peers)}")
+
+    async def live() -> T:
+        with closing(await meet(where, me=me, peers=peers, digest=digest, deadline=settings.start_deadline)) as meeting:
+            transport = registry.strategy("transport", settings.transport)()
+            mesh = Mesh(meeting, transport, pin=gpu_of(device) is not None)
+            more: dict[str, Any] = {"device": device, "trace": trace, "predicted": links, "seconds": seconds}
+            return await take_part(program, settings, links=mesh, elastic=elastic, **more)
+
+    where = coordinator or (from_environment() if len(peers) > 1 else None)
+    return _run(live, device, settings.threads)
+
+
+def _run(live: Callable[[], Coroutine[Any, Any, T]], device: torch.device, threads: int) -> T:
+    gpu, before = gpu_of(device), torch.get_num_threads()
+    torch.set_num_threads(threads)
+    try:
+        with nullcontext() if gpu is None else gpu.inside(), asyncio.Runner() as runner:
+            return runner.run(live())
+    finally:
+        torch.set_num_threads(before)

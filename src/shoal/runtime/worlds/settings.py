@@ -1,0 +1,60 @@
+"""What can be chosen about a world, with its defaults: the same for all peers of a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal, TypedDict
+
+from shoal.job import Job
+
+Collective = Literal["ring", "engine"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorldSettings:
+    """Args:
+    transport: a name at that seam.
+    collective: ``"ring"`` (messages, the bits of every world) or ``"engine"`` (Gloo; NCCL on GPUs).
+    seed: the job's seed.
+    threads: intra-op threads of each lane.
+    peer_deadline: seconds of silence after which a peer is given up.
+    wait_deadline: seconds that a wait without a deadline of its own may take.
+    start_deadline: seconds in which all peers must have come and be connected.
+    network: what a virtual world takes transfers for, one of `shoal.core.network.NETWORKS`.
+    """
+
+    transport: str = "streams"
+    collective: Collective = "ring"
+    seed: int = 0
+    threads: int = 1
+    peer_deadline: float = 15.0
+    wait_deadline: float = 600.0
+    start_deadline: float = 300.0
+    network: str = "fluid"
+
+    @classmethod
+    def of(cls, job: Job) -> WorldSettings:
+        """What `job` says."""
+        run = job.run
+        return cls(
+            transport=run.transport,
+            collective=run.collective,
+            seed=run.seed,
+            threads=run.threads or 1,
+            peer_deadline=run.peer_deadline,
+            wait_deadline=run.wait_deadline,
+            network=job.simulate.network,
+        )
+
+
+class WorldKeywords(TypedDict, total=False):
+    """The same as keywords, for those who choose only some."""
+
+    transport: str
+    collective: Collective
+    seed: int
+    threads: int
+    peer_deadline: float
+    wait_deadline: float
+    start_deadline: float
+    network: str

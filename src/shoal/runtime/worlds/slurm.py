@@ -1,0 +1,55 @@
+"""What ``srun`` tells the tasks that it starts, in the names that torchrun has for it.
+
+After srun(1), "output environment variables". Only the tasks of a step have ``SLURM_STEP_NUM_TASKS``: a batch script
+has ``SLURM_PROCID`` and ``SLURM_NTASKS``, too, and is alone all the same.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from shoal.runtime.worlds.process_addresses import PORT_RANGE, port_range
+
+KEEPER = "SHOAL_KEEPS_STORE"
+"""In the names of `as_torchrun`: whether this task keeps the store. It is on the first node; rank 0 need not be."""
+_PORTS = range(15000, 25000)  # systems hand out higher ones by themselves, from 32768 on Linux
+
+
+def as_torchrun(env: Mapping[str, str]) -> Mapping[str, str]:
+    """`env` with what Slurm says of this task and its step. What is set stays, and where RANK is, nothing is added.
+
+    Tasks meet on the first node of their step, at a port that follows from the numbers of job and step.
+    """
+    size = env.get("SLURM_STEP_NUM_TASKS") or (env.get("SLURM_NTASKS", "") if env.get("ENVIRONMENT") != "BATCH" else "")
+    if "RANK" in env or "SLURM_PROCID" not in env or not size.isdigit() or int(size) < 2:
+        return env
+    nodes = env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST") or env.get("SLURM_NODELIST", "")
+    ports = port_range(env.get(PORT_RANGE)) or _PORTS
+    job, step = (int(text) if (text := env.get(key, "")).isdigit() else 0 for key in ("SLURM_JOB_ID", "SLURM_STEP_ID"))
+    node, local = env.get("SLURM_NODEID", ""), env.get("SLURM_LOCALID", "")
+    told = {
+        "RANK": env["SLURM_PROCID"],
+        "WORLD_SIZE": size,
+        "LOCAL_RANK": local,
+        "LOCAL_WORLD_SIZE": tasks_on(env.get("SLURM_STEP_TASKS_PER_NODE", ""), node),
+        "MASTER_ADDR": "127.0.0.1" if env.get("SLURM_STEP_NUM_NODES") == "1" else first_host(nodes),
+        "MASTER_PORT": str(ports[(job + 977 * step) % len(ports)]),
+        "TORCHELASTIC_RUN_ID": f"slurm-{job}.{step}",
+        KEEPER: str(node == local == "0") if node and local else "",
+    }
+    return {**{name: text for name, text in told.items() if text}, **env}
+
+
+def tasks_on(per_node: str, node: str) -> str:
+    """How many tasks the node with this number has, of ``"2(x3),1"`` the last one 1; empty where that is not said."""
+    counts = list[str]()
+    for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", per_node):
+        counts += [count] * int(times or 1)
+    return counts[int(node)] if node.isdigit() and int(node) < len(counts) else ""
+
+
+def first_host(nodes: str) -> str:
+    """``"gpu[07-09,12]-a,login1"`` → ``"gpu07-a"``."""
+    whole = re.match(r"(?:[^,\[]|\[[^\]]*\])*", nodes)
+    return re.sub(r"\[([^\],-]*)[^\]]*\]", r"\1", whole[0]) if whole else ""

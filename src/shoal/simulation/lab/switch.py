@@ -1,0 +1,351 @@
+"""The one process of a lab: makes the hosts' namespaces, moves their packets, and takes orders at a socket.
+
+Started by `shoal.simulation.lab.lab.up`, which writes the cluster to its standard input. An attached switch ends with
+that input,
+however whoever started it ends. Nothing here loads torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from itertools import permutations
+from pathlib import Path
+from random import Random
+from time import monotonic
+from typing import Any
+
+from shoal.cluster import Cluster, parse
+from shoal.errors import UserError
+from shoal.simulation.lab import clocks, namespaces
+from shoal.simulation.lab.fault_injection import Mishaps
+from shoal.simulation.lab.layout import Settings, addresses, commands, sysctls
+from shoal.simulation.lab.namespaces import Namespace, kill_all
+from shoal.simulation.lab.nat import Kind, Router, outside
+from shoal.simulation.lab.script import Change
+from shoal.simulation.lab.shaper import Shaper, Way
+
+BURST = 32
+"""Packets taken from one host before others have their turn, and timers theirs."""
+LONGEST_WAIT = 1.0
+LATE_S = 0.001
+"""Steps later than this are counted: the machine is too busy for the lab to be true."""
+TERM_GRACE = 1.0
+CLOCKS = "clocks"
+"""In a lab's folder."""
+_TCP, _UDP = 6, 17
+
+
+class Switch:
+    """A running lab."""
+
+    def __init__(self, cluster: Cluster, settings: Settings, folder: Path) -> None:
+        self.cluster, self.settings = cluster, settings
+        self.names, at = list(cluster.hosts), addresses(cluster)
+        self.in_user_namespace = namespaces.become_able()
+        self.notes: list[str] = []
+        self.hosts: list[Namespace] = []
+        behind = dict(settings.routers)
+        for host in self.names:
+            made, failed = namespaces.make(
+                commands(cluster, host, settings.congestion, routed=behind), sysctls(cluster, host, settings)
+            )
+            self.hosts.append(made)
+            self.notes += [f"{host}: cannot set net.{path.replace('/', '.')}" for path in failed]
+        self.addresses: list[tuple[str, ...]] = [at[host] for host in self.names]
+        self._number = {socket.inet_pton(socket.AF_INET, v4): n for n, (v4, _) in enumerate(at.values())}
+        self._number |= {socket.inet_pton(socket.AF_INET6, v6): n for n, (_, v6) in enumerate(at.values())}
+        self._routers: dict[int, Router] = {}
+        for host, kind in behind.items():
+            self._put_behind(self.names.index(host), kind)
+        links = {(a, b): cluster.links[self.names[a], self.names[b]] for a, b in permutations(range(len(at)), 2)}
+        self.shaper = Shaper(
+            self._deliver,
+            up={n: host.up_bytes_per_s for n, host in enumerate(cluster.hosts.values())},
+            down={n: host.down_bytes_per_s for n, host in enumerate(cluster.hosts.values())},
+            ways={pair: Way(link.pipe, link.latency_s, link.jitter_s, link.loss) for pair, link in links.items()},
+            pipes={link.pipe: link.bandwidth_bytes_per_s for link in links.values()},
+            depth_s=settings.queue_s,
+            seed=settings.seed,
+            spoil=spoil,
+        )
+        clocks.make(folder / CLOCKS, len(self.names))
+        self._mishaps = Mishaps(
+            cluster,
+            self.shaper,
+            self.hosts,
+            self.addresses,
+            congestion=settings.congestion,
+            clocks=folder / CLOCKS,
+        )
+        self.began, self.turns, self.late, self.latest_s, self.refused = monotonic(), 0, 0, 0.0, 0
+        self._over = False
+        self._tuns = {host.tun: n for n, host in enumerate(self.hosts)}
+        self._readers: dict[int, Callable[[int], None]] = dict.fromkeys(self._tuns, self._take)
+
+    def _put_behind(self, n: int, kind: Kind) -> None:
+        """Let the others find the router of host `n` instead of the host."""
+        v4 = self.addresses[n][0]
+        here, there = socket.inet_aton(v4), socket.inet_aton(outside(v4))
+        self.addresses[n] = (*self.addresses[n], outside(v4))
+        del self._number[here]
+        self._number[there] = n
+        self._routers[n] = Router(kind, here, there)
+
+    # ----------------------------------------------------------------------------------------------- packets
+
+    def serve(self, listener: socket.socket, lifeline: int | None) -> None:
+        """Move packets and take orders until told to stop, or until `lifeline` is closed."""
+        listener.setblocking(False)
+        self._readers[listener.fileno()] = lambda _: self._accept(listener)
+        if lifeline is not None:
+            self._readers[lifeline] = self._feel
+        agenda = self.shaper.agenda
+        while not self._over:
+            wait = min(max(agenda.next_time() - monotonic(), 0.0), LONGEST_WAIT)
+            ready, _, _ = select.select(list(self._readers), (), (), wait)
+            late = agenda.advance(monotonic())
+            self.turns += 1
+            if late > LATE_S:
+                self.late += 1
+                self.latest_s = max(self.latest_s, late)
+            for descriptor in ready:
+                if read := self._readers.get(descriptor):  # or it was closed in this very turn
+                    read(descriptor)
+
+    def _take(self, tun: int) -> None:
+        """Packets that a host sends."""
+        src = self._tuns[tun]
+        now = monotonic()
+        for _ in range(BURST):
+            try:
+                packet = os.read(tun, 1 << 16)
+            except BlockingIOError:
+                return
+            except OSError:  # somebody on the host has taken the interface down
+                del self._readers[tun]
+                self.shaper.agenda.at(now + LONGEST_WAIT, self._listen_again, tun)
+                return
+            if router := self._routers.get(src):
+                packet = router.leave(packet, now) or b""
+            found = sort(packet)
+            dst = self._number.get(found[0]) if found else None
+            if found is not None and dst is not None and dst != src:
+                self.shaper.offer(now, src, dst, found[1], packet, len(packet))
+
+    def _listen_again(self, _: float, tun: int) -> None:
+        self._readers[tun] = self._take
+
+    def _deliver(self, dst: int, packet: bytes) -> None:
+        if (router := self._routers.get(dst)) and not (packet := router.enter(packet, monotonic()) or b""):
+            return
+        try:
+            os.write(self.hosts[dst].tun, packet)
+        except OSError:
+            self.refused += 1  # the host's own queue is full: lost, as in a real one
+
+    def _feel(self, lifeline: int) -> None:
+        if not os.read(lifeline, 1 << 12):
+            self._over = True
+
+    # ------------------------------------------------------------------------------------------------ orders
+
+    def _accept(self, listener: socket.socket) -> None:
+        connection, _ = listener.accept()
+        connection.setblocking(False)
+        heard = bytearray()
+
+        def read(descriptor: int) -> None:
+            with contextlib.suppress(BlockingIOError):
+                try:
+                    chunk = connection.recv(1 << 16)
+                except ConnectionError:
+                    chunk = b""
+                heard.extend(chunk)
+                if chunk and not heard.endswith(b"\n"):
+                    return
+                del self._readers[descriptor]
+                with contextlib.suppress(OSError):
+                    connection.settimeout(LONGEST_WAIT)
+                    if heard:
+                        connection.sendall(json.dumps(self._answer(bytes(heard))).encode() + b"\n")
+                connection.close()
+
+        self._readers[connection.fileno()] = read
+
+    def _answer(self, order: bytes) -> dict[str, Any]:
+        try:
+            asked = json.loads(order)
+            return {"ok": self._obey(asked.pop("do"), asked)}
+        except UserError as error:
+            return _refusal(error)
+        except Exception as error:  # an order must not end the lab
+            return {"error": {"problem": f"{type(error).__name__}: {error}"}}
+
+    def _obey(self, what: str, asked: dict[str, Any]) -> Any:
+        match what:
+            case "status":
+                return self.status()
+            case "play":
+                start = monotonic()
+                for change in asked["changes"]:
+                    self.shaper.agenda.at(start + change["at"], self._change, change)
+                return len(asked["changes"])
+            case "down":
+                self._over = True
+                return None
+            case "change":
+                self._change(monotonic(), asked["change"])
+                return None
+            case _:
+                raise UserError("no such order", value=what)
+
+    def _change(self, _: float, told: dict[str, Any]) -> None:
+        print(f"{monotonic() - self.began:.3f} s: {json.dumps(told)}", file=sys.stderr, flush=True)  # noqa: T201
+        self._mishaps.happen(Change(**told))
+
+    def status(self) -> dict[str, Any]:
+        """What there is and what has happened, for people and scripts."""
+        shaper = self.shaper
+        return {
+            "cluster": self.cluster.name,
+            "pid": os.getpid(),
+            "seconds": monotonic() - self.began,
+            "user_namespace": self.in_user_namespace,
+            "notes": self.notes,
+            "turns": self.turns,
+            "late_turns": self.late,
+            "latest_s": self.latest_s,
+            "lost_packets": shaper.lost,
+            "hosts": [
+                {
+                    "name": name,
+                    "addresses": both,
+                    "processes": len(namespaces.processes_in({space.inode})),
+                    "sent_bytes": shaper.up[n].count.bytes,
+                    "received_bytes": shaper.down[n].count.bytes,
+                    "dropped_packets": shaper.up[n].count.dropped + shaper.down[n].count.dropped,
+                }
+                for n, (name, both, space) in enumerate(zip(self.names, self.addresses, self.hosts, strict=True))
+            ],
+            "ways": [
+                {
+                    "from": self.names[src],
+                    "to": self.names[dst],
+                    "up": way.up,
+                    "latency_s": way.latency_s,
+                    "jitter_s": way.jitter_s,
+                    "loss": way.loss,
+                    "bandwidth_bytes_per_s": shaper.pipes[way.pipe].rate,
+                    "queued_bytes": shaper.pipes[way.pipe].backlog_bytes,
+                    "dropped_packets": shaper.pipes[way.pipe].count.dropped,
+                }
+                for (src, dst), way in shaper.ways.items()
+            ],
+        }
+
+    def close(self) -> None:
+        """End what lives on the hosts, then the hosts.
+
+        The doors are shut first: a program that is just entering sees that when it is in, or is in before we look.
+        """
+        inodes = {host.inode for host in self.hosts}
+        kept = [os.dup(host.net) for host in self.hosts]  # or another lab's host could get the inode
+        for host in self.hosts:
+            host.close()
+        if kill_all(inodes, signal.SIGTERM):
+            kill_all(inodes, signal.SIGCONT)
+            until = monotonic() + TERM_GRACE
+            while monotonic() < until and namespaces.processes_in(inodes):
+                select.select((), (), (), 0.02)
+            kill_all(inodes, signal.SIGKILL)
+        for net in kept:
+            os.close(net)
+
+
+def spoil(packet: bytes, random: Random) -> bytes:
+    """`packet` with one bit changed."""
+    changed = bytearray(packet)
+    changed[random.randrange(len(changed))] ^= 1 << random.randrange(8)
+    return bytes(changed)
+
+
+def sort(packet: bytes) -> tuple[bytes, bytes] | None:
+    """The destination of an IP packet and the flow it belongs to; None for what is not ours to carry."""
+    version = packet[0] >> 4 if packet else 0
+    if version == 4 and len(packet) >= 20:
+        whole = packet[0] == 0x45 and not (packet[6] & 0x3F or packet[7])  # no options, no fragment
+        ports = packet[20:24] if whole and packet[9] in (_TCP, _UDP) else b""
+        return packet[16:20], packet[9:10] + packet[12:20] + ports
+    if version == 6 and len(packet) >= 40:
+        ports = packet[40:44] if packet[6] in (_TCP, _UDP) else b""
+        return packet[24:40], packet[6:7] + packet[8:40] + ports
+    return None
+
+
+def hurry() -> str:
+    """Ask the system to run this process before others, and to wake it on time; says what was granted."""
+    with contextlib.suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(1))
+        return "real-time"
+    with contextlib.suppress(OSError):
+        os.nice(-10)
+        return "raised"
+    return "normal"
+
+
+def _refusal(error: UserError) -> dict[str, Any]:
+    """`error` as its maker's arguments, for whoever asked."""
+    return {"error": {"problem": error.problem, "mend": error.mend, "key": error.key, "value": error.value}}
+
+
+def main(folder: Path, *, detached: bool) -> int:
+    """Read cluster and settings, bring the lab up, say so in one line of JSON, and serve."""
+    cluster, settings = json.loads(sys.stdin.buffer.readline())
+    for number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)  # a terminal's Ctrl-C is for whoever started the lab
+    signal.signal(signal.SIGTERM, _stop)
+    try:
+        switch = Switch(parse(cluster), Settings(**settings), folder)
+    except UserError as error:
+        print(json.dumps(_refusal(error)), flush=True)  # noqa: T201
+        return error.exit_status
+    try:
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(folder / "orders"))
+            listener.listen(16)
+            priority = hurry()
+            nets = {name: f"/proc/{os.getpid()}/fd/{host.net}" for name, host in zip(switch.names, switch.hosts)}  # noqa: B905
+            print(  # noqa: T201
+                json.dumps(
+                    {
+                        "pid": os.getpid(),
+                        "user": f"/proc/{os.getpid()}/ns/user" if switch.in_user_namespace else None,
+                        "nets": nets,
+                        "inodes": [host.inode for host in switch.hosts],
+                        "priority": priority,
+                        "notes": switch.notes,
+                    }
+                ),
+                flush=True,
+            )
+            gc.disable()  # it makes no cycles, and a pause would delay packets
+            switch.serve(listener, None if detached else sys.stdin.fileno())
+    finally:
+        switch.close()
+    return 0
+
+
+def _stop(number: int, frame: object) -> None:
+    raise SystemExit(128 + number)
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]), detached="--detached" in sys.argv[2:]))

@@ -1,0 +1,433 @@
+"""Starts workers in virtual worlds on one virtual clock, watches over them, and keeps what happened.
+
+    results = Simulation(cluster, seed=1).run(program)
+
+runs ``program(world)`` once for every device of the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import replace
+from random import Random
+from typing import Any, Generic, TypeVar, Unpack
+
+import torch
+
+from shoal.cluster import Cluster
+from shoal.core.world import Members, Peer, World
+from shoal.errors import Deadlock, PeerLost, ShoalError
+from shoal.runtime.worlds.inbox import Inbox
+from shoal.runtime.worlds.peer import Replay, Take, replay_of
+from shoal.runtime.worlds.seeds import derive
+from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
+from shoal.runtime.worlds.task_group import Crew
+from shoal.simulation.virtual.clock import VirtualLoop, tell
+from shoal.simulation.virtual.collective import Collectives
+from shoal.simulation.virtual.computations import Lanes
+from shoal.simulation.virtual.delivery import Address, Post
+from shoal.simulation.virtual.faults import (
+    DETECTION_S,
+    Crash,
+    Delay,
+    Fault,
+    Freeze,
+    FullDisk,
+    Jitter,
+    Partition,
+    Sleep,
+    Strain,
+    epochs,
+)
+from shoal.simulation.virtual.link_failures import Ruptures
+from shoal.simulation.virtual.membership import Company
+from shoal.simulation.virtual.speed import Seconds, Speed
+from shoal.simulation.virtual.world import Shared, VirtualWorld
+from shoal.utils.trace import SPAN_LIMIT, Event, Trace
+
+T = TypeVar("T")
+Program = Callable[[World], Coroutine[Any, Any, T]]
+
+
+class Simulation:
+    """A virtual world for many workers.
+
+    Args:
+        settings: the defaults if there are none; what is `chosen` overrules them.
+        numeric: real tensors; False is timing mode.
+        network_seed: shuffles what happens at the same moment; results must not depend on it.
+        jitter: how computations depart from their predicted times.
+        fuzz: run each computation's function at a random point of its interval (seeded by `network_seed`).
+        faults: what is planned to happen: crashes, freezes and delays, and who leaves or joins.
+        open: members may come, leave and die while the others go on.
+        expand_collectives: send the ring's messages instead of computing collectives in one go; so do an open run and a
+            network that is not fluid.
+        arrivals: for each peer what its `recv_any` must take and `decide` choose, in order; see `recorded_takes`.
+        span_limit: spans kept per peer.
+        blocks_below: peers whose blocks are one level below their devices.
+        paces: what turns the times of a peer's computations, as predicted, into others.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        settings: WorldSettings | None = None,
+        *,
+        numeric: bool = True,
+        network_seed: int = 0,
+        jitter: Jitter | None = None,
+        fuzz: bool = False,
+        faults: Iterable[Fault] = (),
+        open: bool = False,
+        expand_collectives: bool = False,
+        arrivals: Mapping[Peer, Sequence[Take]] | None = None,
+        span_limit: int = SPAN_LIMIT,
+        blocks_below: Collection[Peer] = (),
+        paces: Mapping[Peer, Callable[[Seconds], Seconds]] | None = None,
+        **chosen: Unpack[WorldKeywords],
+    ) -> None:
+        self.settings = replace(settings or WorldSettings(), **chosen)
+        self.cluster, self.numeric, self.network_seed = cluster, numeric, network_seed
+        self.jitter, self.fuzz = jitter or Jitter(), fuzz
+        self.faults, self.open, self.span_limit = tuple(faults), open, span_limit
+        self.expand_collectives = expand_collectives or open or self.settings.network != "fluid"
+        self.arrivals, self.blocks_below, self.paces = arrivals or {}, blocks_below, paces or {}
+        self.traces: dict[Peer, Trace] = {}
+        """What happened to each peer in the last run."""
+        self.now = 0.0
+        """Virtual seconds that the last run took."""
+        self.moments = 0
+        """Events of the last run, as the loop counted them."""
+
+    def run(
+        self, program: Program[T], *, peers: Sequence[Peer] | None = None, return_exceptions: bool = False
+    ) -> dict[Peer, T]:
+        """Run ``program(world)`` on every peer until all have returned; gives each peer's result.
+
+        Tasks that a program has spawned and not awaited are awaited before its result counts. A peer whose `Crash` was
+        planned has no result.
+
+        Args:
+            peers: the devices that take part; all by default. A `Join` may bring others.
+            return_exceptions: go on when a worker fails, and give its exception (of a crashed peer: `PeerLost`) as its
+                result. Otherwise the first failure ends the run and is raised, with a note that names the worker.
+
+        Raises:
+            Deadlock: nothing can ever happen again, though not all have returned. Lists who waits for what.
+        """
+        threads, thresholds = torch.get_num_threads(), gc.get_threshold()
+        torch.set_num_threads(self.settings.threads)
+        if not self.numeric:
+            # With a thousand workers alive, looking for garbage among them all takes longer than the simulation itself,
+            # and without tensors the garbage is small.
+            gc.set_threshold(20_000, 10, 1_000)
+        loop = VirtualLoop(tie_seed=derive(self.network_seed, "ties"))
+        try:
+            run = _Run(self, loop, program, peers or self.cluster.peers, return_exceptions)
+            self.traces = run.traces
+            main = loop.create_task(run.main(), name="simulation")
+            try:
+                return loop.run_until_complete(main)
+            except BaseException:
+                if not main.done():  # a defect or Ctrl-C broke the loop itself
+                    main.cancel()
+                    loop.run_until_complete(asyncio.wait([main]))
+                raise
+        finally:
+            self.now, self.moments = loop.time(), loop.events
+            loop.close()
+            torch.set_num_threads(threads)
+            gc.set_threshold(*thresholds)
+
+
+def recorded_takes(events: Iterable[Event]) -> dict[Peer, list[Take]]:
+    """What each peer's `recv_any` took and `decide` chose in a recorded run, as `Simulation` wants its `arrivals`."""
+    takes: dict[Peer, list[Take]] = {}
+    for event in events:
+        f = event.fields
+        if event.kind == "take":
+            takes.setdefault(event.peer, []).append((f["message_kind"], f["source"], f["step"], _tuples(f["part"])))
+        elif event.kind == "decision":
+            takes.setdefault(event.peer, []).append((f["what"], "", f["choice"], ()))
+    return takes
+
+
+def _tuples(part: Any) -> Any:
+    """Lists, which JSON makes of tuples, as tuples."""
+    return tuple(map(_tuples, part)) if isinstance(part, (list, tuple)) else part
+
+
+class _Worker(Generic[T]):
+    """One peer's share of a run, from its beginning to its end. `members`: who takes part when it begins."""
+
+    def __init__(self, run: _Run[T], peer: Peer, members: Members) -> None:
+        simulation, loop = run.simulation, run.loop
+        device = simulation.cluster.device(peer)
+        self.peer, self.crew, self.crashed = peer, Crew(loop), False
+        self.trace = run.traces.setdefault(peer, Trace(span_limit=simulation.span_limit))
+        self.sleep = Sleep([f for f in simulation.faults if isinstance(f, Freeze) and f.peer == peer])
+        inbox = Inbox(
+            loop,
+            peer,
+            members,
+            deadline=simulation.settings.wait_deadline,
+            call_later=loop.call_idle,
+            open=simulation.open,
+        )
+        self.address = Address(peer, inbox, self.trace, self.sleep)
+        self.address.disk = [f for f in simulation.faults if isinstance(f, FullDisk) and f.peer == peer]
+        factor = simulation.jitter.factors(peer)
+        seconds: Seconds = Speed(device, self.trace, factor, blocks_below=peer in simulation.blocks_below)
+        if peer in simulation.paces:
+            seconds = simulation.paces[peer](seconds)
+        self.lanes = Lanes(
+            loop,
+            self.trace,
+            peer,
+            seconds=seconds,
+            sleep=self.sleep,
+            seed=simulation.settings.seed,
+            device=torch.device("cpu"),
+            fuzz=Random(derive(simulation.network_seed, "fuzz", peer)).random if simulation.fuzz else None,
+        )
+        crashes = [fault for fault in simulation.faults if isinstance(fault, Crash) and fault.peer == peer]
+        steps = [crash.step for crash in crashes if crash.step is not None and crash.step >= members.since]
+
+        def on_step(step: int) -> None:
+            if step >= min(steps):
+                run.crash(self)
+
+        self.world = VirtualWorld(
+            run,
+            self.address,
+            self.lanes,
+            self.crew,
+            members=members,
+            replay=run.replays.setdefault(peer, replay_of(simulation.arrivals.get(peer, ()))),
+            on_step=on_step if steps else None,
+        )
+        self.outcome: T | Exception | None = None
+        self.running = True
+
+    @property
+    def done(self) -> bool:
+        """It has returned."""
+        return not self.running and not self.crashed and not isinstance(self.outcome, Exception)
+
+    @property
+    def left(self) -> bool:
+        """It was told that it takes part no more."""
+        return self.peer not in self.world.peers
+
+    def waiting(self, collectives: list[str]) -> str:
+        """What this worker waits for, in words."""
+        things = self.address.inbox.waiting() + collectives
+        return f"{self.peer!r} waits for {'; '.join(things) or 'its tasks ' + ', '.join(self.crew.names())}"
+
+
+class _Run(Shared, Generic[T]):
+    """One call of `Simulation.run`."""
+
+    def __init__(
+        self, simulation: Simulation, loop: VirtualLoop, program: Program[T], peers: Sequence[Peer], keep_going: bool
+    ) -> None:
+        self.simulation, self.loop = simulation, loop
+        self._program, self._keep_going = program, keep_going
+        delays = [fault for fault in simulation.faults if isinstance(fault, Delay)]
+        nobodys = Delay, Partition, Strain
+        named = [*peers, *(fault.peer for fault in simulation.faults if not isinstance(fault, nobodys))]
+        for peer in (*named, simulation.jitter.straggler):
+            if peer is not None:
+                simulation.cluster.device(peer)  # refuses a misspelt name
+        self.post = Post(
+            loop,
+            simulation.cluster,
+            delays,
+            network=simulation.settings.network,
+            network_seed=simulation.network_seed,
+        )
+        self._collectives = Collectives(
+            loop,
+            self.post,
+            numeric=simulation.numeric,
+            deadline=simulation.settings.wait_deadline,
+        )
+        self.addresses: dict[Peer, Address] = {}
+        self.collectives = None if simulation.expand_collectives else self._collectives
+        self.numeric, self.seed = simulation.numeric, simulation.settings.seed
+        self.traces: dict[Peer, Trace] = {}
+        self.replays: dict[Peer, Replay] = {}
+        self._workers: list[_Worker[T]] = []  # all who ever began; one who came back twice
+        self._watchers: list[asyncio.Task[None]] = []
+        self._left = 0  # of them, who have not ended
+        self._epochs = epochs(peers, simulation.faults)
+        self._epoch = self._epochs[0]  # the newest that somebody has come to
+        self._verdict: asyncio.Future[None] = loop.create_future()
+        self._company = Company(self, self._epoch.peers) if simulation.open else None
+        Ruptures(self, self._company.united if self._company else lambda: None)
+        loop.on_stuck = self._stuck
+
+    async def main(self) -> dict[Peer, T]:
+        self._plan_faults()
+        self._begin(self._epoch, self._epoch.peers)
+        try:
+            await self._verdict
+        finally:
+            for watcher in self._watchers:
+                watcher.cancel()
+            await asyncio.wait(self._watchers)
+        ended = [worker for worker in self._workers if self._keep_going or not worker.crashed]
+        return {worker.peer: worker.outcome for worker in ended}  # pyright: ignore[reportReturnType]
+
+    def members_at(self, t: int) -> Members:
+        """Who takes part from step `t` on, to which somebody has come. The first who comes to an epoch lets those begin
+        who join by it."""
+        members = self._epochs[bisect_right(self._epochs, t, key=lambda members: members.since) - 1]
+        if members.epoch > self._epoch.epoch and not self._verdict.done():
+            before, self._epoch = self._epoch, members
+            self._begin(members, [peer for peer in members.peers if peer not in before.peers])
+        return members
+
+    def running(self) -> list[_Worker[T]]:
+        """Those who have not ended."""
+        return [worker for worker in self._workers if worker.running]
+
+    def arrive(self, peer: Peer) -> None:
+        """`peer` comes to an open run."""
+        if not self._verdict.done() and all(worker.peer != peer for worker in self.running()):
+            self._begin(self._epoch, [peer])
+
+    def _begin(self, members: Members, peers: Iterable[Peer]) -> None:
+        """Let `peers` begin, with `members`."""
+        for peer in peers:
+            if peer in self.addresses:
+                for other in self._workers:
+                    other.address.inbox.greet(peer)
+            worker = _Worker(self, peer, members)
+            if self._company is not None:
+                self._company.welcome(worker)
+            self.addresses[peer] = worker.address
+            self._workers.append(worker)
+            self._left += 1
+            self._watchers.append(self.loop.create_task(self._watch(worker), name=f"watch {peer}"))
+
+    async def _watch(self, worker: _Worker[T]) -> None:
+        """Run one worker to its end."""
+        main = worker.crew.spawn(self._program(worker.world), "main")
+        try:
+            await worker.crew.over
+            worker.outcome = main.result()
+        except asyncio.CancelledError:
+            if not main.cancelled():
+                raise  # the run is over
+            worker.outcome = ShoalError("its program cancelled itself")
+        except Exception as error:
+            worker.outcome = error
+        finally:
+            worker.running = False
+            await worker.crew.wind_up()
+        self._ended(worker)
+
+    def _ended(self, worker: _Worker[T]) -> None:
+        """`worker` has returned or failed, and nothing of it runs any more."""
+        error = worker.outcome if isinstance(worker.outcome, Exception) else None
+        if error is not None and not worker.crashed:
+            error.add_note(f"in worker {worker.peer!r} at {self.loop.time():.6f} s")
+            if not self._keep_going and not self._verdict.done():
+                self._verdict.set_exception(error)
+        if worker.world.roster is not None:
+            worker.world.roster.close()
+        if not worker.crashed and not (error is None and worker.left and not self.simulation.open):
+            why = "has finished" if error is None else f"has failed: {type(error).__name__}: {error}"
+            self._announce(worker, why)
+        self._left -= 1
+        if self._left == 0 and not self._verdict.done():
+            self._verdict.set_result(None)
+
+    def _announce(
+        self, worker: _Worker[T], why: str, stranded: Sequence[Any] = (), *, after: float = DETECTION_S
+    ) -> None:
+        """The others find out that `worker` is gone, after everything that it has sent has arrived."""
+        when = max(self.loop.time() + after, math.nextafter(worker.address.last_arrival, math.inf))
+
+        def find_out(_: object) -> None:
+            for transfer in stranded:
+                tell(transfer.done, error=PeerLost(worker.peer, transfer.message.tag.step, why))
+            self.lose([other for other in self._workers if other.running], worker, why)
+
+        self.loop.at(when, find_out, None)
+
+    def lose(self, workers: Sequence[_Worker[T]], gone: _Worker[T], why: str) -> None:
+        """`workers` find out that `gone` is, each as soon as it is awake and has what has arrived meanwhile."""
+        if self.addresses[gone.peer] is not gone.address:
+            return  # it has come back
+        now, awake = self.loop.time(), []
+        for worker in workers:
+            wakes = worker.sleep.awake(now)
+            if wakes > now:
+                then = math.nextafter(wakes, math.inf)
+                self.loop.at(then, lambda worker: self.lose([worker], gone, why), worker)
+            else:
+                worker.address.inbox.lose(gone.peer, why)
+                awake.append(worker.peer)
+                if worker.world.roster is not None:
+                    (worker.world.roster.ended if gone.done else worker.world.roster.lost)(gone.peer, why)
+        self._collectives.lose(gone.peer, awake, why)
+
+    # ------------------------------------------------------------------------------------------------ faults
+
+    def _plan_faults(self) -> None:
+        for fault in self.simulation.faults:
+            if isinstance(fault, Crash) and fault.at is not None:
+                self.loop.at(fault.at, self._crash_running, fault)
+            if isinstance(fault, Freeze) and fault.seconds >= self.simulation.settings.peer_deadline:
+                self.loop.at(fault.at + self.simulation.settings.peer_deadline, self._fall_silent, fault)
+
+    def _running(self, peer: Peer) -> list[_Worker[T]]:
+        return [worker for worker in self._workers if worker.peer == peer and worker.running]
+
+    def _crash_running(self, crash: Crash) -> None:
+        for worker in self._running(crash.peer):
+            self.crash(worker, silent=crash.silent)
+
+    def crash(self, worker: _Worker[T], *, silent: bool = False) -> None:
+        """`worker` dies without a word; `silent`: nor does its machine close its connections."""
+        if not worker.running or worker.crashed:
+            return
+        worker.crashed = True
+        worker.lanes.close()
+        stranded = self.post.cut_off(worker.address)
+        worker.crew.stop(PeerLost(worker.peer, 0, f"crashed as planned at {self.loop.time():g} s"))
+        if silent:
+            deadline = self.simulation.settings.peer_deadline
+            self._announce(worker, f"silent for {deadline:g} s", stranded, after=deadline)
+        else:
+            self._announce(worker, "its connection closed", stranded)
+
+    def _fall_silent(self, freeze: Freeze) -> None:
+        """The others give up a frozen peer; when it wakes it finds their connections closed."""
+        for frozen in self._running(freeze.peer):
+            others = [worker for worker in self._workers if worker.running and worker is not frozen]
+            self.lose(others, frozen, f"silent for {self.simulation.settings.peer_deadline:g} s")
+            self.loop.at(freeze.at + freeze.seconds, self._wake_up_alone, frozen)
+
+    def _wake_up_alone(self, frozen: _Worker[T]) -> None:
+        for worker in self._workers:
+            if frozen.running and worker.peer != frozen.peer:
+                self.lose([frozen], worker, "closed the connection after hearing nothing")
+        if self._company is not None:
+            self._company.reconnect(frozen)
+
+    def _stuck(self) -> None:
+        """Nothing can ever happen again."""
+        if self._verdict.done():
+            return
+        running = [worker for worker in self._workers if worker.running]
+        waits = [worker.waiting(self._collectives.waiting(worker.peer)) for worker in running]
+        more = f"\n  and {len(waits) - 20} more" if len(waits) > 20 else ""
+        text = f"deadlock at {self.loop.time():g} s:\n  " + "\n  ".join(waits[:20]) + more
+        self._verdict.set_exception(Deadlock(text))

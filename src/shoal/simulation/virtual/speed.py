@@ -1,0 +1,40 @@
+"""How long computations take on a virtual device, by the cluster's speeds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shoal.cluster import Device
+from shoal.core.streaming import below
+from shoal.core.world import Work
+from shoal.memory import Bus
+from shoal.utils.trace import Span, Trace
+
+Seconds = Callable[[Work, float], float]
+"""How long a computation takes that starts then."""
+LABELS = {"to_device": "load", "to_host": "store"}
+
+
+class Speed:
+    """Seconds of a computation that starts at some time. What it moves to and from the level below travels beside it.
+
+    Args:
+        factor: draws by how much each departs from what is predicted.
+        blocks_below: everything but passes reads and writes the level below.
+    """
+
+    def __init__(self, device: Device, trace: Trace, factor: Callable[[], float], *, blocks_below: bool) -> None:
+        self._device, self._trace, self._factor = device, trace, factor
+        self._bus = Bus(below(device))
+        self._update = device.update_bandwidth_bytes_per_s if blocks_below else device.memory_bandwidth_bytes_per_s
+
+    def __call__(self, work: Work, start: float) -> float:
+        if work.lane != "compute":
+            return max(work.flops / self._device.flops, work.touched_bytes / self._update) * self._factor()
+        seconds = self._device.seconds(work.flops, work.touched_bytes) * self._factor()
+        if not work.moves:
+            return seconds
+        end, made = self._bus.carry(work.moves, start, seconds)
+        for lane, began, ended in made:
+            self._trace.span(Span(self._device.name, lane, LABELS[lane], began, ended))
+        return end - start

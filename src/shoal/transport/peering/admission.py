@@ -1,0 +1,240 @@
+"""Who may come in: whoever shows that it is a member, or an invitation that still holds. A stranger learns nothing.
+
+A newcomer shows its pass to a member. What that says in answer makes it a member, too: the run's charter, and where the
+others and the parcels are. From then on it shows a ticket, which fits its own key alone. `Doorkeeper` is the door on
+both sides.
+"""
+
+from __future__ import annotations
+
+import hmac
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Annotated, Literal
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from shoal.core.world import Peer
+from shoal.transport.peering._protocol import Admitted, Refused
+from shoal.transport.peering.downloads import Parcel
+from shoal.transport.peering.invitation import Charter, Invitation, Pass
+from shoal.transport.peering.keys import fits, key_part
+from shoal.utils.text import clock
+
+SPEAKS = 1
+"""Raised when a greeting means something else than before."""
+MOST_REVOKED = 500
+"""Greetings carry them, and have little room."""
+MOST_EXPELLED, WHY_BYTES = 20, 60
+"""Likewise: peers, and what is said of each."""
+MOST_CONTACTS, ADDRESS_LETTERS = 16, 400
+
+Part = Literal["member", "guest", "relay"]
+"""A member trains; a guest takes what it needs before it does; a relay introduces and forwards."""
+_Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2})*$", max_length=64)]
+
+
+class _Pass(BaseModel):
+    model_config = ConfigDict(strict=True)
+    run: _Hex
+    serial: _Hex
+    expires: int = Field(ge=0, lt=2**32)
+    proof: _Hex
+
+    def read(self) -> Pass:
+        run, serial, proof = map(bytes.fromhex, (self.run, self.serial, self.proof))
+        return Pass(run=run, serial=serial, expires=self.expires, proof=proof)
+
+
+class Greeting(BaseModel):
+    """Keys that are not known are left alone: a newer version may have more."""
+
+    model_config = ConfigDict(strict=True)
+    speaks: int
+    name: str = Field(max_length=64)
+    part: Part
+    ticket: _Hex = ""
+    admits: _Pass | None = None
+    revoked: list[Annotated[str, Field(max_length=8)]] = Field(default=[], max_length=MOST_REVOKED)
+    charter: _Hex = ""
+    catalogue: Parcel | None = None
+    contacts: list[tuple[str, str]] = Field(default=[], max_length=MOST_CONTACTS)
+    came_with: str = Field(default="", max_length=8)
+    expelled: dict[Annotated[str, Field(max_length=8)], Annotated[str, Field(max_length=WHY_BYTES)]] = Field(
+        default={}, max_length=MOST_EXPELLED
+    )
+    address: str = Field(default="", max_length=ADDRESS_LETTERS)
+    now: float | None = Field(default=None, ge=0, lt=2**32)
+
+
+def read_greeting(said: bytes) -> Greeting | Refused:
+    try:
+        it = Greeting.model_validate_json(said)
+    except ValidationError:
+        return Refused("does not speak as this version of Shoal does")
+    return it if it.speaks == SPEAKS else Refused(f"speaks version {it.speaks} of the greeting, not {SPEAKS}")
+
+
+class Doorkeeper:
+    """The door of one peer; see `shoal.transport.peering.Door`.
+
+    Args:
+        key: my public key, which `me` fits.
+        charter: None: I have yet to hear it, from whom `invitation` names.
+        invitation: together with a `charter` of another run, the line of a relay that is to serve that run.
+        catalogue: the parcel that lists all others. Newcomers are told of it; a guest hears it.
+        came_with: the name of the invitation with which this machine has come.
+        now: seconds since 1970 on the run's clock, by which invitations expire.
+    """
+
+    def __init__(
+        self,
+        me: Peer,
+        key: bytes,
+        *,
+        part: Part = "member",
+        charter: Charter | None = None,
+        invitation: Invitation | None = None,
+        catalogue: Parcel | None = None,
+        came_with: str = "",
+        now: Callable[[], float] = time.time,
+    ) -> None:
+        self.me, self.charter, self.catalogue = me, charter, catalogue
+        self.part: Part = part
+        self.parts: dict[Peer, Part] = {}
+        """What each peer came as when it came last."""
+        self.revoked: dict[str, None] = {}
+        """Names of invitations that were ended, in the order in which that was heard."""
+        self.expelled: dict[str, str] = {}
+        """Whom nobody lets in any more, by the part of the name that follows from the key → why."""
+        self.came_with: dict[Peer, str] = {me: came_with}
+        """The invitation with which each has come, as it says."""
+        self.known: Callable[[], Mapping[Peer, str]] = dict
+        """Asked where others are, whenever a guest is let in."""
+        self.heard_of: dict[Peer, str] = {}
+        """Where others are, according to relays and to those who have admitted me as a guest."""
+        self.address: Callable[[], str] = str
+        """Asked for my own address."""
+        self.addresses: dict[Peer, str] = {}
+        """The address that each peer gave in its greeting."""
+        self.clock_offset: float | None = None
+        """For a guest: seconds by which the run's clock is ahead of mine."""
+        self._key, self._invitation, self._now = key, invitation, now
+        self._keys: dict[Peer, bytes] = {me: key}
+        self._guests: dict[bytes, bool] = {}  # whom I have just let in as a guest, and whether it has no charter yet
+
+    def revoke(self, names: Iterable[str]) -> list[str]:
+        """End these invitations. Returns those of which that is news."""
+        news = [name for name in dict.fromkeys(names) if name not in self.revoked]
+        news = news[: MOST_REVOKED - len(self.revoked)]
+        self.revoked.update(dict.fromkeys(news))
+        return news
+
+    def expel(self, whom: Mapping[str, str]) -> dict[str, str]:
+        """Let these in no more. Returns those of whom that is news."""
+        news = [part for part in whom if part not in self.expelled][: MOST_EXPELLED - len(self.expelled)]
+        found = {part: _brief(whom[part]) for part in news}
+        self.expelled |= found
+        return found
+
+    def greeting(self, to: bytes) -> bytes:
+        told = Greeting(speaks=SPEAKS, name=self.me, part=self.part)
+        if self.charter is not None:
+            told.ticket, told.revoked = self.charter.ticket(self._key).hex(), list(self.revoked)
+            told.expelled, told.came_with = self.expelled, self.came_with[self.me]
+            told.catalogue, told.now = self.catalogue, self._now()
+            if self.part == "member":
+                told.address = self.address()[: ADDRESS_LETTERS + 1]
+                if len(told.address) > ADDRESS_LETTERS:
+                    told.address = told.address.rpartition(",")[0]
+            if to in self._guests or self.part == "relay":
+                told.charter = self.charter.secret.hex() if self._guests.pop(to, False) else ""
+                told.contacts = list(self.known().items())[:MOST_CONTACTS]
+        if self._invitation is not None and (self.charter is None or self.charter.run != self._invitation.admits.run):
+            if self.charter is not None and fits(self._invitation.contacts[0].peer, to):
+                told.charter = self.charter.secret.hex()
+            admits = self._invitation.admits
+            told.admits = _Pass(
+                run=admits.run.hex(), serial=admits.serial.hex(), expires=admits.expires, proof=admits.proof.hex()
+            )
+        return told.model_dump_json(exclude_defaults=True).encode()
+
+    def admit(self, key: bytes, said: bytes) -> Admitted | Refused:
+        it = read_greeting(said)
+        if isinstance(it, Refused):
+            return it
+        if not fits(it.name, key) or self._keys.get(it.name, key) != key:
+            return Refused(f"calls itself {it.name!r}, which is not the name of its key")
+        if (why := self.expelled.get(key_part(it.name))) is not None:
+            return Refused(f"{it.name} was expelled", told=expelled_text(why))
+        refused = self._judge_host(it) if self.charter is None else self._judge(key, it, self.charter)
+        if refused is not None:
+            return refused
+        self._keys[it.name], self.parts[it.name], self.came_with[it.name] = key, it.part, it.came_with
+        if it.part == "guest":
+            self._guests[key] = not it.ticket
+        if self.part == "guest":
+            self.catalogue = self.catalogue or it.catalogue
+            if self.clock_offset is None and it.now is not None and it.part != "guest":
+                self.clock_offset = it.now - self._now()
+        if self.part == "guest" or it.part == "relay":
+            self.heard_of |= {peer: address for peer, address in it.contacts if peer != self.me}
+        self.addresses[it.name] = it.address
+        return Admitted(it.name)
+
+    def is_for(self, key: bytes, it: Greeting) -> bool:
+        """Whether the greeting's ticket, or else its invitation, is of this door's run."""
+        assert self.charter is not None
+        if it.ticket:
+            return hmac.compare_digest(bytes.fromhex(it.ticket), self.charter.ticket(key))
+        return it.admits is not None and it.admits.read().run == self.charter.run
+
+    def _judge(self, key: bytes, it: Greeting, charter: Charter) -> Refused | None:
+        """Is this a member, or somebody with an invitation?"""
+        if it.ticket:
+            if not self.is_for(key, it):
+                invited = it.admits is not None and charter.wrote(it.admits.read())
+                told = "this is an invitation to a run, not the line that `shoal relay` prints" if invited else ""
+                return Refused(f"{it.name} is a member of another run", told)
+            self.revoke(it.revoked)
+            self.expel(it.expelled)
+            return None
+        if it.admits is None or it.part != "guest":
+            return Refused(f"{it.name} has no invitation" if it.admits is None else f"{it.name} is no {it.part} yet")
+        admits = it.admits.read()
+        if admits.run != charter.run:
+            return _turned_away(it.name, "is to another run")
+        if not charter.wrote(admits):
+            return Refused(f"{it.name} has an invitation that no member wrote")
+        if admits.name in self.revoked:
+            return _turned_away(it.name, "was revoked")
+        if (late := self._now() - admits.expires) > 0:
+            return _turned_away(it.name, f"expired {clock(late)} ago")
+        return None
+
+    def _judge_host(self, it: Greeting) -> Refused | None:
+        """Is this one of those who are named in my invitation, and does it let me in?"""
+        assert self._invitation is not None, "a peer without a charter has an invitation"
+        if it.name not in [contact.peer for contact in self._invitation.contacts]:
+            return Refused(f"{it.name} is not named in the invitation")
+        charter = Charter(bytes.fromhex(it.charter))
+        if charter.run != self._invitation.admits.run:
+            return Refused(f"{it.name} is in another run than the one of this invitation")
+        self.charter = charter
+        self.revoke(it.revoked)
+        self.expel(it.expelled)
+        return None
+
+
+def expelled_text(why: str) -> str:
+    """What somebody hears who was expelled."""
+    return f"this machine was expelled from the run{why and f': {why}'}"
+
+
+def _brief(why: str) -> str:
+    plain = "".join(letter for letter in " ".join(why.split()) if letter.isprintable())
+    return plain.encode()[:WHY_BYTES].decode(errors="ignore")
+
+
+def _turned_away(name: Peer, why: str) -> Refused:
+    return Refused(f"{name} has an invitation that {why}", told=f"this invitation {why}; ask for another one")

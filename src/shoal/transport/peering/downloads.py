@@ -1,0 +1,346 @@
+"""What a newcomer needs, in pieces from several members at once.
+
+A parcel is named by the SHA-256 of its pieces' SHA-256s, so whatever arrives is checked piece by piece, whoever sends
+it, and a download that was broken off goes on with the pieces that are there. Members hold parcels on a `Shelf`;
+`Porter` asks for pieces and hands them out, as frames that yield to all that training sends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from shoal.core.world import Payload, Peer, Tag
+from shoal.errors import PeerLost, UserError
+from shoal.transport import Frame
+from shoal.transport.frame import flat_bytes, view
+from shoal.utils.pieces import PIECE_BYTES, Parcel, open_range, pieces_of
+
+WINDOW = 16
+"""Pieces that are asked of one member at a time: 4 MiB, as much as is on its way at 1 Gbit/s in 30 ms."""
+PATIENCE_S = 30.0
+"""How long a member may take for a piece, and how long nobody may be there."""
+OVERDUE_S = 1.0
+"""After a member has been silent so long, an idle one is asked for its pieces, too."""
+ASK, GIVE = "lobby/ask", "lobby/piece"
+PRIORITY = -1
+"""Of all that a lobby sends: what trains goes first."""
+
+Give = Callable[[Peer, Frame], Awaitable[None]]
+Put = Callable[[int, memoryview], None]
+Progress = Callable[[int, int], None]
+"""``progress(bytes that are there, of so many)``."""
+
+
+def _silent(done: int, of: int) -> None:
+    """Nobody looks."""
+
+
+class Shelf:
+    """The parcels that this peer can hand out, by name."""
+
+    def __init__(self) -> None:
+        self._held: dict[str, bytes | Path] = {}
+
+    def put(self, content: bytes | Path, parcel: Parcel | None = None) -> Parcel:
+        """Args: parcel: of `content`, if it is known. Of a partial file the pieces that it has are handed out."""
+        parcel = parcel or Parcel.of(content)
+        self._held[parcel.name] = content
+        return parcel
+
+    def piece(self, name: str, number: int) -> bytes:
+        """Empty where there is none."""
+        content, start = self._held.get(name, b""), number * PIECE_BYTES
+        if number < 0:
+            return b""
+        if isinstance(content, bytes):
+            return content[start : start + PIECE_BYTES]
+        with suppress(OSError), open_range(content, start, start + PIECE_BYTES) as file:
+            return file.read(PIECE_BYTES)
+        return b""
+
+
+@dataclass(slots=True, eq=False)
+class _Download:
+    """What has been asked for and not come. `asked` maps a piece to whom it was asked of, and when."""
+
+    name: str
+    hashes: Sequence[bytes]
+    put: Put
+    missing: dict[int, None]
+    window: int = WINDOW
+    asked: dict[int, dict[Peer, float]] = field(default_factory=lambda: defaultdict(dict))
+    untried: dict[Peer, deque[int]] = field(default_factory=dict)
+    lacks: dict[Peer, set[int]] = field(default_factory=lambda: defaultdict(set))
+    useless: dict[Peer, str] = field(default_factory=dict)
+    error: OSError | None = None
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def load(self, peer: Peer) -> int:
+        return sum(peer in by for by in self.asked.values())
+
+    def next_for(self, peer: Peer, now: float) -> int | None:
+        """The next piece to ask `peer` for. When all have been asked for, what others are slow with is asked again."""
+        if peer not in self.untried:
+            self.untried[peer] = deque(self.missing)
+        while self.untried[peer]:
+            number = self.untried[peer].popleft()
+            if number in self.missing and number not in self.asked and number not in self.lacks[peer]:
+                return number
+        if self.load(peer):
+            return None
+        late = (number for number, by in self.asked.items() if len(by) < 2 and now - min(by.values()) > OVERDUE_S)
+        return next((number for number in late if number not in self.lacks[peer]), None)
+
+    def release(self, peer: Peer, number: int) -> None:
+        """This piece is no longer expected from `peer`."""
+        if self.asked[number].pop(peer, None) is not None and not self.asked[number]:
+            del self.asked[number]
+            for untried in self.untried.values():
+                untried.appendleft(number)
+
+    def drop(self, peer: Peer) -> None:
+        """Nothing more is expected from `peer`."""
+        for number in [*self.asked]:
+            self.release(peer, number)
+
+
+class Porter:
+    """Args:
+    give: sends a frame.
+    shelf: what others may ask for.
+    """
+
+    def __init__(self, give: Give, shelf: Shelf) -> None:
+        self._give, self._shelf = give, shelf
+        self.sources: set[Peer] = set()
+        """The members that I am connected to."""
+        self.received_bytes = 0
+        """Of all pieces, including duplicates."""
+        self._downloads: dict[str, _Download] = {}
+        self._serving: defaultdict[Peer, int] = defaultdict(int)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def met(self, peer: Peer) -> None:
+        self.sources.add(peer)
+        self._wake()
+
+    def lost(self, peer: Peer) -> None:
+        self.sources.discard(peer)
+        for download in self._downloads.values():
+            download.drop(peer)
+        self._wake()
+
+    def take(self, peer: Peer, frame: Frame) -> None:
+        """A frame of kind `ASK` or `GIVE`.
+
+        Raises:
+            ValueError: it makes no sense.
+        """
+        match frame.tag.part:
+            case (str(name), int(number)):
+                pass
+            case _:
+                raise ValueError(f"{frame.tag.kind} of {frame.tag.part!r}")
+        if frame.tag.kind == GIVE:
+            self._arrived(peer, name, number, frame.body)
+        elif self._serving[peer] < 4 * WINDOW:  # more than anybody asks for, with those of cancelled downloads
+            self._serving[peer] += 1
+            self._begin(self._serve(peer, name, number))
+
+    async def fetch(self, parcel: Parcel, path: Path, *, most: float, progress: Progress = _silent) -> None:
+        """Write the parcel to `path`, which is whole or absent. What was there of it before is used.
+
+        Args:
+            most: bytes that it may have.
+
+        Raises:
+            UserError: it is larger.
+            PeerLost: nobody has it, or nobody is there any more.
+        """
+        _check_size(parcel.size, most)
+        part = path.with_name(f"{path.name}.part")
+        descriptor = os.open(part, os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            os.ftruncate(descriptor, parcel.size)
+            hashes = parcel.hashes
+            there = await asyncio.to_thread(_there, part, hashes)
+
+            def put(number: int, piece: memoryview) -> None:
+                os.pwrite(descriptor, piece, number * PIECE_BYTES)
+
+            missing = dict.fromkeys(number for number in range(len(hashes)) if number not in there)
+
+            def count() -> None:
+                progress(min((len(hashes) - len(missing)) * PIECE_BYTES, parcel.size), parcel.size)
+
+            await self._download_all(_Download(parcel.name, hashes, put, missing), count)
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+        _finish(part, path)
+
+    async def fetch_bytes(self, parcel: Parcel, *, most: float) -> bytes:
+        """The parcel's content. Arguments and errors as of `fetch`."""
+        _check_size(parcel.size, most)
+        pieces: dict[int, bytes] = {}
+
+        def put(number: int, piece: memoryview) -> None:
+            pieces[number] = bytes(piece)
+
+        hashes = parcel.hashes
+        await self._download_all(_Download(parcel.name, hashes, put, dict.fromkeys(range(len(hashes)))), lambda: None)
+        return b"".join(pieces[number] for number in sorted(pieces))
+
+    async def fetch_pieces(
+        self, parcel: Parcel, numbers: Iterable[int], put: Put, *, window: int = WINDOW, patient: bool = False
+    ) -> None:
+        """Call `put` with each of these pieces that some member has; the others are left out.
+
+        Args:
+            window: pieces that are asked of one member at a time.
+            patient: when no member is connected, wait `PATIENCE_S` for one.
+
+        Raises:
+            OSError: what `put` raised.
+        """
+        download = _Download(parcel.name, parcel.hashes, put, dict.fromkeys(numbers), window)
+        await self._download(download, lambda: None, PATIENCE_S if patient else 0.0)
+
+    async def close(self) -> None:
+        """Hand out nothing more."""
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # ------------------------------------------------------------------------------------------------------ asking
+
+    async def _download_all(self, download: _Download, count: Callable[[], None]) -> None:
+        await self._download(download, count, PATIENCE_S)
+        if download.missing:
+            raise _nobody(download)
+
+    async def _download(self, download: _Download, count: Callable[[], None], patience_s: float) -> None:
+        """Returns when all has come, or no member has the rest, or none was connected for `patience_s`."""
+        self._downloads[download.name] = download
+        loop = asyncio.get_running_loop()
+        alone_since = loop.time()
+        try:
+            while download.missing:
+                count()
+                download.changed.clear()
+                for peer in sorted(self.sources - download.useless.keys()):
+                    self._ask(download, peer, loop.time())
+                if download.asked:
+                    alone_since = loop.time()
+                elif self.sources or loop.time() - alone_since >= patience_s:
+                    return
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(OVERDUE_S, PATIENCE_S)):
+                        await download.changed.wait()
+                if download.error is not None:
+                    raise download.error
+                self._give_up_on_slow(download, loop.time())
+            count()
+        finally:
+            del self._downloads[download.name]
+
+    def _ask(self, download: _Download, peer: Peer, now: float) -> None:
+        """Have as many pieces on their way from `peer` as it may be asked for."""
+        while download.load(peer) < download.window and (number := download.next_for(peer, now)) is not None:
+            download.asked[number][peer] = now
+            self._begin(self._post(peer, Frame(Tag(ASK, 0, (download.name, number)))))
+
+    def _give_up_on_slow(self, download: _Download, now: float) -> None:
+        for peer in {peer for by in download.asked.values() for peer, at in by.items() if now - at > PATIENCE_S}:
+            download.useless[peer] = f"sent nothing for {PATIENCE_S:g} s"
+            download.drop(peer)
+
+    def _arrived(self, peer: Peer, name: str, number: int, body: Payload) -> None:
+        self.received_bytes += sum(tensor.nbytes for tensor in body.tensors)
+        download = self._downloads.get(name)
+        if download is None or peer not in download.asked.get(number, ()):
+            return  # from somebody else it came sooner
+        for by in download.asked.values():  # it is alive: only silence counts
+            if peer in by:
+                by[peer] = asyncio.get_running_loop().time()
+        if not body.tensors:
+            download.lacks[peer].add(number)
+            download.release(peer, number)
+        elif hashlib.sha256(piece := view(flat_bytes(body.tensors[0]))).digest() != download.hashes[number]:
+            download.useless[peer] = "sent something else"
+            download.drop(peer)
+        else:
+            try:
+                download.put(number, piece)
+                del download.missing[number], download.asked[number]
+            except OSError as error:
+                download.error = error
+        download.changed.set()
+
+    def _wake(self) -> None:
+        for download in self._downloads.values():
+            download.changed.set()
+
+    # -------------------------------------------------------------------------------------------------- handing out
+
+    async def _serve(self, peer: Peer, name: str, number: int) -> None:
+        try:
+            piece = await asyncio.to_thread(self._shelf.piece, name, number)
+            tensors = (torch.frombuffer(bytearray(piece), dtype=torch.uint8),) if piece else ()
+            await self._post(peer, Frame(Tag(GIVE, 0, (name, number)), Payload(tensors, len(piece))))
+        finally:
+            self._serving[peer] -= 1
+
+    async def _post(self, peer: Peer, frame: Frame) -> None:
+        with suppress(PeerLost):  # `lost` is told of it
+            await self._give(peer, frame)
+
+    def _begin(self, coro: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coro, name="parcel")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+def _check_size(size: int, most: float) -> None:
+    if size > most:
+        from shoal.utils.text import size as spoken
+
+        mend = "make room, or ask who invited you whether it is right"
+        raise UserError(f"what comes with this run is {spoken(size)}, and there is room for {spoken(most)}", mend=mend)
+
+
+def _nobody(download: _Download) -> PeerLost:
+    refusals = download.useless | {peer: "does not have it" for peer, lacks in download.lacks.items() if lacks}
+    peer, why = next(iter(refusals.items()), ("", ""))
+    if not peer:
+        return PeerLost("every member", 0, f"is gone since {PATIENCE_S:g} s; is there still somebody in the run?")
+    more = f" (nor did {len(refusals) - 1} others help)" if len(refusals) > 1 else ""
+    return PeerLost(peer, 0, f"was asked for a part of the run and {why}{more}")
+
+
+def _finish(part: Path, path: Path) -> None:
+    """`part` is whole: it becomes `path`, unless another process of this machine was first with the same bytes."""
+    try:
+        part.replace(path)
+    except FileNotFoundError:
+        if not path.exists():
+            raise
+
+
+def _there(path: Path, hashes: Sequence[bytes]) -> set[int]:
+    """The pieces that an earlier download has left in `path`."""
+    return {
+        number
+        for number, (piece, known) in enumerate(zip(pieces_of(path), hashes, strict=False))
+        if hashlib.sha256(piece).digest() == known
+    }

@@ -1,0 +1,268 @@
+"""Links over the engine: calls whoever is sought, answers who calls, and lets nobody in but by the door.
+
+    links = Endpoint("oslo", secret, door)
+
+Any peer forwards for any two others that it is connected to, so nobody is special; a relay is a peer that does nothing
+else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from shoal.core.world import Peer
+from shoal.errors import PeerLost
+from shoal.transport import LIMITS, Frame, Limits, OnFrame, OnLost
+from shoal.transport.peering import engine
+from shoal.transport.peering._protocol import Door, OnMet, Way
+from shoal.transport.peering.accepting import Answering
+from shoal.transport.peering.address import MOST_PLACES, Address, can_be_reached, is_public, split
+from shoal.transport.peering.connection import Connection
+from shoal.transport.peering.dialing import Calling, Sought
+from shoal.transport.peering.engine import BYE, FORGOTTEN, REPLACED
+from shoal.transport.peering.forwarding import Forwarding, Tunnel
+from shoal.transport.peering.handshake import Agreed, Calls
+
+MOST_SEEN = 4
+"""Places at which others see this peer that are remembered; the latest ones."""
+CLOSING_SECONDS = 0.5
+"""The engine would wait for seconds for whom it was just calling."""
+_NEVER = "is not connected"
+
+
+class Endpoint:
+    """See `Links`.
+
+    Args:
+        secret: 32 bytes, of which the key is made.
+        listen: ``IP:PORT``, of IPv4; port 0 is any.
+        relays: URLs of the engine's own relays. None is contacted that is not named here.
+        outside: ``IP:PORT`` from which calls are forwarded to `listen`, where nobody could find that out.
+        note: told one line about whoever calls and is not let in.
+        limits: what one frame may make its receiver allocate.
+        forwards: bytes per second at most, for all others together; None: as many as they send.
+    """
+
+    def __init__(
+        self,
+        me: Peer,
+        secret: bytes,
+        door: Door,
+        *,
+        listen: str = "0.0.0.0:0",
+        relays: Sequence[str] = (),
+        outside: Sequence[str] = (),
+        note: Callable[[str], None] = lambda line: None,
+        limits: Limits = LIMITS,
+        forwards: float | None = None,
+    ) -> None:
+        self.me = me
+        self._secret, self._door, self._listen, self._relays = secret, door, listen, relays
+        self._outside = outside
+        self._note, self._limits, self._forwards = note, limits, forwards
+        self._sought: dict[Peer, tuple[Sought, asyncio.Task[None]]] = {}
+        self._connections: dict[Peer, Connection] = {}
+        self._serving: dict[Peer, asyncio.Task[None]] = {}
+        self._heard = Counter[Peer]()
+        self._why: dict[Peer, str] = {}  # the last connection to a peer has ended
+        self._seen: list[str] = []
+        self._closing = False
+        self._answering: asyncio.Task[None] | None = None
+        self._tasks = set[asyncio.Task[None]]()
+
+    async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
+        """See `Links.start`.
+
+        Raises:
+            UserError: the engine is not installed, or the port is taken.
+        """
+        self._on_frame, self._on_lost, self._on_met = on_frame, on_lost, on_met
+        self._engine = await engine.bind(self._secret, self._listen, self._relays)
+        self._key: bytes = self._engine.id().to_bytes()
+        for place in self._outside:
+            await self._engine.add_external_addr(place)
+        at = next(at for at in self._engine.bound_sockets() if not at.startswith("["))
+        self._forwarding = Forwarding(at, self._holder, self._tunnel_gone, self._forwards)
+        calls = Calls(self._key)
+        self._calling = Calling(
+            self._engine,
+            self._door,
+            calls,
+            self._forwarding,
+            connected=self._connections.get,
+            others=self._nearest,
+            agreed=self._stand,
+        )
+        answering = Answering(
+            self._engine, self._door, calls, connected=self._connections.get, agreed=self._stand, note=self._note
+        )
+        self._answering = self._keep(answering.run(), "answer")
+
+    @property
+    def address(self) -> str:
+        """See `Links.address`. Known once this has started."""
+        mine = self._engine.addr()
+        found = (*reversed(self._seen), *mine.direct_addresses(), *self._engine.bound_sockets())
+        places = dict.fromkeys((*self._outside, *found))
+        reached = [place for place in places if can_be_reached(split(place)[0])]
+        reached.sort(key=lambda place: (place not in self._outside, not is_public(place)))  # invitations take the first
+        relay = mine.relay_url() or next(iter(self._relays), None)  # the engine names it only once it is connected
+        return str(Address(self._key, tuple(reached[:MOST_PLACES]), relay))
+
+    def seek(self, peer: Peer, address: str) -> None:
+        """See `Links.seek`.
+
+        Raises:
+            ValueError: this is no address.
+        """
+        found = Address.read(address)
+        if peer not in self._sought:
+            sought = Sought(peer, found)
+            task = asyncio.get_running_loop().create_task(self._calling.seek(sought), name=f"seek {peer}")
+            self._sought[peer] = sought, task
+        elif (sought := self._sought[peer][0]).address != found:
+            sought.address = found
+            sought.news.set()
+
+    def trouble(self, peer: Peer) -> str | None:
+        """Why the last call of a peer that is sought led nowhere, in words; None if there was none, or it did."""
+        return self._sought[peer][0].trouble if peer in self._sought else None
+
+    def told(self, peer: Peer) -> str:
+        """See `Links.told`."""
+        return self._sought[peer][0].told if peer in self._sought else ""
+
+    def forget(self, peer: Peer) -> None:
+        if peer in self._sought:
+            _, task = self._sought.pop(peer)
+            self._keep_task(task)
+            task.cancel()
+        if (connection := self._connections.get(peer)) is not None:
+            self._drop(connection, "was forgotten")
+            connection.end("was forgotten", FORGOTTEN)
+
+    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
+        if (connection := self._connections.get(peer)) is None:
+            raise PeerLost(peer, frame.tag.step, self._why.get(peer, _NEVER))
+        await connection.send(frame, priority)
+
+    def heard(self, peer: Peer) -> int:
+        return self._heard[peer]
+
+    def way(self, peer: Peer) -> Way:
+        if (connection := self._connections.get(peer)) is None:
+            raise PeerLost(peer, 0, self._why.get(peer, _NEVER))
+        now, path = connection.now(), engine.path(connection.engine)
+        tunnel = self._forwarding.tunnels.get(path.remote_addr) if path else None
+        return Way(
+            through=tunnel.through if tunnel else None,
+            round_trip_s=path.rtt_ms / 1000 if path else None,
+            sent_bytes_per_s=connection.sent.get(now),
+            received_bytes_per_s=connection.received.get(now),
+        )
+
+    async def close(self, grace: float) -> None:
+        """See `Links.close`. The engine's own threads sleep until the process ends."""
+        if not hasattr(self, "_engine"):
+            return
+        for peer in list(self._sought):
+            _, task = self._sought.pop(peer)
+            self._keep_task(task)
+            task.cancel()
+        self._closing = True
+        if self._answering is not None:  # whoever seeks me calls again as soon as our connection has closed
+            self._answering.cancel()
+        until = asyncio.get_running_loop().time() + grace
+        forwarded = [peer for peer in self._connections if self.way(peer).through is not None]
+        for peers in (forwarded, list(self._connections)):  # who forwards for others is needed until these have closed
+            closing = [self._connections.pop(peer) for peer in peers if peer in self._connections]
+            left = max(until - asyncio.get_running_loop().time(), 0.0)
+            await asyncio.gather(*(connection.close(left) for connection in closing))
+        self._forwarding.close()
+        await self._forwarding.closed()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSING_SECONDS):
+                await self._engine.close()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    # --------------------------------------------------------------------------------------------------- connections
+
+    def _stand(self, it: Agreed) -> None:
+        """A peer has been let in, and has let me in: from now on there are frames."""
+        if self._closing:
+            engine.hang_up(it.engine, BYE)
+            return
+        if (old := self._connections.get(it.peer)) is not None:
+            old.end("has connected anew", REPLACED)
+        self._learn(it.seen)
+        connection = self._connections[it.peer] = Connection(
+            it, limits=self._limits, on_frame=self._on_frame, on_end=self._ended, heard=partial(self._count, it.peer)
+        )
+        self._serving[it.peer] = self._keep(self._forwarding.serve(connection), f"forward for {it.peer}")
+        self._on_met(it.peer)
+        for sought, _ in self._sought.values():
+            sought.news.set()  # this one may know the way
+
+    def _ended(self, connection: Connection, why: str) -> None:
+        if self._connections.get(connection.peer) is connection:
+            self._drop(connection, why)
+            self._on_lost(connection.peer, why)
+
+    def _drop(self, connection: Connection, why: str) -> None:
+        self._why[connection.peer] = why
+        del self._connections[connection.peer]
+        self._serving.pop(connection.peer).cancel()
+        self._keep(connection.ended(), "end a connection")
+        if connection.peer in self._sought:
+            self._sought[connection.peer][0].news.set()
+
+    def _tunnel_gone(self, tunnel: Tunnel) -> None:
+        for connection in list(self._connections.values()):
+            path = engine.path(connection.engine)
+            if path is not None and path.remote_addr == tunnel.place:
+                connection.end(f"{tunnel.through}, through whom it was connected, does not forward any more", BYE)
+
+    def _holder(self, key: bytes) -> Connection | None:
+        return next((connection for connection in self._connections.values() if connection.key == key), None)
+
+    def _nearest(self) -> list[Connection]:
+        def far(connection: Connection) -> float:
+            path = engine.path(connection.engine)
+            return path.rtt_ms if path else 1e9
+
+        return sorted(self._connections.values(), key=far)
+
+    def _count(self, peer: Peer, nbytes: int) -> None:
+        self._heard[peer] += nbytes
+
+    def _learn(self, place: str) -> None:
+        """Somebody sees me at `place`, which my home router has made of my own."""
+        try:
+            useful = bool(place) and can_be_reached(split(place)[0])
+        except ValueError:
+            return
+        if useful and place not in (*self._seen, *self._engine.addr().direct_addresses()):
+            self._seen.append(place)
+            self._keep(self._tell_engine(place), "learn a place")
+
+    async def _tell_engine(self, place: str) -> None:
+        with suppress(engine.iroh().IrohError):
+            await self._engine.add_external_addr(place)
+            if len(self._seen) > MOST_SEEN:
+                await self._engine.remove_external_addr(self._seen.pop(0))
+
+    def _keep(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        return self._keep_task(asyncio.get_running_loop().create_task(work, name=name))
+
+    def _keep_task(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task

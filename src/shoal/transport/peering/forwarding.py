@@ -1,0 +1,257 @@
+"""A way through a third peer, for two who cannot reach each other: packets of their engines, which it cannot read.
+
+    asker → member    "A" · key of whom it wants        member → the other    "C" · key of who asks
+    either answers "+" or "-"; then both directions carry packets: their length (uint16), and their bytes
+
+At both ends a socket on this machine stands for the other peer: to the engine it is one more place where that one can
+be reached. Two engines that are connected by it look for a direct way by themselves, and leave it when they find one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, Protocol
+
+from shoal.core.world import Peer
+from shoal.transport.peering.address import KEY_BYTES, split
+from shoal.transport.peering.engine import iroh
+
+MOST_TUNNELS, MOST_EACH = 64, 8
+"""That a member forwards for others, and of these for one peer. So many ends of tunnels it has itself, too."""
+IDLE_SECONDS = 30.0
+"""A tunnel that nobody uses is closed."""
+ANSWER_SECONDS = 3.0
+"""A member that has not said by then whether it reaches somebody is gone: the next one is asked."""
+
+_QUEUE_BYTES = 512 * 1024  # that wait for the member; what exceeds it is dropped, as in any router
+_COPY_BYTES = 256 * 1024
+_BUFFER_BYTES = 4 << 20  # the system allows less, mostly
+_LONGEST_PACKET, _BURST = 1 << 16, 256
+_ASK, _CALL, _YES, _NO = b"A", b"C", b"+", b"-"
+_BEHIND = -1  # the priority of these streams: a peer's own frames go first
+_LENGTH = struct.Struct("!H")
+
+
+class Member(Protocol):
+    """What is needed of a connection."""
+
+    peer: Peer
+    key: bytes
+    engine: Any
+
+
+class Tunnel:
+    """One end: a socket on this machine, from whose other side the engine's packets go through a member.
+
+    Args:
+        through: the member.
+        engine_at: where the engine listens.
+        gone: called with this tunnel when it has ended.
+    """
+
+    def __init__(self, through: Peer, stream: Any, engine_at: str, gone: Callable[[Tunnel], None]) -> None:
+        self.through = through
+        self._into, self._from, self._gone = stream.send(), stream.recv(), gone
+        self._waiting, self._packet = bytearray(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._used = self._loop.time()
+        host, port = split(engine_at)
+        host = "127.0.0.1" if host == "0.0.0.0" else host
+        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._socket.setblocking(False)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        self._socket.bind((host, 0))
+        self._socket.connect((host, port))
+        self.place = "{}:{}".format(*self._socket.getsockname())
+        """Where the other peer is, to my engine."""
+        self._task = self._loop.create_task(self._run(), name=f"tunnel through {through}")
+
+    def close(self) -> None:
+        self._task.cancel()
+
+    async def closed(self) -> None:
+        await asyncio.wait([self._task])
+
+    async def _run(self) -> None:
+        self._loop.add_reader(self._socket, self._take)
+        try:
+            async with asyncio.TaskGroup() as both:
+                both.create_task(self._leave())
+                both.create_task(self._arrive())
+                both.create_task(self._watch())
+        except* Exception:  # the member is gone, or nobody has used this
+            pass
+        finally:
+            self._loop.remove_reader(self._socket)
+            self._socket.close()
+            self._gone(self)
+
+    def _take(self) -> None:
+        """Packets of the engine."""
+        with suppress(OSError):  # there are no more, or the engine does not listen at this moment
+            for _ in range(_BURST):
+                packet = self._socket.recv(_LONGEST_PACKET)
+                if len(self._waiting) + len(packet) <= _QUEUE_BYTES:
+                    self._waiting += _LENGTH.pack(len(packet)) + packet
+                    self._packet.set()
+
+    async def _leave(self) -> None:
+        while True:
+            await self._packet.wait()
+            self._packet.clear()
+            packets, self._waiting = self._waiting, bytearray()
+            await self._into.write_all(packets)
+            self._used = self._loop.time()
+
+    async def _arrive(self) -> None:
+        rest = b""
+        while data := await self._from.read(_COPY_BYTES):
+            rest = self._deliver(rest + data)
+            self._used = self._loop.time()
+        raise EOFError
+
+    def _deliver(self, data: bytes) -> bytes:
+        """Give the engine the packets in `data`; returns the beginning of one that has not come whole."""
+        at = 0
+        while at + 2 <= len(data):
+            (length,) = _LENGTH.unpack_from(data, at)
+            if at + 2 + length > len(data):
+                break
+            with suppress(OSError):  # its queue is full: lost, as anywhere else
+                self._socket.send(data[at + 2 : at + 2 + length])
+            at += 2 + length
+        return data[at:]
+
+    async def _watch(self) -> None:
+        while True:
+            left = self._used + IDLE_SECONDS - self._loop.time()
+            if left <= 0:
+                raise TimeoutError
+            await asyncio.sleep(left)
+
+
+class Pace:
+    """Lets so many bytes through in a second; None: as many as come."""
+
+    def __init__(self, bytes_per_s: float | None) -> None:
+        self._rate, self._free_at = bytes_per_s, 0.0
+
+    async def spend(self, nbytes: int) -> None:
+        if self._rate is not None:
+            now = asyncio.get_running_loop().time()
+            self._free_at = max(self._free_at, now) + nbytes / self._rate
+            await asyncio.sleep(self._free_at - now)
+
+
+class Forwarding:
+    """What one peer does for others, and asks of them.
+
+    Args:
+        limit: bytes per second that it forwards in all, if there is one.
+        engine_at: where its own engine listens.
+        member: a connection by the key of who is at its other end.
+        on_gone: told of a tunnel of its own that has ended.
+    """
+
+    def __init__(
+        self,
+        engine_at: str,
+        member: Callable[[bytes], Member | None],
+        on_gone: Callable[[Tunnel], None],
+        limit: float | None = None,
+    ) -> None:
+        self._pace = Pace(limit)
+        self.tunnels: dict[str, Tunnel] = {}
+        """The ends that this peer has, by the places for which they stand."""
+        self._engine_at, self._member, self._on_gone = engine_at, member, on_gone
+        self._carried: dict[bytes, int] = {}  # by who asked
+
+    async def find(self, key: bytes, members: Iterable[Member]) -> Tunnel | None:
+        """A tunnel to the holder of `key`, through the first of `members` that reaches it."""
+        for member in members:
+            with suppress(iroh().IrohError, OSError):
+                async with asyncio.timeout(ANSWER_SECONDS):
+                    stream = await _open(member, _ASK + key)
+                if stream is not None:
+                    return self._begin(member, stream)
+        return None
+
+    async def serve(self, member: Member) -> None:
+        """Answer what `member` asks, until its connection ends."""
+        async with asyncio.TaskGroup() as tasks:
+            with suppress(iroh().IrohError):
+                while True:
+                    tasks.create_task(self._answer(member, await member.engine.accept_bi()))
+
+    def close(self) -> None:
+        for tunnel in self.tunnels.values():
+            tunnel.close()
+
+    async def closed(self) -> None:
+        for tunnel in list(self.tunnels.values()):
+            await tunnel.closed()
+
+    def _begin(self, member: Member, stream: Any) -> Tunnel:
+        tunnel = Tunnel(member.peer, stream, self._engine_at, self._ended)
+        self.tunnels[tunnel.place] = tunnel
+        return tunnel
+
+    def _ended(self, tunnel: Tunnel) -> None:
+        del self.tunnels[tunnel.place]
+        self._on_gone(tunnel)
+
+    async def _answer(self, member: Member, stream: Any) -> None:
+        with suppress(iroh().IrohError, OSError):
+            async with asyncio.timeout(ANSWER_SECONDS):
+                await stream.send().set_priority(_BEHIND)
+                asked = await stream.recv().read_exact(1 + KEY_BYTES)
+            if asked[:1] == _CALL and len(self.tunnels) < MOST_TUNNELS:
+                await stream.send().write_all(_YES)
+                self._begin(member, stream)
+            elif asked[:1] == _ASK and (other := self._member(asked[1:])) is not None and self._has_room(member.key):
+                await self._carry(member, stream, other)
+            else:
+                await stream.send().write_all(_NO)
+                await stream.send().finish()
+
+    def _has_room(self, key: bytes) -> bool:
+        return sum(self._carried.values()) < MOST_TUNNELS and self._carried.get(key, 0) < MOST_EACH
+
+    async def _carry(self, member: Member, stream: Any, other: Member) -> None:
+        """Forward between two others until one of them has enough."""
+        self._carried[member.key] = self._carried.get(member.key, 0) + 1
+        try:
+            async with asyncio.timeout(ANSWER_SECONDS):
+                onwards = await _open(other, _CALL + member.key)
+                await stream.send().write_all(_NO if onwards is None else _YES)
+            if onwards is not None:
+                ways = [self._copy(stream.recv(), onwards.send()), self._copy(onwards.recv(), stream.send())]
+                tasks = [asyncio.get_running_loop().create_task(way) for way in ways]
+                try:
+                    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    for task in tasks:
+                        task.cancel()
+                    await asyncio.wait(tasks)
+        finally:
+            self._carried[member.key] -= 1
+
+    async def _copy(self, source: Any, target: Any) -> None:
+        """Hand on what comes, as fast as it is taken."""
+        with suppress(iroh().IrohError):
+            while data := await source.read(_COPY_BYTES):
+                await target.write_all(data)
+                await self._pace.spend(len(data))
+            await target.finish()
+
+
+async def _open(member: Member, asked: bytes) -> Any | None:
+    """A stream to `member`, if it agrees."""
+    stream = await member.engine.open_bi()
+    await stream.send().set_priority(_BEHIND)
+    await stream.send().write_all(asked)
+    return stream if await stream.recv().read_exact(1) == _YES else None

@@ -1,0 +1,214 @@
+"""An invitation is a word that can be pasted anywhere, ``shoal1…``: which run it is to, how to reach some of its
+members, and a proof that one of them has invited until a certain time.
+
+All members hold the run's `Charter`, a secret with which each of them can invite, and check what another has written.
+Nobody else can, and nothing in an invitation tells what is trained.
+
+    marker   "shoal1": "1" is the format, and no letter of what follows
+    rest     base32 of: bytes that follow (uint16) · run (8) · serial (5) · expires (uint32, seconds since 1970) ·
+             proof (16) · contacts (see `_pack`) · checksum (4)
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import re
+import secrets
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass
+from io import BytesIO
+from ipaddress import ip_address
+from typing import TYPE_CHECKING
+
+from shoal.errors import UserError
+from shoal.transport.peering.address import Address, is_public, split
+from shoal.transport.peering.keys import KEY_BYTES, peer_name
+
+if TYPE_CHECKING:
+    from shoal.core.world import Peer
+
+MARKER = "shoal1"
+MOST_CONTACTS = 4
+"""Members that an invitation names. The more there are, the longer it holds when some of them leave."""
+_HEAD = struct.Struct(">8s5sI16s")
+MOST_PLACES = 4
+"""Of each of them, the likeliest first."""
+_SUM_BYTES, _LENGTH_BYTES = 4, 2
+_FIRST_LETTERS = 8
+"""Of base32: five bytes."""
+_ANEW = "ask for the whole line again, and paste it between quotes"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Contact:
+    """Where a member is: its name in the run, and its `Links.address`."""
+
+    peer: Peer
+    address: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pass:
+    """What lets a newcomer in. `expires` in seconds since 1970."""
+
+    run: bytes
+    serial: bytes
+    expires: int
+    proof: bytes
+
+    @property
+    def name(self) -> str:
+        """What a person calls it, to revoke it."""
+        return base64.b32encode(self.serial).decode().lower()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Invitation:
+    """A pass, and members to show it to."""
+
+    admits: Pass
+    contacts: tuple[Contact, ...]
+
+    def __str__(self) -> str:
+        admits = self.admits
+        body = _HEAD.pack(admits.run, admits.serial, admits.expires, admits.proof) + b"".join(map(_pack, self.contacts))
+        body += _sum(body)
+        whole = len(body).to_bytes(_LENGTH_BYTES, "big") + body
+        return MARKER + base64.b32encode(whole).decode().rstrip("=").lower()
+
+    def ways_in(self) -> set[str]:
+        """How its first contact is reached from afar: public IP addresses, and the URL of the engine's relay."""
+        address = Address.read(self.contacts[0].address)
+        hosts = {split(place)[0] for place in address.places[:MOST_PLACES] if is_public(place)}
+        return hosts | ({address.relay.rstrip("/")} if address.relay else set())
+
+    @classmethod
+    def find(cls, text: str) -> Invitation:
+        """The invitation in a text, whatever is around it, and however it was quoted or broken into lines.
+
+        Raises:
+            UserError: there is none, or it is damaged or cut short.
+        """
+        plain = re.sub(r"[^a-z0-9]", "", text.lower())
+        found = [match.end() for match in re.finditer(MARKER, plain)]
+        if not found:
+            mend = f"an invitation is one long word that begins with {MARKER}; `shoal host` and `shoal invite` print it"
+            raise UserError("there is no invitation in this", key="INVITATION", value=_brief(text), mend=mend)
+        for start in found[:-1]:
+            try:
+                return cls._read(plain[start:])
+            except UserError:
+                continue
+        return cls._read(plain[found[-1] :])
+
+    @classmethod
+    def _read(cls, text: str) -> Invitation:
+        """The invitation that `text` begins with."""
+        letters = re.split(r"[^a-z2-7]", text, maxsplit=1)[0]
+        if len(letters) < _FIRST_LETTERS:
+            raise _damaged("the invitation is cut short")
+        length = int.from_bytes(_decode(letters[:_FIRST_LETTERS])[:_LENGTH_BYTES], "big")
+        needed = -(-(_LENGTH_BYTES + length) * 8 // 5)
+        if len(letters) < needed:
+            raise _damaged(f"the invitation is cut short: it has {len(letters)} of {needed} letters")
+        body = _decode(letters[:needed])[_LENGTH_BYTES:]
+        if len(body) < _HEAD.size + _SUM_BYTES or _sum(body[:-_SUM_BYTES]) != body[-_SUM_BYTES:]:
+            raise _damaged("the invitation is damaged")
+        run, serial, expires, proof = _HEAD.unpack(body[: _HEAD.size])
+        admits = Pass(run=run, serial=serial, expires=expires, proof=proof)
+        return cls(admits=admits, contacts=_contacts(body[_HEAD.size : -_SUM_BYTES]))
+
+
+@dataclass(frozen=True, slots=True)
+class Charter:
+    """What makes a run's members: a secret that they share."""
+
+    secret: bytes
+
+    @classmethod
+    def new(cls) -> Charter:
+        return cls(secrets.token_bytes(32))
+
+    @property
+    def run(self) -> bytes:
+        """Names the run, and says nothing of it."""
+        return self._prove(b"run")[:8]
+
+    def invite(self, *, expires: float, contacts: Sequence[Contact]) -> Invitation:
+        """Args:
+        expires: seconds since 1970.
+        contacts: the first `MOST_CONTACTS` are told.
+        """
+        serial, until = secrets.token_bytes(5), min(int(expires), 2**32 - 1)
+        admits = Pass(run=self.run, serial=serial, expires=until, proof=self._of_pass(serial, until))
+        return Invitation(admits=admits, contacts=tuple(contacts[:MOST_CONTACTS]))
+
+    def wrote(self, admits: Pass) -> bool:
+        """Whether a member of this run has written it."""
+        mine = self._of_pass(admits.serial, admits.expires)
+        return admits.run == self.run and hmac.compare_digest(admits.proof, mine)
+
+    def ticket(self, key: bytes) -> bytes:
+        """What shows that the holder of the public `key` is a member: worth nothing to anybody else."""
+        return self._prove(b"member" + key)
+
+    def _of_pass(self, serial: bytes, expires: int) -> bytes:
+        return self._prove(b"pass" + serial + expires.to_bytes(4, "big"))
+
+    def _prove(self, what: bytes) -> bytes:
+        return hmac.digest(self.secret, what, "sha256")[:16]
+
+
+def _pack(contact: Contact) -> bytes:
+    """The name without what follows from the key, then the address."""
+    address, label = Address.read(contact.address), contact.peer.rpartition("-")[0].encode()
+    places = [(ip_address(host).packed, port) for host, port in map(split, address.places[:MOST_PLACES])]
+    relay = (address.relay or "").encode()
+    return b"".join(
+        (
+            bytes([len(label)]) + label + address.key,
+            bytes([len(places)]) + b"".join(bytes([len(ip)]) + ip + port.to_bytes(2, "big") for ip, port in places),
+            bytes([len(relay)]) + relay,
+        )
+    )
+
+
+def _contacts(packed: bytes) -> tuple[Contact, ...]:
+    """What `_pack` made of each."""
+    found, stream = list[Contact](), BytesIO(packed)
+
+    def take(count: int) -> bytes:
+        if len(piece := stream.read(count)) < count:
+            raise ValueError("it ends early")
+        return piece
+
+    try:
+        while stream.tell() < len(packed):
+            label, key = take(take(1)[0]).decode(), take(KEY_BYTES)
+            places = [(ip_address(take(take(1)[0])), int.from_bytes(take(2), "big")) for _ in range(take(1)[0])]
+            relay = take(take(1)[0]).decode()
+            written = tuple(f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}" for ip, port in places)
+            found.append(Contact(peer=peer_name(label, key), address=str(Address(key, written, relay or None))))
+    except ValueError:
+        raise _damaged("the invitation cannot be read by this version of Shoal") from None
+    return tuple(found)
+
+
+def _decode(letters: str) -> bytes:
+    return base64.b32decode(letters.upper() + "=" * (-len(letters) % 8))
+
+
+def _sum(body: bytes) -> bytes:
+    return hashlib.sha256(body).digest()[:_SUM_BYTES]
+
+
+def _damaged(problem: str) -> UserError:
+    return UserError(problem, key="INVITATION", mend=_ANEW)
+
+
+def _brief(text: str) -> str:
+    words = " ".join(text.split())
+    return words if len(words) <= 40 else f"{words[:39]}…"

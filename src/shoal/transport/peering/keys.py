@@ -1,0 +1,144 @@
+"""Who somebody is: a machine has one secret, each worker of a run a key that is made of it, and a peer a name that fits
+its key.
+
+So a worker that comes back to a run has its old name, two runs on one machine don't disturb each other, and who meets a
+machine in two runs cannot tell that it is the same.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import os
+import re
+import secrets
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from shoal.errors import UserError
+
+if TYPE_CHECKING:
+    from shoal.core.world import Peer
+
+KEY_BYTES = 32
+"""Of a secret, and of an Ed25519 public key."""
+_MOST_WORKERS = 64
+"""Of one machine."""
+_LABEL_LETTERS, _PROOF_BYTES = 20, 5
+
+
+def config_folder() -> Path:
+    """``$XDG_CONFIG_HOME/shoal``, or ``~/.config/shoal``."""
+    home = os.environ.get("XDG_CONFIG_HOME", "")
+    return (Path(home) if home else Path.home() / ".config") / "shoal"
+
+
+def machine_secret(folder: Path | None = None) -> bytes:
+    """This user's secret on this machine, made when it is first asked for.
+
+    Args:
+        folder: where it is kept; None: `config_folder`.
+
+    Raises:
+        UserError: others may read or write it, or the file holds something else.
+    """
+    path = (folder or config_folder()) / "key"
+    try:
+        if not path.exists():
+            _create(path)
+        _check_private(path)
+        text = path.read_text(encoding="ascii").strip()
+        if not re.fullmatch(f"[0-9a-f]{{{2 * KEY_BYTES}}}", text):
+            raise ValueError(text)
+    except ValueError:
+        mend = "delete it: a new one is made, and with it a new name for this machine"
+        raise UserError("this is no key", file=str(path), mend=mend) from None
+    except OSError as error:
+        mend = "set XDG_CONFIG_HOME to a folder of your own"
+        raise UserError(f"the key cannot be kept here: {error.strerror}", file=str(path), mend=mend) from None
+    return bytes.fromhex(text)
+
+
+def worker_secret(machine: bytes, run: bytes, number: int = 0) -> bytes:
+    """The secret of this machine's worker `number` in a run, always the same one.
+
+    Args:
+        machine: from `machine_secret`.
+        run: the run's id.
+    """
+    return hmac.digest(machine, b"shoal worker\0" + run + number.to_bytes(4, "big"), "sha256")
+
+
+def secret_of(peer: Peer, machine: bytes, run: bytes) -> bytes:
+    """The secret of the worker of this machine that is called `peer` in a run.
+
+    Raises:
+        UserError: it is another machine's, or this one has a new key.
+    """
+    for number in range(_MOST_WORKERS):
+        if fits(peer, public_key(secret := worker_secret(machine, run, number))):
+            return secret
+    raise UserError(f"{peer} is no worker of this machine", mend="has its key changed? Begin another run, or join anew")
+
+
+def public_key(secret: bytes) -> bytes:
+    """What others know of the holder of `secret`.
+
+    Raises:
+        UserError: the library of such keys is not installed.
+    """
+    try:
+        import iroh
+    except ImportError as error:
+        raise UserError("open runs need the iroh library", mend="pip install 'shoal[open]'") from error
+    return iroh.SecretKey.from_bytes(secret).public().to_bytes()
+
+
+def peer_name(label: str, key: bytes) -> Peer:
+    """What the holder of the public `key` is called: ``oslo-7fq2mxak``, of what a person calls it and of the key."""
+    plain = re.sub(r"[^a-z0-9]+", "-", label.lower()).strip("-")[:_LABEL_LETTERS].strip("-")
+    return f"{plain or 'peer'}-{_proof(key)}"
+
+
+def fits(peer: Peer, key: bytes) -> bool:
+    """Whether `peer` may be the name of who holds the public `key`."""
+    label, _, proof = peer.rpartition("-")
+    return proof == _proof(key) and peer == peer_name(label, key)
+
+
+def key_part(peer: Peer) -> str:
+    """What of a peer's name follows from its key, and stays the same whatever it calls itself."""
+    return peer.rpartition("-")[2]
+
+
+def _proof(key: bytes) -> str:
+    return base64.b32encode(key[:_PROOF_BYTES]).decode().lower()
+
+
+def _create(path: Path) -> None:
+    """Write a new secret, unless another process is quicker."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    aside = path.with_name(f".{secrets.token_hex(4)}.key")
+    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with os.fdopen(descriptor, "w") as file:
+            file.write(secrets.token_hex(KEY_BYTES) + "\n")
+            file.flush()
+            os.fsync(file.fileno())
+        with suppress(FileExistsError):
+            os.link(aside, path)
+    finally:
+        aside.unlink()
+
+
+def _check_private(path: Path) -> None:
+    found = path.stat()
+    if hasattr(os, "getuid") and found.st_uid != os.getuid():
+        raise UserError(
+            "this key is another user's", file=str(path), mend="set XDG_CONFIG_HOME to a folder of your own"
+        )
+    if stat.S_IMODE(found.st_mode) & 0o077:
+        mend = f"type: chmod 600 {path} (where that has no effect, set XDG_CONFIG_HOME to a folder on another disk)"
+        raise UserError("others may read this key", file=str(path), mend=mend)

@@ -1,0 +1,247 @@
+"""Between the links and the world: whoever is connected, but does not train.
+
+Guests take parcels before they join, relays forward, and members tell each other what they are doing and which
+invitations were ended. The world is told of members only, and hears only what is meant for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from shoal.core.world import Peer, Tag
+from shoal.errors import PeerLost
+from shoal.transport import Frame
+from shoal.transport._protocol import OnFrame, OnLost
+from shoal.transport.peering._protocol import Links, OnMet, Way
+from shoal.transport.peering.admission import Doorkeeper, Part, expelled_text
+from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, Porter, Shelf
+from shoal.transport.peering.keys import key_part
+
+_REVOKED, _EXPELLED, _DOING = "lobby/revoked", "lobby/expelled", "lobby/doing"
+_OURS = "lobby/"
+LAST_WORD_S = 0.2
+"""In which somebody who is expelled may read why."""
+
+
+def unheard(*told: object) -> None:
+    """Nobody listens."""
+
+
+class Lobby:
+    """`Links` for a world that is told of members only. Without a world it is a guest's or a relay's.
+
+    Args:
+        links: whose door is `door`.
+        shelf: the parcels that others may ask for.
+        on_revoked: told the names of invitations that somebody else has revoked.
+        on_expelled: told whom somebody else has expelled, as of `Doorkeeper.expelled`.
+    """
+
+    def __init__(
+        self,
+        links: Links,
+        door: Doorkeeper,
+        shelf: Shelf,
+        *,
+        on_revoked: Callable[[list[str]], None] = unheard,
+        on_expelled: Callable[[dict[str, str]], None] = unheard,
+    ) -> None:
+        self.me = links.me
+        self.porter = Porter(partial(links.send, priority=PRIORITY), shelf)
+        self.doing: dict[Peer, Mapping[str, Any]] = {}
+        """What each of the others says of itself."""
+        self.here: set[Peer] = set()
+        """Whom I am connected to, guests and relays among them."""
+        self.addresses: dict[Peer, str] = {}
+        """How those were reached whom I was told to seek."""
+        self._links, self._door, self._on_revoked, self._on_expelled = links, door, on_revoked, on_expelled
+        self.turned_away = ""
+        """What the others say if they want no more of me."""
+        door.known, door.address = self.whereabouts, lambda: links.address
+        self._known = {*door.revoked, *door.expelled}
+        self._members = set[Peer]()
+        self._insiders = set[Peer]()  # members and relays
+        self._tasks = set[asyncio.Task[None]]()
+        self._said: str | None = None
+
+    @property
+    def address(self) -> str:
+        return self._links.address
+
+    async def start(
+        self,
+        *,
+        on_frame: OnFrame = unheard,
+        on_lost: OnLost = unheard,
+        on_met: OnMet = unheard,
+    ) -> None:
+        """As `Links.start`, of members."""
+        self._on_frame, self._on_lost, self._on_met = on_frame, on_lost, on_met
+        await self._links.start(on_frame=self._arrived, on_lost=self._lost, on_met=self._met)
+
+    def seek(self, peer: Peer, address: str) -> None:
+        if key_part(peer) in self._door.expelled or key_part(peer) == key_part(self.me):
+            return
+        self._links.seek(peer, address)
+        self.addresses[peer] = address
+
+    def forget(self, peer: Peer) -> None:
+        self._gone(peer)
+        self._links.forget(peer)
+
+    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
+        await self._links.send(peer, frame, priority=priority)
+
+    def told(self, peer: Peer) -> str:
+        return self._links.told(peer)
+
+    def heard(self, peer: Peer) -> int:
+        return self._links.heard(peer)
+
+    def way(self, peer: Peer) -> Way:
+        return self._links.way(peer)
+
+    async def close(self, grace: float) -> None:
+        await self.porter.close()
+        for task in self._tasks:
+            task.cancel()
+        await self._links.close(grace)
+
+    # ---------------------------------------------------------------------------------------------- among members
+
+    def part(self, peer: Peer) -> Part:
+        """What `peer` has come as."""
+        return self._door.parts.get(peer, "guest")
+
+    def revoke(self, names: Iterable[str]) -> None:
+        """End these invitations; all others hear of it."""
+        self._door.revoke(names)
+        self._spread()
+
+    def expel(self, whom: Mapping[str, str]) -> None:
+        """Let these in no more, and show those out who are here; all others do the same."""
+        self._door.expel(whom)
+        self._spread()
+
+    def came_with(self, peer: Peer) -> str:
+        """The name of the invitation with which `peer` has come; empty if that is not known."""
+        return self._door.came_with.get(peer, "")
+
+    def say(self, doing: Mapping[str, Any]) -> None:
+        """Tell the others what I am doing, if that is new."""
+        told = json.dumps(doing, separators=(",", ":"))
+        if told != self._said:
+            self._said = told
+            for peer in self._insiders:
+                self._tell(peer, _DOING, told)
+
+    def whereabouts(self) -> dict[Peer, str]:
+        """Of those who are connected, and can help a newcomer."""
+        known = self._door.addresses | self.addresses
+        return {p: address for p, address in known.items() if address and p in self.here and self.part(p) != "guest"}
+
+    def seek_introduced(self) -> None:
+        """Seek those whom others have introduced since the last call."""
+        introduced, self._door.heard_of = self._door.heard_of, {}
+        for peer, address in introduced.items():
+            if peer not in self.here:
+                with suppress(ValueError):  # not an address
+                    self.seek(peer, address)
+
+    def _spread(self) -> None:
+        """Pass on which invitations were ended, and who was expelled, if the door has heard of others."""
+        if news := [name for name in self._door.revoked if name not in self._known]:
+            self._known.update(news)
+            self._on_revoked(news)
+            for peer in self._insiders:
+                self._tell(peer, _REVOKED, *news)
+        if out := {part: why for part, why in self._door.expelled.items() if part not in self._known}:
+            self._known.update(out)
+            self._on_expelled(out)
+            for peer in self._insiders:
+                self._tell(peer, _EXPELLED, json.dumps(out))
+            asyncio.get_running_loop().call_later(LAST_WORD_S, self._show_out, out)
+
+    def _show_out(self, whom: Mapping[str, str]) -> None:
+        for peer in [peer for peer in self.here if key_part(peer) in whom]:
+            self._links.forget(peer)
+            self._lost(peer, "was expelled")
+
+    def _tell(self, peer: Peer, kind: str, *words: str) -> None:
+        async def tell() -> None:
+            with suppress(PeerLost):  # it hears it when it comes again
+                await self._links.send(peer, Frame(Tag(kind, 0, words)), priority=PRIORITY)
+
+        task = asyncio.get_running_loop().create_task(tell(), name=kind)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # ------------------------------------------------------------------------------------------------- from the links
+
+    def _met(self, peer: Peer) -> None:
+        self.here.add(peer)
+        part = self.part(peer)
+        if part == "guest":
+            return
+        self._insiders.add(peer)
+        if self._said is not None:
+            self._tell(peer, _DOING, self._said)
+        self._spread()
+        if part == "member":
+            self._members.add(peer)
+            self.porter.met(peer)
+            self._on_met(peer)
+
+    def _lost(self, peer: Peer, why: str) -> None:
+        if self._gone(peer):
+            self._on_lost(peer, why)
+
+    def _gone(self, peer: Peer) -> bool:
+        """Whether it was a member."""
+        was_member = peer in self._members
+        self._members.discard(peer)
+        self._insiders.discard(peer)
+        self.here.discard(peer)
+        self.doing.pop(peer, None)
+        self.porter.lost(peer)
+        return was_member
+
+    def _arrived(self, peer: Peer, frame: Frame) -> None:
+        if not frame.tag.kind.startswith(_OURS):
+            if peer in self._members:
+                self._on_frame(peer, frame)
+            return
+        try:
+            self._take(peer, frame)
+        except (ValueError, TypeError, LookupError):
+            self._links.forget(peer)
+            self._lost(peer, f"sent a {frame.tag.kind!r} that makes no sense")
+
+    def _take(self, peer: Peer, frame: Frame) -> None:
+        kind, words = frame.tag.kind, frame.tag.part
+        if kind in (ASK, GIVE):
+            self.porter.take(peer, frame)
+        elif peer not in self._insiders:
+            raise ValueError(kind)
+        elif kind == _REVOKED:
+            self._door.revoke(str(word) for word in words)
+            self._spread()
+        else:
+            said = json.loads(str(words[0]))
+            if not isinstance(said, dict):
+                raise ValueError(kind)
+            if kind == _DOING:
+                self.doing[peer] = said
+            elif kind == _EXPELLED:
+                self._hear_of_expelled({str(part): str(why) for part, why in said.items()})
+
+    def _hear_of_expelled(self, whom: Mapping[str, str]) -> None:
+        if (mine := key_part(self.me)) in whom:
+            self.turned_away = expelled_text(whom[mine])
+        else:
+            self.expel(whom)

@@ -1,0 +1,136 @@
+"""One relay for several runs: they share its key and port, and nothing else.
+
+Each run has its own secret, and so its own `Doorkeeper` and its own `Lobby`. A host registers a run by sending its
+secret together with the line that the relay printed. That line admits to no run.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from shoal.core.world import Peer
+from shoal.transport import Frame, OnFrame, OnLost
+from shoal.transport.peering._protocol import Admitted, Links, OnMet, Refused, Way
+from shoal.transport.peering.admission import Doorkeeper, Greeting, read_greeting
+from shoal.transport.peering.invitation import Charter
+from shoal.transport.peering.keys import KEY_BYTES
+
+
+class Share:
+    """The `Links` of one run at a relay: only that run's peers are reported. `Relay` owns the real ones."""
+
+    on_frame: OnFrame
+    on_lost: OnLost
+    on_met: OnMet
+
+    def __init__(self, links: Links, door: Doorkeeper) -> None:
+        self.me, self.door, self._links = links.me, door, links
+
+    @property
+    def address(self) -> str:
+        return self._links.address
+
+    async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
+        self.on_frame, self.on_lost, self.on_met = on_frame, on_lost, on_met
+
+    def seek(self, peer: Peer, address: str) -> None:
+        self._links.seek(peer, address)
+
+    def forget(self, peer: Peer) -> None:
+        self._links.forget(peer)
+
+    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
+        await self._links.send(peer, frame, priority=priority)
+
+    def told(self, peer: Peer) -> str:
+        return self._links.told(peer)
+
+    def heard(self, peer: Peer) -> int:
+        return self._links.heard(peer)
+
+    def way(self, peer: Peer) -> Way:
+        return self._links.way(peer)
+
+    async def close(self, grace: float) -> None:
+        pass
+
+
+class Relay:
+    """The `Door` of a relay, and the switch that hands each connection to its run.
+
+    Args:
+        main: the door of the run in the relay's own folder, the only run whose members the relay calls by itself.
+        issuers: the secrets whose invitations may register a run; the first one signs the lines that are printed now.
+        register: called with a new run's secret and its host's time. It calls `add`, unless there is no room.
+    """
+
+    def __init__(
+        self, main: Doorkeeper, issuers: Sequence[Charter], register: Callable[[Charter, float | None], None]
+    ) -> None:
+        self._main, self._issuers, self._register = main, issuers, register
+        self._shares: dict[Doorkeeper, Share] = {}
+        self._judged: dict[bytes, Doorkeeper] = {}  # until the greeting has been answered
+        self._admitted: dict[Peer, Share] = {}
+        self._connected: dict[Peer, Share] = {}
+
+    async def start(self, links: Links) -> None:
+        """Start `links`, whose door this is."""
+        self._links = links
+        await links.start(on_frame=self._arrived, on_lost=self._lost, on_met=self._met)
+
+    def add(self, door: Doorkeeper) -> Share:
+        """Serve the run of `door`."""
+        share = self._shares[door] = Share(self._links, door)
+        return share
+
+    def remove(self, door: Doorkeeper) -> None:
+        """Stop serving a run that has no connections."""
+        del self._shares[door]
+
+    def greeting(self, to: bytes) -> bytes:
+        return self._judged.pop(to, self._main).greeting(to)
+
+    def admit(self, key: bytes, said: bytes) -> Admitted | Refused:
+        it = read_greeting(said)
+        if isinstance(it, Refused):
+            return it
+        if it.admits is not None and it.charter and (refused := self._take_run(it)) is not None:
+            return refused
+        door = next((door for door in self._shares if door.is_for(key, it)), None)
+        if door is None:
+            if it.admits is not None and self._issuers[0].wrote(it.admits.read()):
+                told = "this line is a relay's, for `shoal host JOB --relay`; ask the host for an invitation"
+                return Refused(f"{it.name} wants to join with the relay's line", told=told)
+            return Refused(f"{it.name} is in no run of this relay")
+        verdict = door.admit(key, said)
+        if isinstance(verdict, Admitted):
+            self._judged[key], self._admitted[verdict.peer] = door, self._shares[door]
+        return verdict
+
+    def _take_run(self, it: Greeting) -> Refused | None:
+        assert it.admits is not None
+        line, charter = it.admits.read(), Charter(bytes.fromhex(it.charter))
+        if len(charter.secret) != KEY_BYTES or not any(issuer.wrote(line) for issuer in self._issuers):
+            return Refused(f"{it.name} has a line of another relay", told="this relay has not printed that line")
+        if line.name in self._main.revoked or time.time() > line.expires:
+            told = "this line has expired or was revoked; restart `shoal relay` for a new one"
+            return Refused(f"{it.name} has a line that is no longer valid", told=told)
+        if not self._serves(charter):
+            self._register(charter, it.now)
+        if not self._serves(charter):
+            return Refused(f"no room for the run of {it.name}", told="this relay serves too many runs")
+        return None
+
+    def _serves(self, charter: Charter) -> bool:
+        return any(door.charter == charter for door in self._shares)
+
+    def _met(self, peer: Peer) -> None:
+        share = self._connected[peer] = self._admitted[peer]
+        share.on_met(peer)
+
+    def _lost(self, peer: Peer, why: str) -> None:
+        self._connected.pop(peer).on_lost(peer, why)
+
+    def _arrived(self, peer: Peer, frame: Frame) -> None:
+        self._connected[peer].on_frame(peer, frame)

@@ -1,0 +1,394 @@
+"""Reading the TOML files that people write, saying precisely what is wrong with one, and writing files of any kind
+whole or not at all.
+
+`read_toml` gives a validated pydantic model, or a `UserError` with file, line, key, value and mend for every problem.
+`Source` is the same in two steps, for those who check more than a schema can: it remembers where each key stands, so
+that any later complaint (`Source.error`) can point at it. Keys set on the command line (``--set run.steps=20``) are
+overlaid before validation, and complaints about them name the flag.
+
+`write_whole` and `writing` write aside and rename, so that a file's name never stands for half of it.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+import secrets
+import tomllib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from shoal.errors import UserError
+from shoal.utils import schema
+from shoal.utils.toml import KeyPath, dotted, inline, is_table, key_path, positions
+from shoal.utils.units import FILE, WrongValueError
+
+M = TypeVar("M", bound=BaseModel)
+
+_AT_LINE = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
+_RANGES = {
+    "greater_than": "must be more than {gt:g}",
+    "greater_than_equal": "must be at least {ge:g}",
+    "less_than": "must be less than {lt:g}",
+    "less_than_equal": "must be at most {le:g}",
+}
+_TYPES = {
+    "int_type": "must be a whole number",
+    "float_type": "must be a number",
+    "bool_type": "must be true or false",
+    "string_type": "must be text in quotes",
+    "list_type": "must be a list",
+    "dict_type": "must be a table",
+    "model_type": "must be a table",
+    "model_attributes_type": "must be a table",
+    "finite_number": "must be finite",
+    "string_too_short": "must not be empty",
+    "too_short": "must not be empty",
+}
+
+
+def read_toml(path: str | Path, model: type[M], *, overrides: Sequence[str] = ()) -> M:
+    """Read and validate a TOML file.
+
+    Args:
+        overrides: ``"dotted.key=TOML value"`` texts, as given to ``--set``; quotes around plain text may be left out.
+
+    Raises:
+        UserError: names the file, the line, the key, the value and the mend, for all problems at once.
+    """
+    return Source.read(path, overrides=overrides).validate(model)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Source:
+    """A TOML file as it was read.
+
+    Args:
+        file: its path as the person gave it; empty for tables that come from no file.
+        raw: its content, overrides included.
+        lines: path of every key → line.
+        flags: path of every key that was set on the command line → the flag, as typed.
+    """
+
+    file: str = ""
+    raw: Mapping[str, Any] = field(default_factory=dict)
+    lines: Mapping[KeyPath, int] = field(default_factory=dict)
+    flags: Mapping[KeyPath, str] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, path: str | Path, *, overrides: Sequence[str] = ()) -> Source:
+        """Read a file and overlay `overrides`.
+
+        Raises:
+            UserError: the file is missing, unreadable, empty or not TOML, or an override is not ``key=value``.
+        """
+        return cls.parse(_text(Path(path)), file=str(path), overrides=overrides)
+
+    @classmethod
+    def parse(cls, text: str, *, file: str, overrides: Sequence[str] = ()) -> Source:
+        """The same from `text`, which `file` is only a name for."""
+        text = text.replace("\r\n", "\n")
+        try:
+            raw = tomllib.loads(text)
+        except tomllib.TOMLDecodeError as error:
+            raise _syntax_error(str(error), text, file) from None
+        if not raw:
+            raise UserError("the file is empty", file=file, mend="`shoal init` writes an example with every key")
+        flags = {_override(raw, text): f"--set {text}" for text in overrides}
+        return cls(file=file, raw=raw, lines=positions(text), flags=flags)
+
+    def validate(self, model: type[M]) -> M:
+        """The content as a `model`.
+
+        Raises:
+            UserError: all problems.
+        """
+        try:
+            return model.model_validate(dict(self.raw), context=FILE)
+        except ValidationError as failed:
+            raise several(self.problems(failed, model), file=self.file) from None
+
+    def error(self, key: str | KeyPath, problem: str, *, mend: str = "", shown: bool = True) -> UserError:
+        """A complaint about the value at `key` (``"run.steps"``, or its parts), with its file and line (or flag).
+
+        Args:
+            shown: whether the message quotes the value.
+        """
+        path = _path(key) if isinstance(key, str) else key
+        value = self.value(path) if shown else None
+        if is_table(value) or len(str(value)) > 80:
+            value = None
+        flag = next((self.flags[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.flags), None)
+        line = None if flag else self.line(path)
+        file = flag or self.file or None
+        return UserError(problem, mend=mend, file=file, key=dotted(path), value=value, line=line)
+
+    def line(self, path: KeyPath) -> int | None:
+        """The line of `path`, or of the nearest table around it that stands in the file."""
+        return next((self.lines[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.lines), None)
+
+    def value(self, path: KeyPath) -> Any:
+        """What the file says at `path`; None if nothing."""
+        value: Any = self.raw
+        for part in path:
+            try:
+                value = value[part]
+            except (KeyError, IndexError, TypeError):
+                return None
+        return value
+
+    def problems(
+        self,
+        failed: ValidationError,
+        model: type[BaseModel],
+        *,
+        at: KeyPath = (),
+        options: type[BaseModel] | None = None,
+    ) -> list[UserError]:
+        """Each problem that pydantic found, worded for the person who wrote the file, in the order of the file.
+
+        Args:
+            model: the schema of the whole file.
+            at: path of the table that was validated, if not the whole file.
+            options: the schema that the table at `at` has besides its own, if it is a strategy's.
+        """
+        # A default that could not be made is only the consequence of another problem, which is told.
+        told = [each for each in failed.errors(include_url=False) if each["type"] != "default_factory_not_called"]
+        found = [(str(each["type"]), self._word(dict(each), model, at, options)) for each in told]
+        return sorted(_told_once(found), key=lambda problem: problem.line or 0)
+
+    def _word(
+        self, detail: dict[str, Any], model: type[BaseModel], at: KeyPath, options: type[BaseModel] | None
+    ) -> UserError:
+        path, kind, ctx = (*at, *detail["loc"]), detail["type"], detail.get("ctx", {})
+        while path and kind != "missing" and self.value(path) is None:
+            path = path[:-1]  # pydantic adds the names of alternatives
+        wrong = ctx.get("error")
+        if isinstance(wrong, WrongValueError):
+            inner = key_path(wrong.key) if wrong.key else ()
+            return self.error((*path, *inner), wrong.problem, mend=wrong.mend)
+        if kind == "extra_forbidden":
+            value = self.value(path)
+            line = f"{path[-1]} = {_short(value)}"
+            problem = "unknown table" if is_table(value) else f"unknown key in `{line}`"
+            return self.error(path, problem, mend=schema.suggest(model, path, options=options), shown=False)
+        known = schema.field_at(options, path[len(at) :]) if options else schema.field_at(model, path)
+        name = path[-1] if path else None
+        example = f"write e.g. {schema.example_line(known, name)}" if known and isinstance(name, str) else ""
+        if kind == "missing":
+            return self.error(path, "the key is missing", mend=example, shown=False)
+        if kind == "literal_error":
+            return self.error(path, "no such choice", mend=schema.nearest(self.value(path), schema.choices(known)))
+        if kind == "string_pattern_mismatch":
+            meaning = f" ({known.description})" if known and known.description else ""
+            return self.error(path, "not of the right form", mend=f"{example}{meaning}")
+        if kind in _RANGES:
+            return self.error(path, _RANGES[kind].format(**ctx))
+        return self.error(path, _TYPES.get(kind) or str(detail["msg"]).removeprefix("Value error, "), mend=example)
+
+
+def _told_once(found: Sequence[tuple[str, UserError]]) -> Iterator[UserError]:
+    """A value that is none of several kinds, a number or ``"auto"``, is one problem: that of its own kind."""
+    for kind, problem in found:
+        others = [other for other, same in found if same.key == problem.key and same is not problem]
+        of_no_kind = kind.endswith(("_parsing", "_type"))
+        if kind == "literal_error" and not all(other.endswith(("_parsing", "_type")) for other in others):
+            continue
+        if not (of_no_kind and "literal_error" in others):
+            yield problem
+
+
+def several(problems: Sequence[UserError], *, file: str = "") -> UserError:
+    """One error for all `problems` (at least one), a line each."""
+    if len(problems) == 1:
+        return problems[0]
+    lines = "\n".join(f"  {problem}" for problem in problems)
+    return UserError(f"{len(problems)} problems\n{lines}", file=file or None)
+
+
+def check(problems: Iterable[UserError], *, file: str = "") -> None:
+    """Raise all `problems` as one error; nothing if there are none."""
+    if found := list(problems):
+        raise several(found, file=file)
+
+
+def write_whole(path: Path, content: str | bytes, *, durable: bool = False) -> None:
+    """Write a file that is either whole or the one it was before; `durable` as of `writing`."""
+    with writing(path, durable=durable) as aside:
+        if isinstance(content, str):
+            aside.write_text(content, encoding="utf-8")
+        else:
+            aside.write_bytes(content)
+
+
+@contextmanager
+def writing(path: Path, *, durable: bool = False) -> Iterator[Path]:
+    """Where to write what shall stand at `path`: it gets that name when the block ends, and is gone if the block fails.
+
+    Several processes may write the same file at once; who has read an older one keeps it.
+
+    Args:
+        durable: it is on the disk when the block is left, and survives a power loss.
+    """
+    aside = path.with_name(f".{secrets.token_hex(4)}.{path.name}.part")
+    try:
+        yield aside
+        if durable:
+            sync(aside)
+        aside.replace(path)
+    except BaseException:
+        aside.unlink(missing_ok=True)
+        raise
+    if durable:
+        sync(path.parent)
+
+
+@contextmanager
+def locked(folder: Path) -> Iterator[bool]:
+    """Whether this process has `folder` for itself while this is entered. A killed one has left it. Where the system
+    or the disk knows no such locks, anybody has it."""
+    try:
+        import fcntl  # does not exist on every platform
+    except ImportError:
+        yield True
+        return
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            yield False
+            return
+        except OSError:
+            pass  # a disk without locks
+        yield True
+    finally:
+        os.close(descriptor)
+
+
+class Notes:
+    """A text file that is written as long as the disk takes it: a run does not end for want of a log. After a failure
+    nothing more is written, so it has no gap.
+
+    Args:
+        mode: as of `open`.
+        buffering: likewise; 1 hands each line to the operating system at once.
+    """
+
+    def __init__(self, path: Path, mode: str = "a", *, buffering: int = 1) -> None:
+        self._file = path.open(mode, buffering, encoding="utf-8")
+        self._failed = False
+
+    def write(self, text: str) -> None:
+        self._try(lambda: self._file.write(text))
+
+    def flush(self) -> None:
+        self._try(self._file.flush)
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._file.close()
+
+    def _try(self, do: Callable[[], object]) -> None:
+        if not self._failed:
+            try:
+                do()
+            except OSError:
+                self._failed = True
+
+
+def sync(path: Path) -> None:
+    """Return when what is written at `path` is on the disk: a file's bytes, or the names in a folder."""
+    if os.name != "posix" and path.is_dir():
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _path(key: str) -> KeyPath:
+    """The parts of a dotted key; a text that is none is one part."""
+    try:
+        return key_path(key)
+    except ValueError:
+        return (key,)
+
+
+def _text(path: Path) -> str:
+    """The text of the file at `path`, or one clear line on why there is none."""
+    try:
+        return path.read_text(encoding="utf-8-sig")
+    except FileNotFoundError:
+        beside = [p.name for p in path.parent.glob("*.toml")] if path.parent.is_dir() else []
+        near = difflib.get_close_matches(path.name, beside, n=1, cutoff=0.5)
+        mend = f"did you mean {str(path.with_name(near[0]))!r}?" if near else "`shoal init` writes an example"
+        raise UserError("no such file", file=str(path), mend=mend) from None
+    except IsADirectoryError:
+        raise UserError("this is a folder", file=str(path), mend="give the path of a TOML file in it") from None
+    except UnicodeDecodeError as error:
+        raise UserError(f"not UTF-8 text (byte {error.start})", file=str(path), mend="save it as UTF-8") from None
+    except OSError as error:
+        raise UserError(
+            f"cannot be read: {error.strerror}", file=str(path), mend="check the path and its permissions"
+        ) from None
+
+
+def _syntax_error(message: str, text: str, file: str) -> UserError:
+    """tomllib's complaint with the text of the line."""
+    lines = text.split("\n")
+    found = _AT_LINE.search(message)
+    line = int(found[1]) if found and found[1] else max(1, len(text.rstrip().split("\n")))
+    reason = _AT_LINE.sub("", message)
+    mend = "look for an open bracket or quote here or above"
+    if "after a statement" in reason or "Invalid value" in reason:
+        mend = 'text and quantities stand in quotes, as in key = "20 ms"'
+    elif "overwrite" in reason or "twice" in reason:
+        mend = "it is written a second time here; delete one of the two"
+    return UserError(f"not TOML: {reason} in `{lines[line - 1].strip()}`", file=file, line=line, mend=mend)
+
+
+def _override(raw: dict[str, Any], text: str) -> KeyPath:
+    """Set the key in `raw` that `text` (``run.steps=20``) names; returns its path."""
+    name, equals, said = text.partition("=")
+    flag = f"--set {text}"
+    try:
+        path = key_path(name)
+    except ValueError:
+        path = ()
+    if not path or not equals:
+        raise UserError("not KEY=VALUE", file=flag, mend="write e.g. --set run.steps=20")
+    table: Any = raw
+    for n, part in enumerate(path[:-1], start=1):
+        table = table.setdefault(part, {})
+        if not isinstance(table, dict):
+            raise UserError("not a table, so no key in it can be set", file=flag, key=dotted(path[:n]))
+    table[path[-1]] = _override_value(said.strip(), flag)
+    return path
+
+
+def _override_value(said: str, flag: str) -> Any:
+    """The TOML value in `said`; text whose quotes the shell has eaten (``20 ms``, ``gossip``) is taken as text."""
+    try:
+        parsed = tomllib.loads(f"value = {said}")
+    except tomllib.TOMLDecodeError as error:
+        if said and said[0] not in "[{\"'":
+            return said
+        raise UserError(
+            f"not a TOML value: {_AT_LINE.sub('', str(error))}", file=flag, mend="check its brackets"
+        ) from None
+    if set(parsed) != {"value"}:
+        raise UserError("more than one value", file=flag, mend="write one --set for each key")
+    return parsed["value"]
+
+
+def _short(value: Any) -> str:
+    text = inline(value)
+    return text if len(text) <= 60 else f"{text[:57]}..."

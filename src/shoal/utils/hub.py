@@ -1,0 +1,294 @@
+"""Models and tokenizers on the Hugging Face Hub, through `huggingface_hub` with its cache, token and offline mode.
+
+Only data files are downloaded: the configuration, the tokenizer and one set of weights.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future, wait
+from dataclasses import dataclass
+from functools import cache, partial
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+from shoal.errors import Notice, UserError
+from shoal.utils import pieces
+
+CONFIG_FILES = ("generation_config.json", "preprocessor_config.json", "config.json")
+TOKENIZER_FILES = (
+    *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
+    *("chat_template.jinja", "vocab.json", "merges.txt", "tokenizer.model", "spiece.model", "vocab.txt"),
+)
+WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")
+"""What ``save_pretrained`` calls the weights, in order of preference. Shards are listed in ``NAME.index.json``."""
+ANSWER_S = 20.0
+"""Deadline for the Hub to describe a repository."""
+STALL_S = 120.0
+"""Deadline for a download to make any progress."""
+REPORT_S = 3.0
+"""Between progress lines where there is no terminal for a bar."""
+_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.json)")
+_COMMIT = re.compile(r"[0-9a-f]{40}")
+
+Want = Literal["tokenizer", "config", "weights"]
+"""Each includes the files of those before it that the repository has."""
+T = TypeVar("T")
+
+
+def is_name(name: str, base: Path) -> bool:
+    """Whether `name` is ``owner/repository`` on the Hub. A file or folder of that name in `base` wins."""
+    return _NAME.fullmatch(name) is not None and not (base / name).exists()
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """The weight files of a folder that ``save_pretrained`` has written, missing shards included; empty if none.
+
+    Raises:
+        ValueError: the list of shards is malformed.
+    """
+    for name in WEIGHT_FILES:
+        if pieces.exists(folder / name):
+            return [folder / name]
+        if (listed := folder / f"{name}.index.json").is_file():
+            return [folder / shard for shard in _shards(listed)]
+    return []
+
+
+def has_weights(folder: Path) -> bool:
+    """Whether all weight files are in `folder`, and whole."""
+    try:
+        files = weight_files(folder)
+    except ValueError:
+        return False
+    return bool(files) and all(file.is_file() for file in files)
+
+
+def _shards(listed: Path) -> list[str]:
+    try:
+        names = sorted({*json.loads(listed.read_bytes())["weight_map"].values()})
+        if all(Path(name).name == name for name in names):
+            return names
+    except (ValueError, LookupError, TypeError, AttributeError):
+        pass
+    raise ValueError(f"{listed.name} is not a list of the shards beside it")
+
+
+def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
+    """The cache folder of a repository, with what is wanted in it. The folder's name is the commit.
+
+    A cached commit needs no network, and neither does a cached tokenizer. A branch is resolved once per process.
+
+    Args:
+        revision: a branch, tag or commit; None: the default branch.
+        key: of the job, for errors.
+
+    Raises:
+        UserError: the repository is gated, unknown, unreachable or lacks the files.
+    """
+    where = (name, revision, _library().constants.HF_HUB_CACHE)
+    asked = _Repository(name, _resolved.get(where, revision), key)
+    cached = asked.cached(want)
+    if cached is None or not (want == "tokenizer" or _COMMIT.fullmatch(asked.revision or "")):
+        try:
+            cached = asked.download(want)
+        except (OSError, ValueError, _library().errors.HTTPError) as error:
+            if cached is None:
+                raise asked.explain(error) from error
+            if not _library().constants.HF_HUB_OFFLINE:
+                warnings.warn(
+                    f"the Hub does not say whether {name} has changed: using the cached one", Notice, stacklevel=2
+                )
+    if want != "tokenizer":
+        _resolved[where] = cached.name
+    return cached
+
+
+_resolved: dict[tuple[str, str | None, str], str] = {}
+
+
+class Unavailable(Exception):
+    """The Hub does not provide a file; the message says why."""
+
+
+def cached_file(name: str, commit: str, file: str) -> Path | None:
+    """Where the Hugging Face cache has this file of a repository. Does not use the network."""
+    try:
+        found = _library().try_to_load_from_cache(name, file, revision=commit)
+    except (UserError, ValueError):
+        return None
+    return Path(found) if isinstance(found, str) else None
+
+
+def read_range(name: str, commit: str, file: str, start: int, stop: int, chunk: int) -> Iterator[bytes]:
+    """Bytes `start` to `stop` of a repository's file, `chunk` at a time.
+
+    Raises:
+        Unavailable: the Hub refuses, is silent for `ANSWER_S`, or offline mode is on.
+    """
+    try:
+        hub = _library()
+    except UserError as error:
+        raise Unavailable("huggingface_hub is not installed") from error
+    if hub.constants.HF_HUB_OFFLINE:
+        raise Unavailable("HF_HUB_OFFLINE forbids a download from the Hub")
+    try:
+        headers = {**hub.utils.build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
+        url = hub.hf_hub_url(name, file, revision=commit)
+        with hub.get_session().stream("GET", url, headers=headers, timeout=ANSWER_S) as response:
+            hub.utils.hf_raise_for_status(response)
+            if response.status_code != HTTPStatus.PARTIAL_CONTENT and start:
+                raise ConnectionError("it ignores byte ranges")
+            for content in response.iter_bytes(chunk):
+                yield content
+                if (start := start + len(content)) >= stop:
+                    return
+        raise ConnectionError("its answer ends early")
+    except (OSError, ValueError, hub.errors.HTTPError) as error:
+        said = _Repository(name, commit, "").explain(error)
+        raise Unavailable(f"the Hub does not provide {name}: {said.problem}; {said.mend}") from error
+
+
+@dataclass(frozen=True, slots=True)
+class _Repository:
+    name: str
+    revision: str | None
+    key: str
+
+    def cached(self, want: Want) -> Path | None:
+        found = _library().try_to_load_from_cache(self.name, _marker(want), revision=self.revision)
+        if not isinstance(found, str):
+            return None
+        return Path(found).parent if want != "weights" or has_weights(Path(found).parent) else None
+
+    def download(self, want: Want) -> Path:
+        hub = _library()
+        ask = partial(hub.model_info, self.name, revision=self.revision, timeout=ANSWER_S)
+        info = _Transfer(f"asking the Hub for {self.name}").run(ask, ANSWER_S)
+        there, marker = {file.rfilename for file in info.siblings or ()}, _marker(want)
+        if marker not in there:
+            raise self._lacks(marker, there)
+        names = TOKENIZER_FILES if want == "tokenizer" else (*TOKENIZER_FILES, *CONFIG_FILES)
+        self._get([name for name in names if name in there and name != marker], info.sha)
+        folder = self._get([marker], self.revision).parent  # last, since it marks completion; this records the branch
+        if want == "weights":
+            forms = [form for name in WEIGHT_FILES for form in (name, f"{name}.index.json") if form in there]
+            if not forms:
+                raise self._lacks(" or ".join(WEIGHT_FILES), there)
+            first = self._get(forms[:1], folder.name)
+            self._get(_shards(first) if first.suffix == ".json" else (), folder.name)
+        return folder
+
+    def _get(self, files: Sequence[str], revision: str | None) -> Path:
+        """Download `files`; returns the last."""
+        path = ""
+        for number, file in enumerate(files, start=1):
+            transfer = _Transfer(f"downloading {self.name}: {file}" + f" ({number} of {len(files)})" * (len(files) > 1))
+            get = partial(_library().hf_hub_download, self.name, file, revision=revision, tqdm_class=transfer.bar())
+            path = transfer.run(get, STALL_S)
+        return Path(path)
+
+    def _lacks(self, what: str, there: Collection[str]) -> UserError:
+        adapter = "adapter_config.json" in there
+        mend = "it is an adapter: name its base model" if adapter else "name one in the format of transformers"
+        return UserError(f"this repository has no {what}", key=self.key, value=self.name, mend=mend)
+
+    def explain(self, error: BaseException) -> UserError:
+        hub, causes = _library(), _causes(error)
+        said = f"{type(error).__name__}: {error}".partition("\n")[0][:160]
+        if any(isinstance(cause, hub.errors.RevisionNotFoundError) for cause in causes):
+            problem, mend = f"{self.name} has no such revision", "write a branch, tag or commit of it, or leave it out"
+            return UserError(problem, key="model.revision", value=self.revision, mend=mend)
+        if any(isinstance(cause, hub.errors.GatedRepoError) for cause in causes):
+            problem = "this model is gated"
+            mend = f"request access at {hub.constants.ENDPOINT}/{self.name}, then run `hf auth login` or set HF_TOKEN"
+        elif _status(error) is not None or isinstance(error, hub.errors.HFValidationError):
+            problem = "no such folder here, and no such repository on the Hugging Face Hub"
+            mend = "check the spelling; for a private one run `hf auth login` or set HF_TOKEN"
+        elif hub.constants.HF_HUB_OFFLINE:
+            problem, mend = "it is not in the cache, and offline mode is on", "unset HF_HUB_OFFLINE to download it"
+        elif isinstance(error, OSError) and error.errno is not None and not isinstance(error, ConnectionError):
+            problem, mend = f"it cannot be stored ({said})", "set HF_HOME to a writable folder with enough room"
+        elif type(error) is ValueError:
+            problem, mend = f"this repository cannot be used ({said})", "name one in the format of transformers"
+        else:
+            problem = f"the Hugging Face Hub cannot be reached ({said})"
+            mend = "check the connection and try again, or name a local folder"
+        return UserError(problem, key=self.key, value=self.name, mend=mend)
+
+
+class _Transfer:
+    """A request that is given up when it makes no progress, whatever timeouts the library has been set to."""
+
+    def __init__(self, label: str) -> None:
+        self._label, self._done, self._total, self._active = label, 0.0, 0.0, time.monotonic()
+
+    def bar(self) -> type:
+        """The library's progress bar, which also reports to this."""
+        transfer = self
+
+        class Bar(_library().utils.tqdm):
+            def __init__(self, *args: Any, **kwargs: Any) -> None:
+                transfer._done, transfer._total = kwargs.get("initial") or 0, kwargs.get("total") or 0
+                super().__init__(*args, **{**kwargs, "leave": False, "delay": 1.0})
+
+            def update(self, n: float = 1) -> Any:
+                transfer._done, transfer._active = transfer._done + n, time.monotonic()
+                return super().update(n)
+
+        return Bar
+
+    def run(self, request: Callable[[], T], deadline_s: float) -> T:
+        """Raises:
+        TimeoutError: no progress for `deadline_s`.
+        """
+        result = Future[T]()
+
+        def work() -> None:
+            try:
+                result.set_result(request())
+            except BaseException as error:
+                result.set_exception(error)
+
+        threading.Thread(target=work, daemon=True, name="hub").start()
+        while not wait([result], min(REPORT_S, deadline_s)).done:
+            if time.monotonic() - self._active >= deadline_s:
+                raise TimeoutError(f"no answer for {deadline_s:g} s")
+            if not (self._total and sys.stderr.isatty()) and not _library().utils.are_progress_bars_disabled():
+                amount = f", {self._done / 1e6:,.0f} of {self._total / 1e6:,.0f} MB" if self._total else ""
+                sys.stderr.write(f"{self._label}{amount}\n")
+                sys.stderr.flush()
+        return result.result()
+
+
+def _marker(want: Want) -> str:
+    return "tokenizer.json" if want == "tokenizer" else "config.json"
+
+
+def _causes(error: BaseException | None) -> list[BaseException]:
+    return [] if error is None else [error, *_causes(error.__cause__)]
+
+
+def _status(error: BaseException) -> int | None:
+    """The HTTP status with which the Hub refused; None if it failed or did not answer."""
+    codes = (getattr(getattr(cause, "response", None), "status_code", None) for cause in _causes(error))
+    return next((code for code in codes if code in (401, 403, 404)), None)
+
+
+@cache
+def _library() -> Any:
+    try:
+        import huggingface_hub
+        import huggingface_hub.constants
+        import huggingface_hub.errors
+        import huggingface_hub.utils
+    except ImportError as error:
+        raise UserError("names on the Hub need huggingface_hub", mend="pip install 'shoal[hf]'") from error
+    return huggingface_hub

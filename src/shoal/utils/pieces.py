@@ -1,0 +1,195 @@
+"""Files that are downloaded in hashed pieces, and may be used while only some pieces are present.
+
+An incomplete ``NAME`` is stored as the sparse file ``NAME.part``, so no other program mistakes its holes for zeros.
+``NAME.pieces`` has one byte per piece, which is set after the piece is on the disk. With the last piece the file gets
+its real name. Several processes may write to one file.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import BufferedReader
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from shoal.errors import UserError
+from shoal.utils.text import size as spoken
+
+PIECE_BYTES = 256 * 1024
+"""A piece takes 20 ms at 100 Mbit/s: so long may a message of the training wait for it."""
+RESERVE_BYTES = 1e9
+"""Disk space that a download leaves free. A smaller download leaves as much as its own size."""
+_HASH_BYTES = 32
+
+
+class Absent(OSError):
+    """The requested bytes have not been downloaded."""
+
+
+class Parcel(BaseModel):
+    """Args: pieces: their SHA-256s in a row, in base64."""
+
+    model_config = ConfigDict(strict=True, frozen=True)
+    size: Annotated[int, Field(ge=0)]
+    pieces: str
+
+    @classmethod
+    def of(cls, content: bytes | Path) -> Parcel:
+        """The parcel of a file, or of some bytes."""
+        hashes, size = bytearray(), 0
+        for piece in pieces_of(content):
+            hashes += hashlib.sha256(piece).digest()
+            size += len(piece)
+        return cls(size=size, pieces=base64.b64encode(hashes).decode())
+
+    @property
+    def hashes(self) -> list[bytes]:
+        """Raises:
+        ValueError: there are not as many as `size` needs.
+        """
+        joined = base64.b64decode(self.pieces, validate=True)
+        hashes = [joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES)]
+        if len(joined) % _HASH_BYTES or len(hashes) != len(covering(0, self.size)):
+            raise ValueError(f"{len(joined)} bytes of hashes for a parcel of {self.size}")
+        return hashes
+
+    @property
+    def name(self) -> str:
+        return hashlib.sha256(base64.b64decode(self.pieces)).hexdigest()
+
+    def bytes_of(self, number: int) -> int:
+        """The length of a piece; the last one may be short."""
+        return min(PIECE_BYTES, self.size - number * PIECE_BYTES)
+
+
+def pieces_of(content: bytes | Path) -> Iterator[bytes]:
+    if isinstance(content, bytes):
+        yield from (content[at : at + PIECE_BYTES] for at in range(0, len(content), PIECE_BYTES))
+        return
+    with content.open("rb") as file:
+        while piece := file.read(PIECE_BYTES):
+            yield piece
+
+
+def covering(start: int, stop: int) -> range:
+    """The numbers of the pieces that hold these bytes."""
+    return range(start // PIECE_BYTES, -(-stop // PIECE_BYTES)) if stop > start else range(0)
+
+
+def is_partial(path: Path) -> bool:
+    return _record(path).is_file() and _part(path).is_file() and not path.is_file()
+
+
+def exists(path: Path) -> bool:
+    """Whether `path` is present in whole or in part."""
+    return is_partial(path) or path.is_file()
+
+
+def absent(path: Path, size: int) -> set[int]:
+    """The pieces of a file of `size` bytes that are not here."""
+    held = b""
+    with suppress(FileNotFoundError):
+        held = _record(path).read_bytes() if _part(path).is_file() else b""
+    return set() if path.is_file() else {n for n in covering(0, size) if held[n : n + 1] != b"\1"}
+
+
+def open_range(path: Path, start: int, stop: int) -> BufferedReader:
+    """The whole or partial file, positioned at `start`, for reading up to `stop`.
+
+    Raises:
+        Absent: some of these bytes have not been downloaded.
+        OSError: the file cannot be opened.
+    """
+    content, wanted = None, covering(start, stop)
+    if not path.exists():
+        with suppress(FileNotFoundError), _record(path).open("rb") as record:  # it may be completed meanwhile
+            record.seek(wanted.start)
+            if b"\0" in record.read(len(wanted)):
+                raise Absent(f"bytes {start:,} to {stop:,} of {path.name} have not been downloaded")
+            content = _part(path).open("rb")
+    content = content or path.open("rb")
+    content.seek(start)
+    return content
+
+
+def check_room(folder: Path, nbytes: float) -> None:
+    """Raises:
+    UserError: the disk of `folder` is too full for a download of `nbytes`.
+    """
+    free, reserve = shutil.disk_usage(folder).free, min(RESERVE_BYTES, nbytes)
+    if nbytes + reserve > free:
+        need = f"{spoken(nbytes)} for this run's files and a reserve of {spoken(reserve)}"
+        mend = "free some space or set XDG_CACHE_HOME to a folder on another disk, then repeat `shoal join`"
+        raise UserError(f"the disk has {spoken(free)} free and needs {need}", file=str(folder), mend=mend)
+
+
+class Writer:
+    """Adds pieces, which the caller has verified, to a partial file. They count after the next `commit`."""
+
+    def __init__(self, path: Path, size: int) -> None:
+        self._path, self._written = path, list[int]()
+        with self._locked():
+            if not exists(path):
+                _record(path).write_bytes(bytes(len(covering(0, size))))
+                _sync(_record(path))  # before the sparse file exists, which an old record must never describe
+                with _part(path).open("wb") as content:
+                    content.truncate(size)
+
+    def put(self, number: int, piece: bytes | memoryview) -> None:
+        try:
+            with _part(self._path).open("r+b") as content:
+                content.seek(number * PIECE_BYTES)
+                content.write(piece)
+        except FileNotFoundError:
+            if not self._path.is_file():  # else another process has completed it
+                raise
+        self._written.append(number)
+
+    def commit(self) -> None:
+        """Make the pieces durable, then record them. Blocks on the disk; may run in a thread beside `put`."""
+        with self._locked():
+            numbers = [self._written.pop() for _ in range(len(self._written))]
+            if not numbers or self._path.is_file():
+                return
+            _sync(_part(self._path))
+            with _record(self._path).open("r+b") as record:
+                held = bytearray(record.read())
+                for number in numbers:
+                    held[number] = 1
+                record.seek(0)
+                record.write(held)
+            _sync(_record(self._path))
+            if all(held):
+                _part(self._path).replace(self._path)
+                _record(self._path).unlink()
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        import fcntl  # not on Windows
+
+        folder = os.open(self._path.parent, os.O_RDONLY)
+        try:
+            fcntl.flock(folder, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(folder)
+
+
+def _sync(path: Path) -> None:
+    with path.open("rb") as content:
+        os.fsync(content.fileno())
+
+
+def _part(path: Path) -> Path:
+    return path.with_name(f"{path.name}.part")
+
+
+def _record(path: Path) -> Path:
+    return path.with_name(f"{path.name}.pieces")

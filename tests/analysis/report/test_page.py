@@ -1,0 +1,307 @@
+"""The page of a run: its figures, and what it does with texts that look like HTML."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from html.parser import HTMLParser
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shoal.analysis.explain import explain
+from shoal.analysis.report.explaining import explanation_lines
+from shoal.analysis.report.page import document, gather, write_page
+from shoal.analysis.report.page.element import html, tag
+from shoal.analysis.report.page.thinning import kept
+from shoal.errors import UserError
+from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.hosting import begin
+from shoal.runtime.launch.prepare import prepare
+from shoal.runtime.launch.time_breakdown import Spent
+from shoal.runtime.worker import RunFolder
+
+JOB = """
+name = "tiny"
+[model]
+args = { width = 8, layers = 1, heads = 1 }
+[data]
+source = "files"
+files = ["text.txt"]
+sequence = 16
+[batch]
+size = 6
+[run]
+steps = 30
+threads = 1
+eval_every = 0
+checkpoint_every = 0
+"""
+CLUSTER = """
+name = "</script><b>homes</b>"
+[defaults.between_islands]
+latency = "5 ms"
+bandwidth = "8 Mbps"
+[defaults.within_island]
+latency = "0.5 ms"
+bandwidth = "1 Gbps"
+[[island]]
+name = "north"
+[[island]]
+name = "south"
+[[device]]
+name = "a"
+island = "north"
+speed = "1 GFLOP/s"
+memory = "1 GiB"
+[[device]]
+name = "b"
+island = "south"
+speed = "1 GFLOP/s"
+memory = "1 GiB"
+"""
+EVIL = "</script><script>alert(1)</script><img src=x onerror=alert(2)>&amp;"
+Lines = Sequence[Mapping[str, Any]]
+
+
+class Read(HTMLParser):
+    """A page as a browser takes it: its elements, its texts by element, and every address in it."""
+
+    def __init__(self, page: str) -> None:
+        super().__init__(convert_charrefs=True)
+        self.tags: list[tuple[str, dict[str, str | None]]] = []
+        self.texts: list[tuple[str, str]] = []
+        self.feed(page)
+        self.close()
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.tags.append((tag, dict(attrs)))
+
+    def handle_data(self, data: str) -> None:
+        self.texts.append((self.tags[-1][0] if self.tags else "", data))
+
+    @property
+    def text(self) -> str:
+        return "\n".join(text for where, text in self.texts if where not in ("script", "style"))
+
+    @property
+    def charts(self) -> dict[str, Any]:
+        return next(json.loads(text) for where, text in self.texts if where == "script" and text.startswith('{"loss"'))
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> RunFolder:
+    """A run of two workers on two islands that has logged nothing."""
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
+    (tmp_path / "job.toml").write_text(JOB)
+    (tmp_path / "cluster.toml").write_text(CLUSTER)
+    return prepare(
+        tmp_path / "job.toml", cluster_file=tmp_path / "cluster.toml", runs=tmp_path / "runs", world="virtual"
+    ).folder
+
+
+def write(path: Path, lines: Lines, torn: str = "") -> None:
+    path.write_text("".join(json.dumps(line) + "\n" for line in lines) + torn)
+
+
+def logged(folder: RunFolder, steps: int, *more: Mapping[str, Any], peers: Sequence[str] = ("a", "b")) -> None:
+    """Every step takes a second: 0.2 s of computing, and 0.8 s in which 400 kB go from each worker to the other."""
+    for peer, other, loss in ((peers[0], peers[1], 3.0), (peers[1], peers[0], 5.0)):
+        done = [
+            {"at": n + 1.0, "kind": "step", "step": n, "loss": float.hex((loss - n / steps) * 4), "weight": 4.0}
+            for n in range(steps)
+        ]
+        write(folder.events(peer), [{"at": 0.0, "kind": "start", "step": 0}, *done, *more])
+        spans = []
+        for n in range(steps):
+            message = {"step": n, "part": [0]}
+            spans += [
+                {"lane": "compute", "name": "forward-backward", "start": n, "stop": n + 0.2},
+                {"lane": "send", "name": "mix", "start": n + 0.2, "stop": n + 1.0}
+                | {"args": {"to": other, "bytes": 400_000, **message}},
+                {"lane": "wait", "name": "mix", "start": n + 0.2, "stop": n + 1.0, "args": {"from": other, **message}},
+            ]
+        write(folder.spans(peer), spans)
+
+
+def page_of(folder: RunFolder) -> Read:
+    return Read(document(gather(folder)))
+
+
+def test_the_page_has_the_figures_of_the_logs(folder: RunFolder) -> None:
+    logged(folder, 30)
+    summary = {"world": "virtual", "status": "done", "held_out_loss": 3.25, "step": 30}
+    folder.summary.write_text(json.dumps(summary))
+    page = page_of(folder)
+    training, held_out = page.charts["loss"]["curves"]
+    assert training["values"] == pytest.approx([4.0 - n / 30 for n in range(30)])
+    assert held_out["values"] == [None] * 29 + [3.25]
+    assert page.charts["loss"]["seconds"] == [n + 1.0 for n in range(30)]
+    median, slowest = page.charts["step"]["curves"][:2]
+    assert page.charts["step"]["steps"] == list(range(3, 30))
+    assert median["values"] == slowest["values"] == pytest.approx([1.0] * 27)
+    told = gather(folder)
+    # 12 MB each way in 30 s over 1 MB/s
+    assert [(flow.source, flow.target, flow.nbytes) for flow in told.flows] == [
+        ("a", "b", 12_000_000),
+        ("b", "a", 12_000_000),
+    ]
+    assert [flow.use for flow in told.flows] == pytest.approx([0.4, 0.4])
+    assert not isinstance(told.why, str) and told.why.path == explain(folder, advice=False).path
+    spent = {kind: sum(c.seconds for c in told.why.causes if c.kind == kind) for kind in ("computing", "transfer")}
+    assert spent == pytest.approx({"computing": 0.2, "transfer": 0.8})
+    for figure in ("30 of 30", "24 MB", "12 MB", "40 %", "3.0333", "3.2500", "0.8 s", "simulated", "north", "south"):
+        assert figure in page.text, figure
+
+
+def test_texts_of_others_stay_text(folder: RunFolder) -> None:
+    logged(folder, 30, {"at": 9.5, "kind": EVIL, "source": EVIL, EVIL: [EVIL]})
+    failure = {"peer": EVIL, "text": EVIL}
+    folder.summary.write_text(json.dumps({"status": EVIL, "sample": EVIL, "failures": [failure], "world": EVIL}))
+    page = page_of(folder)
+    assert page.text.count(EVIL) >= 8
+    assert "</script><b>homes</b>" in page.text
+    names = [name for name, _ in page.tags]
+    assert names.count("script") == 2 and "img" not in names
+    assert not [key for _, attributes in page.tags for key in attributes if key.startswith("on")]
+
+
+def test_no_text_ends_the_data_of_the_program() -> None:
+    from shoal.analysis.report.page.element import data
+
+    read = Read(html(tag("body", data("charts", {"loss": EVIL}))))
+    assert read.charts == {"loss": EVIL} and len(read.tags) == 2
+
+
+def test_the_page_loads_nothing(folder: RunFolder) -> None:
+    logged(folder, 30)
+    page = page_of(folder)
+    assert not [
+        pair for name, found in page.tags for pair in found.items() if pair[0] in ("src", "href", "srcset", "action")
+    ]
+    assert not {"link", "iframe", "object", "embed", "base"} & {name for name, _ in page.tags}
+    styles = "".join(text for where, text in page.texts if where == "style")
+    assert "url(" not in styles and "@import" not in styles
+    policy = next(found["content"] for _, found in page.tags if "http-equiv" in found)
+    assert policy is not None and policy.startswith("default-src 'none';") and "http" not in policy
+
+
+def test_an_empty_run_has_a_page(folder: RunFolder) -> None:
+    page = page_of(folder)
+    assert "0 of 30" in page.text and "killed, or still running" in page.text
+    assert "This run has logged no losses." in page.text and page.charts == {"loss": None, "step": None}
+
+
+def test_one_worker_alone_has_a_page(folder: RunFolder) -> None:
+    job = folder.root.parents[2] / "job.toml"
+    alone = prepare(job, workers=1, runs=job.parent / "alone").folder
+    (peer,) = gather(alone).measured.peers
+    write(
+        alone.events(peer),
+        [{"at": n + 1.0, "kind": "step", "step": n, "loss": "0x1p+3", "weight": 4} for n in range(30)],
+    )
+    spans = [{"lane": "compute", "name": "forward-backward", "start": n, "stop": n + 1} for n in range(30)]
+    write(alone.spans(peer), spans)
+    page = page_of(alone)
+    assert f"{peer} computing\n1 s" in page.text and "2.0000" in page.text
+
+
+def test_a_killed_run_is_shown_as_far_as_it_went(folder: RunFolder) -> None:
+    logged(folder, 12)
+    lines = folder.spans("b").read_text().splitlines(keepends=True)
+    folder.spans("b").write_text("".join(lines[:20]) + lines[20][:30])
+    folder.events("b").write_text(folder.events("b").read_text()[:-40])
+    page = page_of(folder)
+    assert "12 of 30" in page.text and "killed, or still running" in page.text
+    assert "b logged nothing after step 10" in page.text
+    assert len(page.charts["loss"]["steps"]) == 12
+
+
+def test_who_came_left_and_was_lost_is_told(folder: RunFolder) -> None:
+    """Somebody from elsewhere is on the map, though no cluster file knows him."""
+    came = {"at": 5.5, "kind": "members", "step": 5, "peers": ["a", "b", "carl-7"], "came": ["carl-7"], "left": []}
+    logged(folder, 30, came, {"at": 9.0, "kind": "peer-lost", "peer": "carl-7", "step": 8, "why": "silent"})
+    with folder.spans("a").open("a") as file:
+        file.write('{"lane":"send","name":"x","start":6.1,"stop":6.2,"args":{"to":"carl-7","bytes":5000,"step":6}}\n')
+    page = page_of(folder)
+    assert "came carl-7" in page.text and "peer carl-7, step 8, why silent" in page.text
+    assert "elsewhere" in page.text and "5 kB" in page.text
+
+
+@pytest.mark.system
+def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At who began it, and at who joined: there the plan has the others' names, and the logs are ours."""
+    for name in ("CONFIG", "CACHE", "STATE"):
+        monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name.lower()))
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
+    (tmp_path / "job.toml").write_text(JOB)
+    host, guest = (
+        begin(tmp_path / "job.toml", label=label, workers=2, runs=tmp_path / label) for label in ("anna", "bo")
+    )
+    guest.folder.plan.write_text(host.folder.plan.read_text())
+    for made in (host, guest):
+        came = {"at": 5.5, "kind": "members", "step": 5, "came": ["carl-7"], "left": [], "again": 3}
+        logged(made.folder, 30, came, peers=made.workers)
+        page = page_of(made.folder)
+        assert "30 of 30" in page.text and "came carl-7, again 3" in page.text
+        assert all(f"{worker}\n1 s" in page.text for worker in made.workers)
+        assert "carl-7\n" not in page.text.partition("Workers")[2].partition("What happened")[0]
+        heard = Spent(steps=20, step_s=1.5, computing_s=1.25, waiting_s={made.workers[0]: 0.125}, sent_bytes={})
+        Network(made.folder.root).note_spent(made.workers[0], {"carl-7": heard, made.workers[1]: heard})
+        workers = page_of(made.folder).text.partition("Workers")[2]
+        assert (
+            all(f"{worker}\n1 s" in workers for worker in made.workers) and "carl-7\n1.5 s\n1.25 s\n0.125 s" in workers
+        )
+        found = explain(made.folder)
+        assert {worker.peer: worker.computing_s for worker in found.workers} == pytest.approx(
+            {"carl-7": 1.25, **dict.fromkeys(made.workers, 0.2)}
+        )
+        assert found.step_s == pytest.approx(1.0) and len(found.steps) == 29 and not found.path
+        lines = "\n".join(explanation_lines(found))
+        assert re.search(rf"^carl-7 +1.25 s +0.125 s for {made.workers[0]}$", lines, re.MULTILINE)
+        with pytest.raises(UserError, match="cannot be run again"):
+            explain(made.folder, what_if=["codec int8"])
+
+
+def test_thinning_keeps_both_ends_and_every_peak() -> None:
+    curve: list[float | None] = [math.sin(n / 50) for n in range(100_000)]
+    curve[54_321], curve[70_003], curve[5], curve[6] = 9.0, -9.0, None, math.nan
+    places = kept({"a": curve, "b": [0.0] * len(curve)})
+    assert {0, 99_999, 54_321, 70_003} <= {*places} and places == sorted({*places})
+    assert len(places) <= 2 + 400 * 4
+    assert kept({"a": [1.0, 2.0]}) == [0, 1] and kept({}) == []
+
+
+@pytest.mark.system
+def test_a_long_run_has_a_page_of_bounded_size(folder: RunFolder) -> None:
+    logged(folder, 30)
+    short = len(document(gather(folder)))
+    logged(folder, 1000)
+    assert write_page(folder).stat().st_size < short + 250_000
+
+
+@pytest.mark.system
+def test_the_command_writes_it_or_says_in_a_line_why_not(
+    folder: RunFolder, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    from shoal.cli.main import main
+
+    def run(*arguments: object) -> tuple[object, str, str]:
+        with pytest.raises(SystemExit) as ended:
+            main(["report", *map(str, arguments)])
+        return ended.value.code, *capsys.readouterr()
+
+    logged(folder, 30)
+    status, out, _ = run(folder.root, "--json")
+    assert not status and Path(json.loads(out)["path"]) == folder.root / "report.html"
+    assert re.match("<!doctype html>", (folder.root / "report.html").read_text())
+    for arguments, said in (
+        ((tmp_path / "nowhere",), "no such folder"),
+        ((folder.root, "--out", tmp_path), "is a folder"),
+        ((folder.root, "--out", tmp_path / "no" / "x.html"), "its folder does not exist"),
+    ):
+        status, _, err = run(*arguments)
+        assert status == 2 and said in err and err.count("\n") == 1

@@ -1,0 +1,88 @@
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+from lobbies import CHARTER, Run
+from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.status import Doing, Home
+from shoal.runtime.launch.time_breakdown import Spent
+from shoal.transport.peering.invitation import Contact
+from shoal.utils.trace import Event
+
+
+def step(t: int, at: float, tokens: float = 64.0) -> Event:
+    return Event("me", "step", at, {"step": t, "loss": "0x1p0", "weight": tokens})
+
+
+def test_what_a_worker_does_follows_from_its_events() -> None:
+    doing = Doing(steps=40)
+    doing(Event("me", "start", 0.0, {"step": 7}))
+    assert doing.told() == {"doing": "joining"}
+    doing(step(7, 1.0))
+    assert doing.told() == {"doing": "training", "step": 8, "steps": 40}
+    for t in range(8, 39):
+        doing(step(t, t - 6.0))
+    assert doing.told() == {"doing": "training", "step": 39, "steps": 40, "tokens_per_s": 64.0}
+    doing(step(39, 90.0, tokens=0.0))
+    assert doing.told()["doing"] == "done"
+
+
+def test_how_others_spend_their_time_is_kept_when_they_have_gone(tmp_path: Path) -> None:
+    async def test() -> None:
+        run, network = Run(), Network(tmp_path).make(CHARTER)
+        one, odd = await run.peer("one"), await run.peer("odd")
+        told = Spent(steps=9, step_s=2.0, computing_s=1.0, waiting_s={"x": 0.5}, sent_bytes={"x": 7.0})
+        one.say({"doing": "training", "spent": told.told()})
+        odd.say({"doing": "training", "spent": ["<b>"]})
+        two = await run.peer("two", make=partial(Home, network=network, doing=Doing(9)))
+        await asyncio.sleep(0.01)
+        two._write()
+        run.cables.cut(one.me, two.me)
+        await asyncio.sleep(0.05)
+        two._write()
+        assert network.spent() == {one.me: told}
+        await run.close()
+        assert network.spent() == {one.me: told}
+
+    asyncio.run(test())
+
+
+def test_a_user_sees_all_who_are_connected_and_revokes_by_a_file(tmp_path: Path) -> None:
+    async def test() -> None:
+        run, network = Run(), Network(tmp_path).make(CHARTER)
+        one, guest = await run.peer("one"), await run.peer("guest", "guest")
+        one.say({"doing": "training", "step": 3})
+        network.revoke(["aaaaaaaa"])
+        network.know([Contact(peer=one.me, address="there")])
+        two = await run.peer("two", make=partial(Home, network=network, doing=Doing(9)))
+        await asyncio.sleep(0.01)
+        two._write()
+        (view,) = network.views()
+        assert (view.me, view.address, view.doing) == (two.me, two.me, view.doing)
+        assert view.doing["doing"] == "joining"
+        assert view.doing["received_bytes"] > 0
+        assert {seen.peer: (seen.part, seen.doing) for seen in view.others} == {
+            one.me: ("member", {"doing": "training", "step": 3}),
+            guest.me: ("guest", {}),
+        }
+        assert run.doors[one.me].revoked == {"aaaaaaaa": None}
+        assert one.doing[two.me]["doing"] == "joining"
+        run.cables.cut(one.me, two.me)
+        await asyncio.sleep(0.05)
+        assert [seen.peer for seen in network.views()[0].others] == [
+            guest.me
+        ]  # at once, not when the next second is over
+        run.cables.heal(one.me, two.me)
+        await asyncio.sleep(0.01)
+
+        three = await run.peer("three", make=partial(Home, network=network, doing=Doing(9)))
+        assert three.addresses[two.me] == two.address  # they are on one machine
+        one.revoke(["bbbbbbbb"])
+        await asyncio.sleep(0.01)
+        assert network.revoked() == ["aaaaaaaa", "bbbbbbbb"]
+        await run.close()
+        assert network.views() == []
+
+    asyncio.run(test())

@@ -1,0 +1,392 @@
+"""A member of a pooled run downloads only its own tensors, from whichever source has them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from hubs import FIRST, SECOND, Server, serving
+from lobbies import Run
+from miniatures import miniature
+from shoal.core import loading
+from shoal.data.tokenizer import save_bytes
+from shoal.errors import UserError
+from shoal.job import Job, published
+from shoal.models.trained import digests
+from shoal.planners import planning
+from shoal.runtime.launch import fetching, manifest
+from shoal.runtime.launch.fitting import fitted
+from shoal.runtime.launch.prepare import Prepared, here, prepare
+from shoal.runtime.worker.export import export, newest
+from shoal.runtime.worker.weights import Weights, WeightsUnavailable
+from shoal.simulation.runs import rehearse
+from shoal.transport.peering.downloads import Parcel
+from shoal.transport.peering.lobby import Lobby
+from shoal.utils import pieces, placeholders
+
+pytestmark = pytest.mark.system
+peft = pytest.importorskip("peft", reason="needs shoal[hf]")
+library = pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
+
+JOB = """
+model = { pretrained = "owner/model", adapt = { name = "lora", rank = 2 } }
+data = { source = "files", files = ["text.txt"], sequence = 8 }
+batch.size = 2
+plan.name = "op-fence"
+run = { steps = 1, eval_batches = 1 }
+"""
+
+
+@pytest.fixture(scope="module")
+def commits(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Four layers of 3.5 MB in bfloat16; the tied embedding is stored under both names. And one with experts."""
+    made = {commit: tmp_path_factory.mktemp("commit") for commit in (FIRST, SECOND)}
+    model: Any = miniature("llama", 256, num_hidden_layers=4, hidden_size=256, intermediate_size=2048)
+    model.to(torch.bfloat16).save_pretrained(made[FIRST])
+    tensors = load_file(file := made[FIRST] / "model.safetensors")
+    save_file(tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()}, file, {"format": "pt"})
+    experts: Any = miniature("mixtral", 256, intermediate_size=512)
+    experts.save_pretrained(made[SECOND], max_shard_size="1MB")
+    for folder in made.values():
+        save_bytes(folder)
+    return made
+
+
+@dataclass
+class Member:
+    lobby: Lobby
+    job: Job
+    weights: Weights
+    catalogue: Parcel
+    events: list[dict[str, Any]]
+
+    async def fetch(self, *layers: int) -> None:
+        await self.weights.fetch(self.names(*layers), lambda done, of: None)
+
+    def parameters(self) -> dict[str, torch.Tensor]:
+        return dict(loading.skeleton(self.job).model.named_parameters())
+
+    def names(self, *layers: int) -> list[str]:
+        return [name for name in self.parameters() if any(f".layers.{layer}." in name for layer in layers)]
+
+
+@dataclass
+class Pool:
+    """Machines with separate caches."""
+
+    root: Path
+    patch: pytest.MonkeyPatch
+    hub: Server
+    run: Run = field(default_factory=Run)
+
+    def prepare(self, *overrides: str) -> Prepared:
+        (self.root / "text.txt").write_text("to be or not to be, that is the question\n" * 40)
+        (self.root / "job.toml").write_text(JOB)
+        self.use("host")
+        return prepare(self.root / "job.toml", overrides=overrides, workers=1, runs=self.root / "runs")
+
+    def use(self, name: str) -> None:
+        self.patch.setenv("XDG_CACHE_HOME", str(self.root / name / "cache"))
+        self.patch.setattr(library.constants, "HF_HUB_CACHE", str(self.root / name / "hf"))
+
+    def offline(self, value: bool = True) -> None:
+        self.patch.setattr(library.constants, "HF_HUB_OFFLINE", value)
+
+    async def host(self, *overrides: str) -> Member:
+        self.prepared = made = self.prepare(*overrides)
+        manifest.pack(made, made.folder.root)
+        folder = str(published.model_folder(made.job))
+        job = made.job.model_copy(
+            update={
+                "model": made.job.model.model_copy(update={"pretrained": folder}),
+                "data": made.job.data.model_copy(update={"tokenizer": folder}),
+            }
+        )
+        self.offline()
+        return self.seated(await self.run.peer("host"), job, made.folder.root)
+
+    async def join(self, name: str, catalogue: Parcel, **how: Any) -> Member:
+        self.use(name)
+        lobby, folder = await self.run.peer(name), self.root / name / "run"
+        folder.mkdir(parents=True)
+        taken = await manifest.take(lobby.porter, catalogue, "host", home=folder, **how)
+        manifest.keep(folder, taken.luggage, taken.held)
+        return self.seated(lobby, taken.job, folder)
+
+    def seated(self, lobby: Lobby, job: Job, folder: Path) -> Member:
+        (shelf, catalogue), events = manifest.shelf(folder), list[dict[str, Any]]()
+        self.run.shelves[lobby.me]._held |= shelf._held
+        weights = manifest.weights(folder, lobby.porter, lambda kind, **fields: events.append({"kind": kind, **fields}))
+        return Member(lobby, job, weights, catalogue, events)
+
+    def kill(self, member: Member) -> None:
+        for other in self.run.lobbies.keys() - {member.lobby.me}:
+            self.run.cables.cut(member.lobby.me, other)
+        del self.run.lobbies[member.lobby.me]
+
+
+@pytest.fixture
+def pool(commits: dict[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pool]:
+    with serving(commits, tmp_path / "unused", monkeypatch) as server:
+        yield Pool(tmp_path, monkeypatch, server)
+
+
+def assert_same_values(member: Member, host: Member, *layers: int) -> None:
+    mine, theirs, names = member.parameters(), host.parameters(), member.names(*layers)
+    assert names and all(torch.equal(placeholders.values(mine[n]), placeholders.values(theirs[n])) for n in names)
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [(), ("model.adapt.frozen=nf4",), ("run.precision=float64",), ("model.adapt={}",), (f"model.revision={SECOND}",)],
+    ids=["lora", "quantised", "float64", "full", "sharded experts"],
+)
+def test_a_partial_copy_has_its_share_and_the_same_digests(pool: Pool, overrides: tuple[str, ...]) -> None:
+    async def test() -> None:
+        host = await pool.host(*overrides)
+        bob = await pool.join("bob", host.catalogue)
+        assert bob.weights.missing_bytes(bob.names(1)) > 0 == host.weights.missing_bytes(bob.names(1))
+        await bob.fetch(1)
+        assert bob.weights.missing_bytes([*bob.names(1), "unknown"]) == 0
+        assert_same_values(bob, host, 1)
+        with pytest.raises(UserError, match=r"holds only a part of the model: bytes .* have not been downloaded"):
+            assert_same_values(bob, host, 0)
+        mine, theirs = (loading.skeleton(each.job) for each in (bob, host))
+        assert loading.checkpoint_digest(bob.job) == loading.checkpoint_digest(host.job)
+        assert loading.describe(mine.model) == loading.describe(theirs.model)
+        assert mine.frozen == theirs.frozen
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_joiner_downloads_little_more_than_its_share_and_can_plan(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        bob = await pool.join("bob", host.catalogue)
+        joining, seen = bob.lobby.porter.received_bytes, list[tuple[int, int]]()
+        await bob.weights.fetch(bob.names(1, 2), lambda done, of: seen.append((done, of)))
+        share = sum(2 * p.numel() for n, p in bob.parameters().items() if n in bob.names(1, 2) and "lora" not in n)
+        total = bob.lobby.porter.received_bytes
+        assert share < total <= 1.1 * share
+        assert bob.events == [{"kind": "fetched", "bytes": total - joining, "hub_bytes": 0, "background": False}]
+        assert seen[0] == (0, total - joining) and seen[-1] == (total - joining, total - joining)
+        model: Any = loading.skeleton(bob.job).model
+        assert model.get_input_embeddings().weight is model.get_output_embeddings().weight
+        assert not [*(pool.root / "bob").rglob("*.safetensors")]  # nobody reads its holes as zeros
+        planned = planning.plan(bob.job, pool.prepared.cluster)
+        assert (planned.model_digest, planned.blocks) == (pool.prepared.plan.model_digest, pool.prepared.plan.blocks)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_members_with_parts_replace_the_host(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        bob, clara = [await pool.join(name, host.catalogue) for name in ("bob", "clara")]
+        await bob.fetch(0)
+        await clara.fetch(1)
+        pool.kill(host)
+        dora = await pool.join("dora", clara.catalogue)
+        with pytest.raises(WeightsUnavailable, match=r"no connected member has 3\.\d+ MB of \S*layers\.3\..*OFFLINE"):
+            await dora.fetch(0, 1, 3)
+        assert dora.weights.missing_bytes(dora.names(0, 1)) == 0
+        assert_same_values(dora, host, 0, 1)
+
+        pool.offline(False)
+        pool.patch.setenv("HF_TOKEN", "made-up")
+        pool.patch.setattr(library.constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
+        lacking = dora.weights.missing_bytes(dora.names(3))
+        await dora.fetch(0, 1, 3)
+        assert pool.hub.range_bytes == lacking == dora.events[-1]["hub_bytes"] == dora.events[-1]["bytes"]
+        assert pool.hub.tokens == {"Bearer made-up"}
+        assert_same_values(dora, host, 3)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_other_bytes_on_the_hub_are_refused(pool: Pool, tmp_path: Path) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        bob = await pool.join("bob", host.catalogue)
+        pool.kill(host)
+        pool.offline(False)
+        (tmp_path / "other").mkdir()
+        (tmp_path / "other" / "model.safetensors").write_bytes(bytes(20_000_000))
+        pool.hub.commits = {FIRST: tmp_path / "other"}
+        lacking = bob.weights.missing_bytes(bob.names(2))
+        with pytest.raises(WeightsUnavailable, match="on the Hub differs from the run's"):
+            await bob.fetch(2)
+        assert bob.weights.missing_bytes(bob.names(2)) == lacking
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_cancelled_fetch_resumes_and_a_lost_source_is_replaced(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        bob, clara = [await pool.join(name, host.catalogue) for name in ("bob", "clara")]
+        names = bob.names(0, 1, 2, 3)
+        total = bob.weights.missing_bytes(names)
+        task = asyncio.create_task(bob.weights.fetch(names, lambda done, of: done > of / 4 and task.cancel()))
+        await asyncio.wait([task])
+        assert task.cancelled() and 0 < (rest := bob.weights.missing_bytes(names)) < 0.75 * total
+        again = manifest.weights(pool.root / "bob" / "run", bob.lobby.porter, lambda kind, **fields: None)
+        seen = set[int]()
+        await again.fetch(names, lambda done, of: seen.add(of))
+        assert seen == {rest}
+
+        def lose(done: int, of: int) -> None:
+            if done and host.lobby.me in pool.run.lobbies:
+                pool.kill(host)
+
+        await clara.weights.fetch(names, lose)
+        assert_same_values(clara, host, 0, 1, 2, 3)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_the_hugging_face_cache_is_used_first(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        shutil.copytree(pool.root / "host" / "hf", pool.root / "bob" / "hf", symlinks=True)
+        bob = await pool.join("bob", host.catalogue)
+        assert bob.weights.missing_bytes(bob.parameters()) == 0
+        assert bob.lobby.porter.received_bytes < pieces.PIECE_BYTES
+        assert digests(Path(bob.job.model.pretrained or "")) == digests(Path(host.job.model.pretrained or ""))
+
+        shutil.copytree(pool.root / "host" / "hf", pool.root / "clara" / "hf", symlinks=True)
+        with next((pool.root / "clara" / "hf").rglob("model.safetensors")).open("r+b") as damaged:
+            damaged.seek(5_000_000)
+            damaged.write(b"damaged")
+        clara = await pool.join("clara", host.catalogue)
+        await clara.fetch(0, 1, 2, 3)
+        assert_same_values(clara, host, 0, 1, 2, 3)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def with_free_bytes(patch: pytest.MonkeyPatch, free: float) -> None:
+    usage = shutil.disk_usage("/")._replace(free=int(free))
+    patch.setattr(shutil, "disk_usage", lambda path: usage)
+
+
+def test_a_prefetch_yields_to_a_fetch_and_keeps_the_reserve(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        bob = await pool.join("bob", host.catalogue)
+        own, near, far = bob.names(0), bob.names(2), bob.names(3)
+        with_free_bytes(pool.patch, pieces.RESERVE_BYTES + bob.weights.missing_bytes(near) + 1e6)
+        bob.weights.prefetch(bob.names(1))
+        bob.weights.prefetch([*near, *far])
+        await bob.weights.fetch(own, lambda done, of: None)
+        assert [event["background"] for event in bob.events] == [False]
+        assert isinstance(bob.weights, fetching.Fetcher) and bob.weights._background is not None
+        await bob.weights._background
+        assert bob.weights.missing_bytes(near) == 0
+        assert min(bob.weights.missing_bytes(far), bob.weights.missing_bytes(bob.names(1))) > 2e6
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_partial_copy_exports_its_adapter_and_completes_itself_to_merge(pool: Pool, tmp_path: Path) -> None:
+    async def joined() -> Member:
+        bob = await pool.join("bob", (await pool.host()).catalogue)
+        await pool.run.close()
+        return bob
+
+    bob, made = asyncio.run(joined()), pool.prepared
+    pool.use("host")
+    rehearse(made.job, made.cluster, made.plan, folder=made.folder).or_raise()
+    found = newest(made.folder.checkpoints, None)
+    export(made.job, found, tmp_path / "expected", layout="huggingface", merge_adapter=True)
+    pool.use("bob")
+    export(bob.job, found, tmp_path / "adapter", layout="huggingface")
+    about = json.loads((tmp_path / "adapter" / "adapter_config.json").read_bytes())
+    assert (about["base_model_name_or_path"], about["revision"]) == ("owner/model", FIRST)
+    assert (tmp_path / "adapter" / "tokenizer.json").read_bytes() == (
+        pool.hub.commits[FIRST] / "tokenizer.json"
+    ).read_bytes()
+    with pytest.raises(UserError, match=r"lacks 14\.\d MB of the base model's model\.safetensors \(HF_HUB_OFFLINE"):
+        export(bob.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+    assert not (tmp_path / "merged").exists()
+    pool.offline(False)
+    export(bob.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+    merged, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("merged", "expected"))
+    assert merged.keys() == expected.keys() and all(torch.equal(merged[name], expected[name]) for name in merged)
+
+
+def test_a_member_with_a_partial_copy_can_host_the_run_again(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        bob = await pool.join("bob", host.catalogue)
+        await bob.fetch(2)
+        pool.kill(host)
+        manifest.pack(replace(pool.prepared, job=bob.job), folder := pool.root / "bob" / "run")
+        clara = await pool.join("clara", pool.seated(bob.lobby, bob.job, folder).catalogue)
+        await clara.fetch(2)
+        assert_same_values(clara, host, 2)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("missing", ["transformers", "peft", "tokenizers"])
+def test_a_missing_library_is_reported_before_the_download(pool: Pool, missing: str) -> None:
+    async def test() -> None:
+        host = await pool.host("plan.name=data-parallel")
+        pool.patch.setitem(sys.modules, missing, None)
+        with pytest.raises(
+            UserError, match=rf"not installed here: {missing}; pip install 'shoal\[hf\]', then .*shoal join"
+        ):
+            await pool.join("bob", host.catalogue)
+        assert [path.suffix for path in (pool.root / "bob" / "cache" / "shoal").iterdir()] == [".job"]
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_small_disk_suffices_for_a_small_run_and_a_full_one_is_named(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host("plan.name=data-parallel")
+        with_free_bytes(pool.patch, 20e6)
+        said = r"bob/cache/shoal: the disk has 20 MB free and needs 14\.\d MB .* reserve of 14\.\d MB; .*shoal join"
+        with pytest.raises(UserError, match=said):
+            await pool.join("bob", host.catalogue)
+        assert not [*(pool.root / "bob").rglob("*.safetensors*"), *(pool.root / "bob").rglob("*.tokens")]
+        with_free_bytes(pool.patch, 900 * 2**20)
+        assert_same_values(await pool.join("clara", host.catalogue), host, 0, 1, 2, 3)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_too_little_memory_is_reported_before_the_weights_are_downloaded(pool: Pool) -> None:
+    (device,) = (cluster := here(["bob"])).devices
+    fit = partial(fitted, cluster=replace(cluster, devices=(replace(device, memory_bytes=5e6),)))
+
+    async def test() -> None:
+        host = await pool.host("plan.name=data-parallel", "memory.name=resident")
+        with pytest.raises(UserError, match=r"needs [\d.]+ MB more memory than the 5 MB of a worker .*shoal join"):
+            await pool.join("bob", host.catalogue, fit=fit)
+        assert sum(lobby.porter.received_bytes for lobby in pool.run.lobbies.values()) < 1e6
+        await pool.run.close()
+
+    asyncio.run(test())

@@ -1,0 +1,74 @@
+"""Forked workers are like programs of their own: the same arguments, environment, pipes, parent and endings."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from shoal.runtime.launch.forkserver import ForkServer
+
+pytestmark = pytest.mark.system
+
+WORKER = """
+import json, os, signal, sys
+ready = "torch._dynamo" in sys.modules
+held = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [])
+leads = os.getsid(0) == os.getpid()
+print(json.dumps([sys.argv[1:], __name__, os.environ.get("PEER"), ready, held, os.getppid(), leads]))
+print("to the log", file=sys.stderr)
+sys.stdin.buffer.read()  # until the launcher lets go
+descriptors = os.listdir("/proc/self/fd")
+print(json.dumps(len(descriptors)))
+if sys.argv[1] == "killed":
+    os.kill(os.getpid(), signal.SIGKILL)
+sys.exit({"fine": None, "three": 3, "text": "a reason"}[sys.argv[1]])
+"""
+LAUNCHER = """
+import json, os, sys
+from shoal.runtime.launch.forkserver import ForkServer
+
+server = ForkServer.start()
+assert server is not None and server.fork(["/bin/true"], environment={}, stderr=2) is None
+found = {}
+with server:
+    for ending in ("fine", "three", "text", "killed", "unknown"):
+        argv = [sys.executable, "-m", "worker", ending]
+        with open(ending, "wb") as log:
+            found[ending] = server.fork(argv, environment={**os.environ, "PEER": ending}, stderr=log.fileno())
+said = {}
+for ending, process in found.items():
+    first = process.stdout.readline()
+    process.stdin.close()
+    said[ending] = [json.loads(first), json.loads(process.stdout.read()), process.wait()]
+print(json.dumps([os.getpid(), said]))
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="workers are forked on Linux only")
+def test_a_forked_worker_is_like_a_program_of_its_own(tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text(textwrap.dedent(WORKER))
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    program = [sys.executable, "-c", LAUNCHER]
+    done = subprocess.run(program, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    launcher, said = json.loads(done.stdout)
+    endings = {"fine": 0, "three": 3, "text": 1, "killed": -9, "unknown": 1}
+    assert {ending: status for ending, (_, _, status) in said.items()} == endings
+    for ending, (first, _, _) in said.items():
+        assert first == [[ending], "__main__", ending, True, True, launcher, True]
+    assert len({descriptors for _, descriptors, _ in said.values()}) == 1, "a worker holds another one's pipes"
+    logs = {ending: (tmp_path / ending).read_text() for ending in endings}
+    assert all(log.startswith("to the log\n") for log in logs.values())
+    assert logs["text"].endswith("\na reason\n") and logs["unknown"].endswith("\nKeyError: 'unknown'\n")
+
+
+def test_a_process_that_has_computed_with_torch_does_not_fork() -> None:
+    import torch  # noqa: F401 - what it is about
+
+    assert ForkServer.start() is None

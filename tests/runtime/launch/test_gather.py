@@ -1,0 +1,32 @@
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from shoal.runtime.launch.gather import gathered
+from shoal.runtime.launch.ranks import Place
+from shoal.runtime.worlds.rendezvous import keep_store
+
+
+@pytest.mark.system
+def test_the_first_process_says_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torchrun ends all at the first failure, and the summary is the first process's."""
+    ended, order = threading.Barrier(3), list[int]()
+
+    def work(rank: int) -> str:
+        with gathered(Place(rank=rank, size=3, local=rank), f"I am {rank}") as (meeting, start):
+            ended.wait(20.0)
+            if rank == 0:
+                assert start.said == {n: f"I am {n}" for n in range(3)}
+                time.sleep(0.2)  # writes its summary
+        order.append(rank)
+        return meeting.attempt
+
+    with keep_store() as where, ThreadPoolExecutor(3) as pool:
+        for key, text in where.environment().items():
+            monkeypatch.setenv(key, text)
+        attempts = set(pool.map(work, range(3)))
+    assert order[0] == 0 and len(attempts) == 1 and where.attempt not in attempts

@@ -1,0 +1,254 @@
+"""With real connections on this machine: a newcomer is let in, takes what it needs, and lays out a run of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from offline import offline
+from shoal.errors import Notice, UserError
+from shoal.runtime.launch.credentials import Network, View, noted
+from shoal.runtime.launch.hosting import begin
+from shoal.runtime.launch.joining import bring, come_back, go_on_alone, move_in
+from shoal.runtime.launch.manifest import shelf
+from shoal.runtime.launch.prepare import Prepared, read
+from shoal.runtime.launch.reachability import Reach
+from shoal.runtime.launch.relaying import serve
+from shoal.runtime.launch.visit import Guest
+from shoal.transport.peering.admission import Doorkeeper
+from shoal.transport.peering.endpoint import Endpoint
+from shoal.transport.peering.invitation import Charter, Contact, Invitation
+from shoal.transport.peering.keys import machine_secret, peer_name, public_key, secret_of
+from shoal.transport.peering.lobby import Lobby, unheard
+
+pytestmark = pytest.mark.system
+
+JOB = """
+name = "tiny"
+[model]
+args = { width = 8, layers = 1, heads = 1 }
+[data]
+source = "files"
+files = ["*.txt"]
+sequence = 16
+"""
+
+
+@pytest.fixture(autouse=True)
+def _offline() -> Iterator[None]:
+    with offline():
+        yield
+
+
+@pytest.fixture
+def hosted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Prepared:
+    """An open run that is about to begin; from then on this is another machine."""
+    home = tmp_path / "host"
+    home.mkdir()
+    _live(home, monkeypatch)
+    (home / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
+    (home / "job.toml").write_text(JOB)
+    prepared = begin(home / "job.toml", label="host", runs=home / "runs")
+    (tmp_path / "guest").mkdir()
+    return prepared
+
+
+def _live(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("CONFIG", "CACHE", "STATE"):
+        monkeypatch.setenv(f"XDG_{name}_HOME", str(home / name.lower()))
+
+
+@contextmanager
+def member(prepared: Prepared, notes: list[str]) -> Iterator[tuple[Doorkeeper, str]]:
+    """The host's links, in a thread of their own: its door and its address."""
+    network, ready, over = Network(prepared.folder.root), threading.Event(), threading.Event()
+    secret = secret_of(prepared.workers[0], machine_secret(), network.charter.run)
+    things, catalogue = shelf(network.root)
+    door = Doorkeeper(prepared.workers[0], public_key(secret), charter=network.charter, catalogue=catalogue)
+    where: list[str] = []
+
+    async def serve() -> None:
+        lobby = Lobby(Endpoint(door.me, secret, door, listen="127.0.0.1:0", note=notes.append), door, things)
+        await lobby.start()
+        where.append(lobby.address)
+        ready.set()
+        await asyncio.to_thread(over.wait)
+        await lobby.close(0.0)
+
+    def live() -> None:
+        with offline():
+            asyncio.run(serve())
+
+    thread = threading.Thread(target=live)
+    thread.start()
+    try:
+        assert ready.wait(30)
+        yield door, where[0]
+    finally:
+        over.set()
+        thread.join()
+
+
+def invitation(door: Doorkeeper, address: str, charter: Charter | None = None, expires: float = 60.0) -> Invitation:
+    made = charter or door.charter
+    assert made is not None
+    return made.invite(expires=time.time() + expires, contacts=[Contact(peer=door.me, address=address)])
+
+
+def test_a_friend_brings_the_run_home(hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    notes: list[str] = []
+    with member(hosted, notes) as (door, address):
+        _live(tmp_path / "guest", monkeypatch)
+        word = str(invitation(door, address))
+        seen = set[str]()
+        brought = bring(
+            Invitation.find(word),
+            label="guest",
+            home=tmp_path / "guest",
+            allowed=(),
+            progress=lambda done, of, what: seen.add(what),
+        )
+    assert seen == {"job", "plan", "tokens"} and notes == []
+    prepared = move_in(brought, label="guest", workers=2, runs=tmp_path / "guest" / "runs", reach=Reach())
+    assert prepared.folder.root == tmp_path / "guest" / "runs" / "tiny-open" / "1"
+    assert len(prepared.workers) == 2 and prepared.workers == prepared.cluster.peers
+    assert read(prepared.folder).plan == hosted.plan
+    network = Network(prepared.folder.root)
+    assert network.charter == door.charter
+    assert network.contacts() == [Contact(peer=door.me, address=address)]
+    assert shelf(network.root)[1] == door.catalogue  # the next newcomer is given the same
+
+
+@pytest.mark.parametrize(
+    ("charter", "expires", "said"),
+    [
+        (None, -7200.0, r"expired 2:00:\d\d ago"),
+        (Charter(bytes(32)), 60.0, "is to another run"),
+    ],
+)
+def test_an_invitation_that_does_not_hold_is_refused_on_both_sides(
+    hosted: Prepared,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    charter: Charter | None,
+    expires: float,
+    said: str,
+) -> None:
+    notes: list[str] = []
+    with member(hosted, notes) as (door, address):
+        _live(tmp_path / "guest", monkeypatch)
+        with pytest.raises(UserError, match=f"INVITATION: this invitation {said}; ask for another one"):
+            asyncio.run(_visit(invitation(door, address, charter, expires)))
+    assert len(notes) == 1 and "has an invitation that" in notes[0]
+
+
+async def _visit(to: Invitation) -> None:
+    async with Guest(to, "guest"):
+        pytest.fail("it was let in")
+
+
+def test_an_unreachable_member_is_named_with_its_port_and_the_remedies(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal.runtime.launch.visit.MEET_S", 0.2)
+    with member(hosted, []) as (door, address):
+        to = invitation(door, address)
+    _live(tmp_path / "guest", monkeypatch)
+    with pytest.raises(UserError, match=r"no member could be reached within 0.2 s") as raised:
+        asyncio.run(_visit(to))
+    assert f"{door.me} at UDP {' or '.join(address.partition('@')[2].split(','))}: no answer" in str(raised.value)
+    assert all(word in str(raised.value) for word in ("firewall", "--port", "--relay"))
+
+
+def joined(door: Doorkeeper, address: str, home: Path) -> Prepared:
+    brought = bring(invitation(door, address), label="guest", home=home, allowed=(), progress=unheard)
+    return move_in(brought, label="guest", workers=2, runs=home / "runs", reach=Reach())
+
+
+def test_a_machine_with_a_wrong_clock_returns_and_invites(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with member(hosted, []) as (door, address):
+        _live(tmp_path / "guest", monkeypatch)
+        first = joined(door, address, tmp_path / "guest")
+        door._now = lambda: time.time() + 2 * 86_400
+        back = come_back(first.folder, home=tmp_path / "guest")
+    assert back is not None and back.joined and back.resume and read(back.folder).joined
+    assert (back.folder, back.workers) == (first.folder, first.workers)
+    network = Network(back.folder.root)
+    network.show(View(me=back.workers[0], address=address, at=time.time(), doing={}))
+    assert network.invite(time.time() + 3600).admits.expires == pytest.approx(door._now() + 3600, abs=30)
+
+
+def test_a_machine_that_finds_nobody_goes_on_from_its_folder(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With either command it keeps its names, the run's plan and its contacts, so that it can merge later."""
+    monkeypatch.setattr("shoal.runtime.launch.joining.RETURN_S", 0.2)
+    home = tmp_path / "guest"
+    with member(hosted, []) as (door, address):
+        _live(home, monkeypatch)
+        first = joined(door, address, home)
+    assert come_back(first.folder, home=home) is None
+    for alone in (
+        go_on_alone(first.folder, label=None, workers=None, reach=Reach()),
+        begin(first.folder.job, label=None, runs=home / "runs", resume=True, overrides=["run.steps=77"]),
+    ):
+        assert alone.resume and not read(alone.folder).joined
+        assert (alone.folder, alone.workers, alone.plan) == (first.folder, first.workers, hosted.plan)
+        assert Network(alone.folder.root).contacts() == [Contact(peer=door.me, address=address)]
+
+
+def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here it is the first host, and it types `shoal host --resume`."""
+    home, host = tmp_path / "guest", tmp_path / "host"
+    with member(hosted, []) as (door, address):
+        _live(home, monkeypatch)
+        first = joined(door, address, home)
+    monkeypatch.setattr("shoal.runtime.launch.joining.RETURN_S", 0.2)
+    longer = begin(first.folder.job, label=None, runs=home / "runs", resume=True, overrides=["run.steps=77777"])
+    monkeypatch.setattr("shoal.runtime.launch.joining.RETURN_S", 30.0)
+    with member(longer, []) as (door, address):
+        _live(host, monkeypatch)
+        Network(hosted.folder.root).know([Contact(peer=door.me, address=address)])
+        with pytest.warns(Notice, match=r"joining it, with its settings \(77,777 steps\)"):
+            back = begin(host / "job.toml", label=None, runs=host / "runs", resume=True)
+    assert back.joined and back.resume and (back.folder, back.workers) == (hosted.folder, hosted.workers)
+    stored = read(back.folder)
+    assert (stored.job.run.steps, stored.job.data, stored.plan) == (77777, hosted.job.data, hosted.plan)
+
+
+def test_a_machine_is_in_a_run_only_once(hosted: Prepared, tmp_path: Path) -> None:
+    line = Network(hosted.folder.root).charter.invite(expires=time.time() + 60, contacts=[])
+    with hosted.folder.claimed(), noted(hosted.folder.root):
+        for again in (
+            lambda: bring(line, label="other", home=tmp_path, allowed=(), progress=unheard),
+            lambda: come_back(hosted.folder, home=tmp_path),
+            lambda: begin(hosted.folder.job, label=None, runs=tmp_path / "host" / "runs", resume=True),
+            lambda: serve(line, label="hub", reach=Reach(), ready=unheard, say=unheard),
+        ):
+            with pytest.raises(UserError, match="tiny-open/1: this machine is in that run already"):
+                again()
+
+
+def test_where_a_router_forwards_from_is_told_first() -> None:
+    async def address() -> str:
+        secret = bytes(32)
+        key = public_key(secret)
+        door = Doorkeeper(peer_name("me", key), key, charter=Charter(bytes(32)))
+        links = Endpoint(door.me, secret, door, listen="127.0.0.1:0", outside=("192.0.2.7:4433",))
+        await links.start(on_frame=unheard, on_lost=unheard, on_met=unheard)
+        try:
+            return links.address
+        finally:
+            await links.close(0.0)
+
+    assert asyncio.run(address()).partition("@")[2].startswith("192.0.2.7:4433,127.0.0.1:")

@@ -1,0 +1,108 @@
+"""What an open run cannot be is said before anybody is invited."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from shoal.cli.main import app
+from shoal.data.tokenizer import save_bytes
+from shoal.errors import Notice, UserError
+from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.hosting import begin
+from shoal.runtime.launch.prepare import read
+from shoal.runtime.worker import RunFolder
+
+JOB = """
+name = "tiny"
+[model]
+args = { width = 8, layers = 1, heads = 1 }
+[data]
+source = "files"
+files = ["*.txt"]
+sequence = 16
+"""
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    for name in ("CONFIG", "CACHE", "STATE"):
+        monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name.lower()))
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
+    (tmp_path / "job.toml").write_text(JOB)
+    return tmp_path / "job.toml"
+
+
+def test_a_job_that_names_no_mixing_gets_one_for_far_machines(job: Path) -> None:
+    made = begin(job, label="Anna", workers=2, runs=job.parent / "runs")
+    assert made.job.mixing.name == "adaptive"
+    assert made.folder.root == job.parent / "runs" / "tiny-open" / "1"
+    assert [name.partition("-")[0] for name in made.workers] == ["anna", "anna"]
+    named = begin(job, label="anna", overrides=["mixing.name=diloco"], runs=job.parent / "runs")
+    assert named.job.mixing.name == "diloco"
+    assert len(named.workers) == 1
+
+
+def test_an_open_simulation_runs_what_the_host_would(job: Path) -> None:
+    runs = job.parent / "runs"
+    hosted = begin(job, label="anna", runs=runs).job
+    words = ["simulate", str(job), "--open", "--timing", "--steps", "2", "--runs", str(runs), "--json"]
+    assert CliRunner().invoke(app, words).exit_code == 0
+    simulated = read(RunFolder(runs / "tiny-virtual" / "1")).job
+    assert (simulated.mixing, simulated.run.peer_deadline) == (hosted.mixing, hosted.run.peer_deadline)
+
+
+def test_a_resumed_run_keeps_the_synchronisation_that_it_had(job: Path) -> None:
+    runs, before = job.parent / "runs", ["mixing.name=decoupled-diloco"]
+    first = begin(job, label="anna", runs=runs, overrides=before)
+    assert begin(job, label="anna", runs=runs, resume=True).job.mixing == first.job.mixing
+
+
+@pytest.mark.system
+def test_a_run_that_goes_on_keeps_its_charter_and_its_names(job: Path) -> None:
+    first = begin(job, label="anna", runs=job.parent / "runs")
+    again = begin(job, label="anna", runs=job.parent / "runs", resume=True)
+    assert (again.folder, again.workers) == (first.folder, first.workers)
+    other = begin(job, label="anna", runs=job.parent / "runs")
+    assert Network(other.folder.root).charter != Network(first.folder.root).charter
+    assert other.workers != first.workers
+
+
+@pytest.mark.system
+def test_a_table_of_positions_is_not_taken_for_a_table_of_tokens(job: Path) -> None:
+    """GPT-2 with LoRA on packed records: its `wpe` has fewer rows than there are tokens."""
+    transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+    config = transformers.GPT2Config(vocab_size=256, n_positions=32, n_embd=8, n_layer=1, n_head=1)
+    transformers.GPT2LMHeadModel(config).save_pretrained(job.parent / "model")
+    save_bytes(job.parent / "model")
+    (job.parent / "records.jsonl").write_text("".join(f'{{"text": "zz {n}"}}\n' for n in range(400)))
+    job.write_text(
+        'model = { pretrained = "model", adapt.name = "lora" }\n'
+        'data = { source = "records", files = ["records.jsonl"], sequence = 16, pack = true }\n'
+    )
+    assert len(begin(job, label="anna", runs=job.parent / "runs").workers) == 1
+
+
+def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:
+    with pytest.warns(Notice, match=r"far\.toml is not used"):
+        begin(job, label="anna", overrides=["cluster=far.toml"], runs=job.parent / "runs")
+
+
+@pytest.mark.parametrize(
+    ("overrides", "problem"),
+    [
+        (['plan={name="manual", devices=["a"]}'], 'it names devices, .*write "op-fence"'),
+        (["plan.name=experts", "mixing.name=pipe-sgd"], "pipe-sgd cannot be built anew around the others"),
+        (["run.collective=engine"], 'cannot continue without a failed worker, .*write "ring"'),
+        (
+            ["mixing.name=gossip", 'mixing.topology={name="graph", edges=[[0, 1]]}'],
+            "is made for a fixed number of workers",
+        ),
+    ],
+)
+def test_what_cannot_come_and_go_is_refused(job: Path, overrides: list[str], problem: str) -> None:
+    with pytest.raises(UserError, match=problem):
+        begin(job, label="anna", overrides=overrides, runs=job.parent / "runs")
+    assert not (job.parent / "runs").exists()

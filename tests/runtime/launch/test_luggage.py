@@ -1,0 +1,223 @@
+"""What a newcomer takes over, and what it refuses."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import shoal
+from lobbies import Run
+from shoal.core import loading
+from shoal.data.tokenizer import save_bytes
+from shoal.errors import BadMessage, UserError
+from shoal.models.gpt import GPT
+from shoal.runtime.launch.manifest import Luggage, Taken, pack, shelf, take
+from shoal.runtime.launch.prepare import Prepared, prepare
+from shoal.runtime.launch.published_files import name_of
+from shoal.transport.peering.downloads import Parcel
+
+pytestmark = pytest.mark.system
+
+OWN = """
+from torch import nn
+
+class Net(nn.Embedding):
+    def __init__(self, vocab): super().__init__(vocab, vocab)
+"""
+
+
+@pytest.fixture
+def prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Prepared]:
+    """A run on the host's machine."""
+    folder = tmp_path / "host"
+    folder.mkdir()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
+    (folder / "secret-name.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
+    (folder / "job.toml").write_text(
+        'name = "tiny"\n[model]\nargs = { width = 8, layers = 1, heads = 1 }\n[data]\nsource = "files"\n'
+        'files = ["*.txt"]\nsequence = 16\n[run]\nthreads = 7\n'
+    )
+
+    def make(*overrides: str) -> Prepared:
+        return prepare(folder / "job.toml", overrides=overrides, workers=1, runs=folder / "runs")
+
+    return make
+
+
+def hand_over(
+    made: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any] | None = None, **how: Any
+) -> Taken:
+    """What another machine has then."""
+    pack(made, made.folder.root)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "guest-cache"))
+    home = tmp_path / "guest"
+    home.mkdir(exist_ok=True)
+
+    async def meet() -> Taken:
+        run = Run()
+        host = await run.peer("host")
+        found, catalogue = shelf(made.folder.root)
+        if change is not None:
+            told = json.loads((made.folder.root / "luggage.json").read_text())
+            catalogue = found.put(json.dumps(told | change).encode())
+        run.shelves[host.me]._held |= found._held
+        guest = await run.peer("guest", "guest")
+        try:
+            return await take(guest.porter, catalogue, host.me, home=home, **how)
+        finally:
+            await run.close()
+
+    return asyncio.run(meet())
+
+
+def test_a_newcomer_has_the_same_job_data_and_plan(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made, seen = prepared(), list[Any]()
+    corpus = loading.load_corpus(made.job).digest()
+    taken = hand_over(made, tmp_path, monkeypatch, progress=lambda done, of, what: seen.append((what, done == of)))
+    assert taken.plan == made.plan
+    assert loading.load_corpus(taken.job).digest() == corpus
+    same = {"folder": "", "data": made.job.data, "run": made.job.run.model_copy(update={"threads": None})}
+    assert taken.job.model_copy(update=same) == made.job.model_copy(update=same)
+    assert taken.job.run.threads is None
+    assert taken.job.base == tmp_path / "guest"
+    assert [what for what, whole in seen if whole] == ["job", "plan", "tokens"]
+    assert "host" not in taken.held["job"].read_text() and b"secret-name" not in taken.luggage
+
+
+def test_a_tokenizer_travels_since_it_is_no_code(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library = pytest.importorskip("tokenizers")
+    made = library.Tokenizer(library.models.WordLevel({"dog": 0, "fox": 1, "?": 2}, unk_token="?"))
+    made.pre_tokenizer = library.pre_tokenizers.Whitespace()
+    made.save(str(tmp_path / "host" / "my-words.json"))
+    run = prepared("data.tokenizer=my-words.json")
+    corpus = loading.load_corpus(run.job).digest()
+    taken = hand_over(run, tmp_path, monkeypatch)
+    found = loading.load_corpus(taken.job)
+    assert found.digest() == corpus
+    assert found.encode("dog fox cat") == [0, 1, 2]
+
+
+@pytest.mark.parametrize("saved", ["one file", "several", "by torch", "of a module"])
+def test_trained_weights_travel_as_data(
+    saved: str, prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The newcomer has neither folder nor file, and begins with the same weights and the same tokens."""
+    transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+    if saved == "of a module":
+        net = GPT(vocab=256, sequence=16, layers=1, width=8, heads=1)
+        torch.save(net.state_dict(), tmp_path / "host" / "net.pt")
+        made = prepared("model.weights=net.pt")
+    else:
+        sizes = {"n_layer": 1, "n_embd": 8, "n_head": 1, "n_positions": 16, "vocab_size": 256}
+        net, folder = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)), tmp_path / "host" / "net"
+        net.save_pretrained(folder, max_shard_size="2KB" if saved == "several" else "1GB")
+        if saved == "by torch":
+            (folder / "model.safetensors").unlink()
+            torch.save(net.state_dict(), folder / "pytorch_model.bin")
+        save_bytes(folder)
+        adapt = "model.adapt={name='lora', rank=2, average='frozen-a'}"
+        made = prepared("model={pretrained='net'}", adapt, "data.tokenizer=net")
+    here = loading.load(made.job)
+    taken = hand_over(made, tmp_path, monkeypatch)
+    there = loading.load(taken.job)
+    assert loading.describe(there.model) == loading.describe(here.model)
+    assert there.corpus.digest() == here.corpus.digest()
+    assert all(path.is_relative_to(tmp_path / "guest-cache") for path in taken.held.values())
+    assert not [path for path in taken.held.values() if path.suffix in (".bin", ".pt")]
+
+
+@pytest.mark.parametrize("name", ["../../x.json", "code.py", "a/b.json", ".json", "pytorch_model.bin"])
+def test_only_files_of_data_are_taken(name: str) -> None:
+    with pytest.raises(ValueError, match="a file called"):
+        name_of(f"pretrained/{name}")
+
+
+def test_texts_that_are_here_do_not_travel(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made, seen = prepared(), set[str]()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "guest-cache"))
+    loading.load_corpus(made.job)
+    (there,) = (tmp_path / "guest-cache" / "shoal").iterdir()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "host" / "cache"))
+    taken = hand_over(made, tmp_path, monkeypatch, progress=lambda done, of, what: seen.add(what))
+    assert seen == {"job", "plan"}
+    assert taken.held["tokens"] == there
+
+
+def test_another_version_with_the_same_protocol_is_taken(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = prepared()
+    assert hand_over(made, tmp_path, monkeypatch, {"shoal": "9.9"}).plan == made.plan
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        (
+            {"shoal": "9.9", "protocol": 99, "parcels": "in a form that is yet to come"},
+            rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); in .* 'shoal==9\.9'",
+        ),
+        ({"torch": "1.13"}, r"this run is of torch 1\.13, and here is 2\.\d+; .* pip install 'torch==1\.13\.\*'"),
+    ],
+)
+def test_another_version_is_refused(
+    prepared: Callable[..., Prepared],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    change: dict[str, Any],
+    problem: str,
+) -> None:
+    with pytest.raises(UserError, match=problem):
+        hand_over(prepared(), tmp_path, monkeypatch, change)
+    assert not (tmp_path / "guest-cache").exists()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"shoal": 3},
+        {"parcels": {}},
+        {"parcels": {"job": {"size": 3, "pieces": ""}}},
+        {"parcels": {"job": {"size": 3, "pieces": "~"}}},
+    ],
+)
+def test_luggage_that_makes_no_sense_names_who_gave_it(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any]
+) -> None:
+    with pytest.raises(BadMessage, match="'host-7gjkuamh' at step 0: has given something that makes no sense"):
+        hand_over(prepared(), tmp_path, monkeypatch, change)
+
+
+def test_own_code_has_to_be_here_allowed_and_the_same(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "host" / "own_net_for_luggage.py").write_text(OWN)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    made = prepared("model.factory=own_net_for_luggage:Net", "model.args={}")
+    sys.path.remove(str(tmp_path / "host"))  # the newcomer is another process, on another machine
+    monkeypatch.delitem(sys.modules, "own_net_for_luggage")
+    with pytest.raises(UserError, match=r"put own_net_for_luggage\.py into .*guest, and join again with --allow"):
+        hand_over(made, tmp_path, monkeypatch)
+    (tmp_path / "guest" / "own_net_for_luggage.py").write_text(OWN.replace("vocab, vocab", "vocab, 300"))
+    with pytest.raises(UserError, match=r"model here: 'weight', trained in shape \(256, 256\), has shape \(256, 300\)"):
+        hand_over(made, tmp_path, monkeypatch, allowed=["own_net_for_luggage:Net"])
+
+
+def test_no_parcel_is_listed_with_hashes_of_another_size() -> None:
+    parcel = Parcel.of(b"abc").model_copy(update={"size": 10**9})
+    with pytest.raises(ValueError, match="bytes of hashes"):
+        parcel.hashes  # noqa: B018
+    assert Luggage(shoal="", torch="", corpus="", parcels={"job": parcel}).parcels["job"] == parcel

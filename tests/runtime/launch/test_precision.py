@@ -1,0 +1,59 @@
+"""Which precision a run gets where its job names none."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from miniatures import miniature
+from shoal.job import Job
+from shoal.runtime.launch.devices import Card
+from shoal.runtime.launch.precision import with_precision
+from shoal.runtime.launch.prepare import prepare, read
+from shoal.runtime.launch.processes import launch
+from shoal.runtime.launch.slots import Seat, cluster_for
+
+OLD = Seat(machine="a", local=0, processors=(0,))
+NEW = replace(OLD, machine="b", bfloat16=True)
+TURING, AMPERE = replace(NEW, gpus=(Card("t", 8e9),)), replace(OLD, gpus=(Card("a", 8e9, bfloat16=True),))
+PRETRAINED = {"model": {"pretrained": "folder"}}
+
+
+@pytest.mark.parametrize(
+    ("tables", "seats", "wanted"),
+    [
+        (PRETRAINED, [NEW, NEW], "bfloat16"),
+        (PRETRAINED, [AMPERE, NEW], "bfloat16"),
+        (PRETRAINED, [NEW, OLD], "float32"),
+        (PRETRAINED, [AMPERE, TURING], "float32"),
+        ({**PRETRAINED, "run": {"precision": "float32"}}, [NEW], "float32"),
+        ({}, [NEW], "float32"),
+    ],
+)
+def test_bfloat16_needs_every_device(tables: dict[str, Any], seats: list[Seat], wanted: str) -> None:
+    seats = [Seat.from_json(seat.to_json()) for seat in seats]
+    assert with_precision(Job.model_validate(tables), cluster_for(seats), seats).run.precision == wanted
+
+
+@pytest.mark.system
+def test_a_resumed_run_keeps_its_precision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    model: Any = miniature("llama", vocab=256)
+    model.save_pretrained(tmp_path / "model")
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog\n" * 100)
+    job = tmp_path / "job.toml"
+    job.write_text(
+        'model = { pretrained = "model", adapt.name = "lora" }\nrun.steps = 2\nbatch.size = 2\n'
+        'data = { source = "files", files = ["text.txt"], sequence = 16, tokenizer = "bytes" }\n'
+    )
+    asked: dict[str, Any] = {"workers": 1, "runs": tmp_path / "runs"}
+    monkeypatch.setenv("SHOAL_CPU_BFLOAT16", "1")
+    first = prepare(job, **asked)
+    assert read(first.folder).job.run.precision == "bfloat16"
+    ending = launch(first.folder, first.workers, threads=1, stop_grace=10.0)
+    assert ending.outcomes and not ending.failures
+    monkeypatch.setenv("SHOAL_CPU_BFLOAT16", "0")
+    assert prepare(job, **asked, resume=True, overrides=["run.steps=4"]).job.run.precision == "bfloat16"
+    assert prepare(job, **asked).job.run.precision == "float32"

@@ -1,0 +1,39 @@
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from shoal.runtime.launch import deduplication
+from shoal.runtime.launch.deduplication import Voices
+from shoal.transport.engines import HashStore
+
+Failed = tuple[str, str, bool]
+"""Terminal, text, and whether it is a consequence."""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("failures", "heard"),
+    [
+        ([("a", "no file", False)] * 3, [True, False, False]),
+        ([("a", "x", False), ("a", "y", False), ("a", "lost the second one", True)], [True, True, False]),
+        ([("a", "x", False), ("b", "x", False), ("b", "x", False)], [True, True, False]),  # each machine's own terminal
+        ([None, ("a", "x", False), ("a", "x", False)], [None, True, False]),  # the first one was killed
+    ],
+)
+def test_what_several_processes_would_say_is_said_once(
+    failures: list[Failed | None], heard: list[bool | None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deduplication, "WORD_SECONDS", 0.3)
+    store = HashStore()
+
+    def fail(number: int, failed: Failed | None) -> bool | None:
+        if failed is None:
+            return None
+        terminal, text, consequence = failed
+        return Voices(store, terminal, leads=number == 0).may_say(text, consequence=consequence)
+
+    with ThreadPoolExecutor(3) as pool:
+        found = list(pool.map(fail, range(3), failures))
+    assert [found[0], *sorted(found[1:], reverse=True)] == heard

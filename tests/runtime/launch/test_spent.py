@@ -1,0 +1,77 @@
+"""How a worker says what it spends its time on."""
+
+from __future__ import annotations
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+from lobbies import CHARTER
+from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.status import Doing
+from shoal.runtime.launch.time_accounting import spent
+from shoal.runtime.launch.time_breakdown import MOST, Spent
+from shoal.utils.trace import Event, Span, Trace
+
+
+def span(lane: str, start: float, stop: float, name: str = "x", **args: object) -> Span:
+    return Span("me", lane, name, start, stop, args)
+
+
+def test_what_lies_within_the_window_by_hand() -> None:
+    spans = [
+        span("compute", 0.0, 3.0),  # one second of it inside
+        span("update", 3.0, 4.0),
+        span("wait", 3.5, 5.5, **{"from": "b"}),  # 1.5 s of it alone
+        span("wait", 5.0, 5.5, **{"from": "c"}),
+        span("wait", 0.0, 9.0, "metric", **{"from": "b"}),  # holds nothing up
+        span("send", 1.0, 2.5, to="b", bytes=600),
+        span("send", 5.0, 7.0, to="b", bytes=77),  # has not left by then
+    ]
+    found = spent(spans, (2.0, 6.0), 2)
+    assert found == Spent(
+        steps=2, step_s=2.0, computing_s=1.0, waiting_s={"b": 0.75, "c": 0.25}, sent_bytes={"b": 300.0}
+    )
+    assert Spent.heard(json.loads(json.dumps(found.told()))) == found
+
+
+def test_what_is_told_has_a_bounded_size() -> None:
+    many = {f"peer-{n:03}": float(n) for n in range(500)}
+    told = Spent(steps=1, step_s=1.0, computing_s=1.0, waiting_s=many, sent_bytes=many).told()
+    heard = Spent.heard(told)
+    assert heard is not None and len(json.dumps(told)) < 500
+    assert [*heard.waiting_s] == [f"peer-{499 - n}" for n in range(MOST)]
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        None,
+        {},
+        [1, 2.0, 3.0, {}],
+        ["1", 2.0, 3.0, {}, {}],
+        [1, -2.0, 3.0, {}, {}],
+        [1, math.nan, 3.0, {}, {}],
+        [1, 2.0, 3.0, {"a": "<b>"}, {}],
+        [1, 2.0, 3.0, {str(n): 1.0 for n in range(99)}, {}],
+    ],
+)
+def test_what_makes_no_sense_is_not_heard(said: object) -> None:
+    assert Spent.heard(said) is None
+
+
+def test_a_worker_tells_of_its_newest_steps(tmp_path: Path) -> None:
+    made = Doing(steps=100)
+    trace = Trace(on_event=made)
+    made.trace = trace
+    for n in range(30):
+        trace.span(span("compute", n, n + 0.75))
+        trace.event(Event("me", "step", n + 1.0, {"step": n, "weight": 5.0}))
+    heard = Spent.heard(made.told()["spent"])
+    assert heard == Spent(steps=20, step_s=1.0, computing_s=0.75, waiting_s={}, sent_bytes={})
+    network = Network(tmp_path).make(CHARTER)
+    network.note_spent("anna", {"bob": heard})
+    network.note_spent("ada", {"carl": heard})
+    assert network.spent() == {"bob": heard, "carl": heard}

@@ -1,0 +1,152 @@
+"""Pipelines for tests: jobs, clusters, plans, and plain single-process training to compare them with."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from shoal import cluster as clusters
+from shoal import optim
+from shoal.cluster import Cluster
+from shoal.core import loading
+from shoal.core.plan import Plan
+from shoal.core.world import World
+from shoal.data import step_samples
+from shoal.job import Job, load
+from shoal.planners import Draft, Estimator, Stage, planning
+from shoal.runtime.worker.setup import assemble
+from shoal.simulation.virtual.simulation import Simulation
+
+GPT = "model.args={layers=2, width=16, heads=2}"
+BASE = (
+    GPT,
+    "data.sequence=8",
+    "batch.size=7",
+    "batch.micro=2",
+    'optimizer={name="adamw", lr=1e-2, weight_decay=0.1, betas=[0.9, 0.95], clip=0.5}',
+    'run.precision="float64"',
+    "run.steps=3",
+    "run.threads=1",
+    'mixing={name="all-reduce", bucket="2 KiB"}',
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Steps:
+    """``await Steps(...)(world)`` trains `steps` steps and returns this peer's own parameters and buffers."""
+
+    job: Path
+    overrides: tuple[str, ...]
+    workers: int
+    steps: int = 3
+
+    def loaded(self) -> Job:
+        return load(self.job, self.overrides)
+
+    def cluster(self) -> Cluster:
+        return clusters.local(self.workers, islands=2 if self.workers > 1 else 1)
+
+    def plan(self) -> Plan:
+        return planning.plan(self.loaded(), self.cluster())
+
+    async def __call__(self, world: World) -> dict[str, Tensor]:
+        parts = assemble(world, self.loaded(), self.plan())
+        for t in range(self.steps):
+            await parts.trainer.step(t)
+        await parts.mixing.settle()
+        assert parts.ingredients is not None
+        model = parts.ingredients.model
+        return {name: t.detach().clone() for name, t in (*model.named_parameters(), *model.named_buffers())}
+
+
+def virtual(steps: Steps, **settings: object) -> dict[str, dict[str, Tensor]]:
+    simulation = Simulation(steps.cluster(), seed=steps.loaded().run.seed, threads=1, **settings)  # type: ignore[arg-type]
+    return simulation.run(steps, peers=steps.plan().peers)
+
+
+def planned(job: Job, workers: int, make: Callable[[int], Draft]) -> Plan:
+    """The plan of the draft that `make` makes for so many layers."""
+    cluster = clusters.local(workers, islands=2 if workers > 1 else 1)
+    loaded = loading.load(job)
+    problem = planning.pose(job, cluster, loading.capture(job, loaded))
+    draft = make(len(problem.graph.layers))
+    return planning.write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
+
+
+def trained(job: Job, plan: Plan, workers: int, steps: int = 3, **settings: object) -> dict[str, dict[str, Tensor]]:
+    async def program(world: World) -> dict[str, Tensor]:
+        parts = assemble(world, job, plan)
+        for t in range(steps):
+            await parts.trainer.step(t)
+        await parts.mixing.settle()
+        assert parts.ingredients is not None
+        model = parts.ingredients.model
+        return {name: t.detach().clone() for name, t in (*model.named_parameters(), *model.named_buffers())}
+
+    cluster = clusters.local(workers, islands=2 if workers > 1 else 1)
+    return Simulation(cluster, seed=job.run.seed, threads=1, **settings).run(program, peers=plan.peers)  # type: ignore[arg-type]
+
+
+def route(share: int, devices: list[int], cuts: list[int], count: int) -> tuple[int, tuple[Stage, ...]]:
+    bounds = itertools.pairwise([0, *cuts, count])
+    return share, tuple(Stage(f"worker-{d}", tuple(range(a, z))) for d, (a, z) in zip(devices, bounds, strict=True))
+
+
+def single_process(job: Job, steps: int, *, micro: Mapping[int, int] | None = None) -> dict[str, Tensor]:
+    """What plain PyTorch makes of `job` in one process, with the micro-batches of the routes one after another.
+
+    Args:
+        micro: route → its share of a step's samples; None: one route.
+    """
+    loaded = loading.load(job)
+    model = loaded.model
+    groups = [
+        {"params": [p for p in model.parameters() if p.requires_grad and p.ndim >= 2]},
+        {"params": [p for p in model.parameters() if p.requires_grad and p.ndim < 2], "weight_decay": 0.0},
+    ]
+    adam = torch.optim.AdamW(groups, weight_decay=job.optimizer.weight_decay, betas=(0.9, 0.95))
+    rate = optim.learning_rate(
+        job.schedule.name,
+        base=job.optimizer.lr,
+        steps=job.run.steps,
+        warmup=job.schedule.warmup,
+        floor=job.schedule.floor,
+    )
+    for t in range(steps):
+        ids = step_samples(job.run.seed, t, samples=len(loaded.corpus.train), size=job.batch.size)
+        targets, at = 0.0, 0
+        adam.zero_grad()
+        for share in (micro or {0: len(ids)}).values():
+            mine, at = ids[at : at + share], at + share
+            for k in range(0, len(mine), job.batch.micro):
+                batch = tuple(
+                    x.double() if x.is_floating_point() else x
+                    for x in loaded.corpus.train.batch(mine[k : k + job.batch.micro])
+                )
+                loss, weight = loaded.loss(model, batch)
+                loss.backward()
+                targets += float(weight)
+        for p in model.parameters():
+            if p.grad is not None:
+                p.grad /= targets
+        if job.optimizer.clip is not None:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), job.optimizer.clip)
+        for group in adam.param_groups:
+            group["lr"] = rate(t)
+        adam.step()
+    return {name: t.detach() for name, t in (*model.named_parameters(), *model.named_buffers())}
+
+
+def largest_difference(found: Mapping[str, Mapping[str, Tensor]], expected: Mapping[str, Tensor]) -> float:
+    """Over all peers' parameters; every one of `expected` must be with somebody."""
+    assert set().union(*(set(own) for own in found.values())) == set(expected)
+    return max(
+        float((value.double() - expected[name].double()).abs().max())
+        for own in found.values()
+        for name, value in own.items()
+    )

@@ -1,0 +1,311 @@
+"""An elastic run chooses its synchronisation and its shares of samples from measured speeds and links."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import torch
+
+from runtime.worlds.clusters import flat
+from shoal import optim
+from shoal.cluster import Cluster
+from shoal.core import loading
+from shoal.core.plan import Plan
+from shoal.core.state import checkpoint
+from shoal.core.world import Peer, World
+from shoal.data import samples_at
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.worker import Outcome, Report, RunFolder, work
+from shoal.runtime.worker.trainer import Trainer
+from shoal.runtime.worker.tuning import Tuner
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition
+from shoal.simulation.virtual.simulation import Simulation
+from shoal.simulation.virtual.speed import Seconds
+from soak import some
+
+MakeJob = Callable[..., Job]
+STEPS, BATCH, TOKENS = 24, 12, 16
+RUN = (
+    *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=4", "run.sample=0", "run.eval_batches=12"),
+    *(f"batch.size={BATCH}", "batch.micro=4", "model.args={vocab=256, layers=1, width=16, heads=2}"),
+    'mixing={name="adaptive", bucket="16 KiB"}',
+)
+FLOPS, ALONE_S = 3e7, 0.3
+"""Of a device, and about what a step takes on one."""
+FAST, FAR, SLOW = (1e-4, 1e8), (0.03, 2e6), (0.05, 8e3)
+"""Latency and bandwidth at which four members take exact gradients, late ones, and local steps."""
+PLANS: list[Plan] = []
+
+
+def homes(n: int, link: tuple[float, float], **more: Any) -> Cluster:
+    return flat(n, latency=link[0], bandwidth=link[1], flops=FLOPS, **more)
+
+
+@dataclass(frozen=True)
+class Played:
+    outcomes: Mapping[Peer, Outcome]
+    told: Sequence[tuple[Peer, Report]]
+    simulation: Simulation
+
+    @property
+    def choices(self) -> list[Mapping[str, Any]]:
+        """Of the first member, one for each epoch."""
+        return [e.fields for e in self.simulation.traces["p0000"].events if e.kind == "synchronisation"]
+
+    @property
+    def local(self) -> list[bool]:
+        return [choice["mixing"] == "decoupled-diloco" for choice in self.choices]
+
+    @property
+    def ends(self) -> list[float]:
+        """Of its steps."""
+        return [event.at for event in self.simulation.traces["p0000"].events if event.kind == "step"]
+
+    @property
+    def stayed(self) -> list[Outcome]:
+        return [outcome for outcome in self.outcomes.values() if not outcome.stopped]
+
+    @property
+    def seconds(self) -> float:
+        return self.outcomes["p0000"].seconds
+
+    def reports(self, kind: str) -> list[dict[str, Any]]:
+        return [report.fields for peer, report in self.told if peer == "p0000" and report.kind == kind]
+
+
+def train(
+    job: Job,
+    cluster: Cluster,
+    *faults: Fault,
+    first: int | None = None,
+    slow: tuple[Peer, float, float] | None = None,
+    numeric: bool = True,
+    **more: Any,
+) -> Played:
+    """`slow`: who computes ten times slower, from when and until when."""
+    if not PLANS:  # planning takes longer than training; every member's route is made from the first one's
+        PLANS.append(planning.plan(job, homes(1, FAST)))
+    plan = replace(PLANS[0], sync=(replace(PLANS[0].sync[0], mixing=job.mixing.name),))
+    told = list[tuple[Peer, Report]]()
+
+    async def program(world: World) -> Outcome:
+        return await work(world, job, plan, tell=lambda report: told.append((world.me, report)), **more)
+
+    def slowed(seconds: Seconds) -> Seconds:
+        assert slow is not None
+        return lambda work, start: seconds(work, start) * (10 if slow[1] <= start < slow[2] else 1)
+
+    settings: dict[str, Any] = {"seed": job.run.seed, "threads": 1, "peer_deadline": 0.5, "wait_deadline": 120.0}
+    paces = None if slow is None else {slow[0]: slowed}
+    simulation = Simulation(cluster, faults=faults, open=True, numeric=numeric, paces=paces, **settings)
+    return Played(simulation.run(program, peers=cluster.peers[:first]), told, simulation)
+
+
+@pytest.fixture(scope="module")
+def alone(make_job: MakeJob) -> Played:
+    return train(make_job(*RUN), homes(1, FAST))
+
+
+@pytest.mark.quick
+def test_four_far_members_reach_the_loss_of_one_three_times_sooner(make_job: MakeJob, alone: Played) -> None:
+    """Two latencies alone would leave them at a factor of 2.2."""
+    four = train(make_job(*RUN, f"run.steps={STEPS + 1}"), homes(4, FAR))
+    assert four.choices[0]["mixing"]["late"] and "one step late" in four.reports("note")[0]["text"]
+    assert four.stayed[0].eval_loss <= alone.stayed[0].eval_loss  # type: ignore[operator]
+    assert alone.seconds / four.seconds > 3
+    assert len({outcome.digest for outcome in four.stayed}) == 1
+
+
+@pytest.mark.parametrize(
+    ("link", "wanted"),
+    [
+        (FAST, {"codec": "none", "late": False}),
+        ((1e-4, 2e6), {"codec": "int8", "late": False}),
+        ((0.03, 1e8), {"codec": "none", "late": True}),
+        ((0.03, 1.2e5), {"codec": "int4", "late": True}),
+        (SLOW, None),
+    ],
+)
+def test_the_choice_follows_the_links(
+    make_job: MakeJob, link: tuple[float, float], wanted: dict[str, Any] | None
+) -> None:
+    played = train(make_job(*RUN), homes(4, link), numeric=False)
+    (choice,) = played.choices
+    mixing = choice["mixing"]
+    assert mixing == "decoupled-diloco" if wanted is None else mixing.items() >= wanted.items(), choice
+    assert set(choice["shares"].values()) == {3}
+    assert (played.ends[-1] - played.ends[3]) / (STEPS - 4) <= 1.05 * choice["step_s"]
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+@pytest.mark.parametrize("speeds", [{}, {1: 0.5}, {0: 0.01}])
+def test_exact_gradients_equal_a_single_process(
+    make_job: MakeJob, alone: Played, hops: int, speeds: dict[int, float]
+) -> None:
+    """With equal shares, unequal ones, and a leader that is a spare."""
+    played = train(make_job(*RUN, f"mixing.hops={hops}"), homes(3, FAST, speed=speeds))
+    assert sorted(played.choices[0]["shares"].values()) == {(): [4, 4, 4], (1,): [2, 5, 5], (0,): [0, 6, 6]}[*speeds]
+    assert len({outcome.digest for outcome in played.stayed}) == 1
+    assert played.stayed[0].eval_loss == pytest.approx(alone.stayed[0].eval_loss, rel=1e-5)
+
+
+@pytest.mark.quick(cases=1)
+@pytest.mark.parametrize("mixing", ["adaptive", "decoupled-diloco"])
+def test_steps_and_evaluations_do_not_wait_for_a_member_ten_times_slower(make_job: MakeJob, mixing: str) -> None:
+    job = make_job(*RUN, "run.steps=12", "run.eval_every=4", f"mixing.name={mixing}")
+    without, played = train(job, homes(1, FAR)), train(job, homes(2, FAR), slow=("p0001", 0.0, 1e9))
+    assert played.ends[-1] - played.ends[0] < 1.03 * (without.ends[-1] - without.ends[0])
+    assert played.stayed[0].eval_loss == pytest.approx(without.stayed[0].eval_loss, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("n", "since", "mixing"), [(4, 0.0, "adaptive"), (2, 2.0, "adaptive"), (2, 2.0, "decoupled-diloco")]
+)
+def test_a_member_that_is_or_becomes_slow_costs_less_than_three_percent(
+    make_job: MakeJob, n: int, since: float, mixing: str
+) -> None:
+    """Of the whole run, with the time that it takes to notice."""
+    job = make_job(*RUN, "run.steps=300", "run.log_every=100", f"mixing.name={mixing}")
+    without = train(job, homes(n - 1, FAR), numeric=False)
+    played = train(job, homes(n, FAR), slow=("p0001", since, 1e9), numeric=False)
+    assert played.choices[-1]["shares"]["p0001"] <= 1
+    assert played.seconds < 1.03 * without.seconds
+
+
+def test_a_spare_that_recovers_gets_samples_again(make_job: MakeJob) -> None:
+    played = train(make_job(*RUN, "run.steps=250"), homes(3, FAR), slow=("p0002", 2.0, 6.0), numeric=False)
+    assert [choice["shares"]["p0002"] for choice in played.choices] == [4, 0, 4]
+
+
+def test_a_spare_that_stalls_is_waited_for_only_after_a_window_of_steps(make_job: MakeJob) -> None:
+    job, cluster = make_job(*RUN), homes(2, FAR, speed={1: 0.05})
+    plain, stalled = (train(job, cluster, *faults, numeric=False) for faults in ((), (Freeze("p0001", 3.0, 0.4),)))
+    assert plain.choices[0]["shares"]["p0001"] == 0
+    assert stalled.seconds == pytest.approx(plain.seconds, rel=1e-3)
+
+
+def storm(seed: int, seconds: float) -> tuple[int, int, list[Fault]]:
+    """Members, how many of them begin, and what happens. The first one always stays."""
+    random = Random(seed)
+    n = random.randint(3, 5)
+    first, faults = random.randint(2, n), list[Fault]()
+    for k in range(1, n):
+        at, peer = 0.0, f"p{k:04d}"
+        if k >= first:
+            at = random.uniform(0, 0.4 * seconds)
+            faults.append(Arrive(peer, at))
+        if end := random.choice([None, Crash, Crash, Part]):
+            faults.append(end(peer, random.uniform(at, seconds)))
+    return n, first, faults
+
+
+@pytest.mark.parametrize("seed", some(range(60), 4))
+def test_late_gradients_apply_every_step_once_whoever_fails(make_job: MakeJob, tmp_path: Path, seed: int) -> None:
+    """The loss is linear in the parameters, so its gradients do not depend on where they are taken: any step that is
+    lost or applied twice shows in the result."""
+    late = ("mixing.late=true", "mixing.codec=none", f"mixing.hops={1 + seed % 2}", "run.checkpoint_every=5")
+    linear = (
+        "model.loss=runtime.worker.test_adaptive:linear",
+        'optimizer={name="sgd", lr=0.1, clip=1e9, weight_decay=0}',
+    )
+    job = make_job(*RUN, *late, *linear, 'schedule={name="constant", warmup=10}', "run.eval_every=7")
+    n, first, faults = storm(seed, STEPS * ALONE_S / 3)
+    cluster = homes(n, FAR, speed={1: 0.05} if seed % 3 == 0 else {})
+    played = train(job, cluster, *faults, first=first, folder=RunFolder(tmp_path).make())
+    assert {(outcome.step, outcome.again) for outcome in played.stayed} == {(STEPS, 0)}
+    assert len({outcome.digest for outcome in played.stayed}) == 1
+    loaded = loading.load(job)
+    rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=STEPS)
+    moved = 0.0
+    for t in range(STEPS):
+        ids = samples_at(loaded.corpus.train, job.run.seed, [(t * BATCH, (t + 1) * BATCH)])
+        moved += rate(t) * float(loaded.corpus.train.batch(ids)[0].float().mean()) / 256
+    saved = checkpoint.read_shard(checkpoint.find(tmp_path / "checkpoints", STEPS), "p0000").tensors
+    for name, before in loaded.model.named_parameters():
+        torch.testing.assert_close(saved[f"model/{name}"], before.detach() - moved, rtol=0, atol=1e-5)
+
+
+def linear(model: torch.nn.Module, batch: Sequence[torch.Tensor]) -> tuple[torch.Tensor, int]:
+    total = sum(parameter.sum() for parameter in model.parameters()) + 0.0 * model(batch[0]).sum().tanh()
+    return total * batch[0].float().sum() / 256, batch[0].numel()
+
+
+@pytest.fixture
+def four_take_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on very slow links, over which these tests would take many times longer."""
+    choose = Tuner.choose
+    monkeypatch.setattr(Tuner, "choose", lambda self: choose(replace(self, fixed=None if len(self.speeds) > 3 else {})))
+
+
+@pytest.mark.usefixtures("four_take_local_steps")
+@pytest.mark.parametrize(("seed", "end"), some([(seed, end) for seed in range(15) for end in (Crash, Part)], 2))
+def test_a_run_changes_to_local_steps_and_back(
+    make_job: MakeJob, tmp_path: Path, seed: int, end: Callable[[Peer, float], Fault]
+) -> None:
+    random, job = Random(seed), make_job(*RUN, "run.steps=48", "run.checkpoint_every=10", "run.eval_batches=2")
+    faults = Arrive("p0003", random.uniform(0.2, 0.6)), end("p0003", random.uniform(2.0, 4.0))
+    played = train(job, homes(4, FAR), *faults, first=3, folder=RunFolder(tmp_path).make())
+    assert played.local == [False, True, False]
+    assert len(played.stayed) == 3 and len({outcome.digest for outcome in played.stayed}) == 1
+    losses = [fields["loss"] for fields in played.reports("step")]
+    assert all(after < before + 0.1 for before, after in pairwise(losses)), losses  # no change sets the model back
+
+
+@pytest.mark.usefixtures("four_take_local_steps")
+@pytest.mark.parametrize("n", [4, 2])
+def test_a_checkpoint_of_local_steps_resumes_with_either(make_job: MakeJob, tmp_path: Path, n: int) -> None:
+    folder, constant = RunFolder(tmp_path).make(), "schedule.name=constant"
+    before = train(make_job(*RUN, constant), homes(4, FAR), folder=folder)
+    after = train(make_job(*RUN, constant, f"run.steps={STEPS + 4}"), homes(n, FAR), folder=folder, resume=True)
+    assert (before.local, after.local, after.choices[0]["step"]) == ([True], [n == 4], STEPS)
+    assert after.stayed[0].eval_loss < before.stayed[0].eval_loss  # type: ignore[operator]
+    assert n == 4 or len({outcome.digest for outcome in after.stayed}) == 1
+
+
+@pytest.mark.usefixtures("four_take_local_steps")
+@pytest.mark.parametrize("seed", some(range(20), 1))
+def test_halves_with_different_synchronisations_merge(make_job: MakeJob, seed: int) -> None:
+    random = Random(seed)
+    cut = Partition((("p0000",),), random.uniform(0.5, 1.0), random.uniform(1.0, 1.5))
+    played = train(make_job(*RUN, "run.steps=48"), homes(5, FAR), cut)
+    assert played.local[0] and not all(played.local) and played.local[-1]
+    assert {outcome.step for outcome in played.outcomes.values()} == {48}
+    assert len({outcome.twice for outcome in played.outcomes.values()}) == 1
+
+
+@pytest.mark.quick
+def test_throughput_is_what_the_members_compute(make_job: MakeJob, alone: Played) -> None:
+    """One of them is stopped for 0.45 of every 0.5 s, so its reports come late and in bursts."""
+    capacity = alone.reports("step")[1]["tokens_per_s"]
+    pauses = [Freeze("p0001", 0.5 + 0.5 * k, 0.45) for k in range(100)]
+    played = train(make_job(*RUN, 'mixing={name="decoupled-diloco", period=4}'), homes(2, FAST), *pauses)
+    rates = [fields["tokens_per_s"] for fields in played.reports("step")]
+    assert len(rates) == STEPS // 4
+    assert all(0.9 * capacity < rate < 2.01 * capacity for rate in rates[2:]), rates
+
+
+@pytest.mark.quick(cases=1)
+@pytest.mark.parametrize("seed", some(range(30), 3))
+def test_samples_seen_twice_are_counted(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    """Compared with what the members really drew. With local steps each half has work that the other never heard of."""
+    drawn, original = Counter[int](), Trainer._samples
+
+    def samples(self: Trainer, t: int) -> Sequence[int]:
+        found = original(self, t)
+        drawn.update(found)
+        return found
+
+    monkeypatch.setattr(Trainer, "_samples", samples)
+    random = Random(seed)
+    cut = Partition((("p0000",),), random.uniform(0.3, 1.0), random.uniform(0.6, 1.0))
+    played = train(make_job(*RUN, 'mixing={name="decoupled-diloco", period=8}'), homes(2, FAST), cut)
+    assert played.reports("members")[-1]["came"] == ["p0001"]
+    assert {outcome.twice for outcome in played.outcomes.values()} == {sum(drawn.values()) - len(drawn)}

@@ -1,0 +1,141 @@
+"""The same job in real processes and in virtual time: the same parameters, to the bit."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from runtime.worker.programs import Train
+from runtime.worlds.processes import Crowd
+from shoal import cluster as clusters
+from shoal.runtime.worker import Outcome
+from shoal.simulation.virtual.simulation import Simulation, recorded_takes
+
+BUCKET = 'bucket="16 KiB"'
+MIXINGS = [
+    f'mixing={{name="all-reduce", {BUCKET}}}',
+    *(
+        f'mixing={{name="gossip", topology="{topology}", {BUCKET}}}'
+        for topology in ("complete", "ring", "one-peer-exponential", "alternating-exponential-ring")
+    ),
+    f'mixing={{name="gossip", topology={{name="base-k-plus-1", k=2}}, {BUCKET}}}',
+    f'mixing={{name="gossip", topology="fmmd", {BUCKET}}}',
+]
+LOCAL = {
+    "direct-all-reduce": 'name="direct-all-reduce"',
+    "adapt-then-combine": 'name="gossip", topology="ring", order="adapt-then-combine"',
+    "combine-then-adapt": 'name="gossip", topology="ring", order="combine-then-adapt"',
+    "local-sgd": 'name="local-sgd", period=3, state="reset"',
+    "diloco": 'name="diloco", period=5, fragments=3, overlap=2',
+    "oldsgd": 'name="oldsgd", topology="ring", period=3',
+    "dmsgd": 'name="dmsgd", topology="complete", shared=0.5',
+    "oscars": 'name="oscars", period=4, speeds={worker-0=1.0, worker-1=2.0, worker-2=4.0}',
+    "bsp": 'name="parameter-server"',
+    "hierarchical": 'name="hierarchical", topology="ring"',
+    "hierarchical-diloco": 'name="hierarchical", between={name="diloco", period=5}',
+    "hop": 'name="hop", topology="complete", max_gap=2',
+    "dposg": 'name="dposg", topology="random-matching", rounds=2',
+    "sgp": 'name="stochastic-gradient-push", topology="one-peer-exponential"',
+}
+SEED = 1234
+
+
+def in_processes(crowd: Crowd, train: Train, **settings: object) -> dict[str, Outcome]:
+    names = clusters.local(train.workers, islands=train.islands).peers
+    endings = crowd.run(train, names, **settings)
+    for ending in endings.values():
+        assert ending.error is None, ending.trace
+    return {peer: ending.value for peer, ending in endings.items()}
+
+
+def in_virtual_time(train: Train) -> dict[str, Outcome]:
+    return Simulation(clusters.local(train.workers, islands=train.islands), seed=SEED, threads=1).run(train)
+
+
+NAMES = ["all-reduce", "complete", "ring", "exponential", "alternating", "base", "fmmd"]
+QUICK = {"all-reduce-4", "ring-3", "alternating-4"}
+"""The others are among the slow tests."""
+SETTINGS = [
+    pytest.param(mixing, n, id=f"{name}-{n}", marks=[] if f"{name}-{n}" in QUICK else [pytest.mark.slow])
+    for name, mixing in zip(NAMES, MIXINGS, strict=True)
+    for n in (2, 3, 4)
+]
+
+
+@pytest.mark.parametrize(("mixing", "n"), SETTINGS)
+def test_equal_to_the_bit(crowd: Crowd, job_file: Path, mixing: str, n: int) -> None:
+    """20 steps in float32 with dropout, micro-batches, unequal shares, tied weights and global clipping."""
+    train = Train(job_file, (mixing, "run.eval_every=10", f"run.seed={SEED}"), n)
+    real, virtual = in_processes(crowd, train), in_virtual_time(train)
+    for peer, outcome in real.items():
+        assert outcome.digest == virtual[peer].digest
+        assert (outcome.train_loss, outcome.eval_loss) == (virtual[peer].train_loss, virtual[peer].eval_loss)
+
+
+@pytest.mark.slow
+def test_a_team_is_equal_to_the_bit(crowd: Crowd, job_file: Path) -> None:
+    """Two compute half of the heads, columns and vocabulary each, and a third one the last block."""
+    planned = 'plan={name="manual", devices=[["worker-0", "worker-1"], "worker-2"], cuts=["blocks.1"]}'
+    sets = ("model.args={layers=2, width=16, heads=2}", planned, "run.steps=4", "run.eval_every=2", f"run.seed={SEED}")
+    train = Train(job_file, sets, 3)
+    real, virtual = in_processes(crowd, train), in_virtual_time(train)
+    for peer, outcome in real.items():
+        assert (outcome.digest, outcome.eval_loss) == (virtual[peer].digest, virtual[peer].eval_loss)
+
+
+@pytest.mark.parametrize("name", LOCAL)
+def test_local_and_momentum_methods_are_equal_to_the_bit(crowd: Crowd, job_file: Path, name: str) -> None:
+    optimizer = 'optimizer={name="sgd", lr=0.1}' if name == "dmsgd" else "optimizer.clip=0.5"
+    overrides = (f"mixing={{{LOCAL[name]}, {BUCKET}}}", optimizer, "run.steps=8", f"run.seed={SEED}")
+    train = Train(job_file, overrides, 3)
+    real, virtual = in_processes(crowd, train), in_virtual_time(train)
+    for peer, outcome in real.items():
+        assert (outcome.digest, outcome.eval_loss) == (virtual[peer].digest, virtual[peer].eval_loss)
+
+
+@pytest.mark.parametrize(
+    ("options", "batch"),
+    [
+        ('name="parameter-server", staleness=2', ""),
+        ('name="parameter-server", staleness="unbounded"', ""),
+        ('name="hop", topology="complete", max_gap=3, backup=1, skip=2', ""),
+        ('name="hop", topology="complete", max_gap=3, staleness=2, skip=2', ""),
+        ('name="ad-psgd"', ""),
+        ('name="ad-psgd", order="random"', ""),
+        ('name="oscars", period=2', ""),
+        ('name="all-reduce"', 'drop_after="1 ms"'),
+        ('name="gossip", topology="ring"', "adapt_every=1"),
+    ],
+)
+def test_what_depends_on_times_is_replayed_to_the_bit(crowd: Crowd, job_file: Path, options: str, batch: str) -> None:
+    """In processes the order of arrival is what it is; in virtual time it is what the log says."""
+    overrides = [f"mixing={{{options}, {BUCKET}}}", "run.steps=8", "run.eval_every=4", f"run.seed={SEED}"]
+    if batch:
+        overrides.append(f"batch={{size=13, micro=1, {batch}}}")
+    train = Train(job_file, tuple(overrides), 4)
+    cluster = clusters.local(4, islands=train.islands)
+    endings = crowd.run(train, cluster.peers)
+    assert all(ending.error is None for ending in endings.values())
+    arrivals = recorded_takes(event for ending in endings.values() for event in ending.events)
+    virtual = Simulation(cluster, seed=SEED, threads=1, arrivals=arrivals).run(train)
+    for peer, ending in endings.items():
+        assert (ending.value.digest, ending.value.eval_loss) == (virtual[peer].digest, virtual[peer].eval_loss)
+
+
+def test_bfloat16_autocast_is_equal_to_the_bit(crowd: Crowd, job_file: Path) -> None:
+    train = Train(job_file, (MIXINGS[2], "run.steps=5", 'run.precision="bfloat16"', f"run.seed={SEED}"), 3)
+    real, virtual = in_processes(crowd, train), in_virtual_time(train)
+    assert [o.digest for o in real.values()] == [o.digest for o in virtual.values()]
+
+
+@pytest.mark.parametrize("options", ['name="all-reduce"', LOCAL["hierarchical"]], ids=["all-reduce", "hierarchical"])
+def test_an_engines_own_collective_is_equal_to_1e_9(crowd: Crowd, job_file: Path, options: str) -> None:
+    """Another order of additions: equal in float64 to rounding, not to the bit."""
+    overrides = (f"mixing={{{options}, {BUCKET}}}", "run.steps=10", 'run.precision="float64"', f"run.seed={SEED}")
+    train = Train(job_file, overrides, 3)
+    real = in_processes(crowd, train, collective="engine")
+    virtual = in_virtual_time(train)
+    assert real["worker-0"].eval_loss == pytest.approx(virtual["worker-0"].eval_loss, rel=1e-9)
+    for peer, outcome in real.items():
+        assert outcome.train_loss == pytest.approx(virtual[peer].train_loss, rel=1e-9)

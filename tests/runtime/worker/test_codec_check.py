@@ -1,0 +1,92 @@
+"""The check of lossy codecs before training, against transformers with the codec applied by a hook."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import miniature
+from shoal import cluster as clusters
+from shoal.compress import parse
+from shoal.core import loading
+from shoal.job import load
+from shoal.planners import planning
+from shoal.runtime.worker import Report
+from shoal.simulation.runs import Rehearsal, rehearse
+
+CUT = 'plan={name="manual", devices=["pc-0", "pc-1"], cuts=["base_model.model.model.layers.1"]}'
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return miniature.write_job(tmp_path_factory.mktemp("pretrained"), outliers=True)
+
+
+def run(path: Path, *overrides: str, open: bool = False) -> tuple[list[dict[str, Any]], Rehearsal]:
+    """What the run reports about compression, and the run."""
+    job, cluster = load(path, [CUT, *overrides]), clusters.load(path.with_name("cluster.toml"))
+    reports: list[Report] = []
+    done = rehearse(job, cluster, planning.plan(job, cluster), tell=reports.append, open=open).or_raise()
+    return [report.fields for report in reports if report.kind == "compression"], done
+
+
+def reference(path: Path, name: str, *, train: bool = False) -> float:
+    import transformers
+
+    model, codec = transformers.AutoModelForCausalLM.from_pretrained(path.with_name("model")), parse(name)
+    model.model.layers[1].register_forward_pre_hook(lambda _, x: (codec.decode(codec.encode(x[0]), x[0]), *x[1:]))
+    corpus = loading.load_corpus(load(path, ["data.held_out=0.0"] * train))
+    inputs, targets = (corpus.train if train else corpus.held_out).batch([0, 1])
+    with torch.no_grad():
+        return float(torch.nn.functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten()))
+
+
+@pytest.mark.parametrize(
+    ("table", "codec", "harmful"),
+    [
+        ("{}", "rotated/8", False),
+        ('{name="int4"}', "int4/256", True),
+        ('{name="top-k", ratio=0.05}', "top-k/0.05", True),
+    ],
+)
+def test_both_losses_are_reported(job: Path, table: str, codec: str, harmful: bool) -> None:
+    (told,), _ = run(job, f"compress={table}")
+    assert told["exact"] == pytest.approx(reference(job, "none"), rel=1e-4)
+    assert told["compressed"] == pytest.approx(reference(job, codec), rel=1e-3)
+    assert f"{told['exact']:.4f} exact, {told['compressed']:.4f} with {codec}" in told["text"]
+    assert told["harmful"] == ("warning" in told["text"]) == ('name = "rotated"' in told["text"]) == harmful
+
+
+def test_without_held_out_data_it_uses_training_data(job: Path) -> None:
+    (told,), _ = run(job, "data.held_out=0.0", "compress.name=int4")
+    assert told["exact"] == pytest.approx(reference(job, "none", train=True), rel=1e-4)
+    assert told["compressed"] == pytest.approx(reference(job, "int4", train=True), rel=1e-3)
+
+
+def test_exact_activations_need_no_check(job: Path) -> None:
+    assert run(job, 'compress={name="none", gradients="int4"}')[0] == []
+
+
+def test_it_changes_no_weight_and_costs_one_compressed_message(job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    random = ('compress={name="int8", rounding="random"}', "model.adapt.dropout=0.3")
+    told, checked = run(job, *random)
+    monkeypatch.setattr("shoal.runtime.worker.training.lossy_activation_codecs", lambda plan: [])
+    untold, unchecked = run(job, *random)
+    assert (len(told), untold) == (1, [])
+    for peer, outcome in checked.outcomes.items():
+        assert (outcome.digest, outcome.eval_loss) == (
+            unchecked.outcomes[peer].digest,
+            unchecked.outcomes[peer].eval_loss,
+        )
+    extra = checked.outcomes["pc-0"].sent_bytes - unchecked.outcomes["pc-0"].sent_bytes
+    assert parse("int8").nbytes(2 * 32 * 64, 4) <= extra < 2 * 32 * 64 * 4
+
+
+def test_an_open_run_is_checked_too(job: Path) -> None:
+    scratch = "model={args={layers=2, width=64, heads=2, tied=false}}"
+    told, done = run(job, scratch, 'plan={name="pools", schedule="gpipe"}', "compress.name=int8", open=True)
+    assert told and all(each["exact"] != each["compressed"] and not each["harmful"] for each in told)
+    assert {outcome.step for outcome in done.outcomes.values()} == {2}

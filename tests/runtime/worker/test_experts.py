@@ -1,0 +1,126 @@
+"""Experts that live at many workers: the result is that of one process, and nobody is waited for for ever."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+import torch
+
+from runtime.worker.pipelines import BASE, largest_difference, single_process
+from runtime.worker.test_export import loss_of, ran
+from runtime.worlds.clusters import flat
+from shoal import cluster as clusters
+from shoal.core.plan import Plan
+from shoal.core.world import World
+from shoal.errors import UserError
+from shoal.job import Job, load
+from shoal.planners import planning
+from shoal.runtime.worker import Report, RunFolder
+from shoal.runtime.worker.export import export, newest
+from shoal.runtime.worker.setup import assemble
+from shoal.simulation.runs import rehearse
+from shoal.simulation.virtual.faults import Delay, Freeze
+from shoal.simulation.virtual.simulation import Simulation
+from soak import some
+
+MIXTURE = (
+    'model={factory="shoal.models.mixture_gpt:MixtureGPT", args={layers=2, width=16, heads=2, grid=[2, 3], hidden=8}}'
+)
+ONE_BATCH = (*BASE, MIXTURE, "optimizer.clip=1e9", "batch.micro=7")
+"""An expert steps for every micro-batch, one process once for all."""
+
+
+def planned(job: Job, workers: int) -> Plan:
+    return planning.plan(job, clusters.local(workers))
+
+
+@pytest.mark.parametrize("workers", [1, 2, 4])
+def test_one_trainer_with_experts_anywhere_trains_like_one_process(job_file: Path, workers: int) -> None:
+    job = load(job_file, (*ONE_BATCH, "plan.name=experts", "data.sequence=8"))
+    plan = planned(job, workers)
+    first, *others = plan.routes
+    plan = replace(plan, routes=(replace(first, share=7), *(replace(route, share=0) for route in others)))
+
+    async def program(world: World) -> dict[str, torch.Tensor]:
+        parts = assemble(world, job, plan)
+        for t in range(3):
+            await parts.trainer.step(t)
+        await parts.trainer.finish()
+        assert parts.ingredients is not None
+        return {name: p.detach().clone() for name, p in parts.ingredients.model.named_parameters()}
+
+    found = Simulation(clusters.local(workers), seed=job.run.seed, threads=1).run(program)
+    held = [name for own in found.values() for name in own if ".experts." in name]
+    assert len(held) == len(set(held)) == 2 * 6 * 2
+    assert largest_difference(found, single_process(load(job_file, ONE_BATCH), 3)) < 1e-10
+
+
+SHORT = (MIXTURE, "plan.name=experts", "batch={size=6, micro=2}", "run.eval_batches=3", "run.sample=0")
+
+
+def test_the_exported_model_has_the_loss_that_was_told(job_file: Path, tmp_path: Path) -> None:
+    """Also after a resume, by fewer workers, who take over the experts of the others."""
+    job = load(job_file, (*BASE, *SHORT, "run.steps=3", 'mixing={name="gossip", topology="ring"}'))
+    told = ran(job, planned(job, 3), tmp_path / "run", 3)
+    found = newest(tmp_path / "run" / "checkpoints", None)
+    assert loss_of(job, export(job, found, tmp_path / "out").path) == pytest.approx(told, abs=1e-10)
+    job = load(job_file, (*BASE, *SHORT, "run.steps=5"))
+    folder = RunFolder(tmp_path / "run")
+    done = rehearse(job, clusters.local(2), planned(job, 2), folder=folder, resume=True).or_raise()
+    file = export(job, newest(folder.checkpoints, None), tmp_path / "more").path
+    assert loss_of(job, file) == pytest.approx(done.outcomes["worker-0"].eval_loss, abs=1e-10)
+
+
+def test_the_leader_writes_with_the_experts_of_all(job_file: Path) -> None:
+    job, said = load(job_file, (*BASE, *SHORT, "run.steps=1", "run.sample=8")), list[Report]()
+    rehearse(job, clusters.local(3), planned(job, 3), tell=said.append).or_raise()
+    (text,) = [report.fields["text"] for report in said if report.kind == "sample"]
+    assert text
+
+
+@pytest.mark.parametrize("seed", some(range(300), 2))
+def test_who_freezes_holds_up_nobody(job_file: Path, seed: int) -> None:
+    """Every step is done, whoever is away meanwhile; with experts that answer late, and ways of all lengths."""
+    random = Random(seed)
+    patience = f"grace='{random.choice([1, 20])} ms', expiry='60 ms', ahead={random.randint(1, 3)}"
+    mixing = random.choice(['{name="none"}', '{name="gossip", topology="ring"}', '{name="diloco", period=2}'])
+    settings = f"plan={{name='experts', {patience}}}", f"mixing={mixing}", "run.steps=4", "run.eval_every=2"
+    job = load(job_file, (*BASE, *SHORT, *settings))
+    freezes = [
+        Freeze(f"worker-{random.randrange(1, 4)}", at=random.uniform(0, 0.2), seconds=random.uniform(0, 0.3))
+        for _ in range(random.randint(1, 3))
+    ]
+    faults = [*freezes, Delay(random.choice([0.0, 0.005]), seed=seed)]
+    done = rehearse(job, clusters.local(4), planned(job, 4), faults=faults).or_raise()
+    assert {outcome.step for outcome in done.outcomes.values()} == {4}
+    assert all(outcome.eval_loss is None or outcome.eval_loss < 6 for outcome in done.outcomes.values())
+
+
+@pytest.mark.parametrize(
+    ("settings", "why"),
+    [
+        (("model.args={layers=1, width=16, heads=2}",), "the model has no experts to share out"),
+        ((MIXTURE, "batch.drop_after='1 s'"), "micro-batches are under way at the same time"),
+        ((MIXTURE, "memory.name=offload"), "must be on the device"),
+    ],
+)
+def test_what_cannot_be_is_refused(job_file: Path, settings: tuple[str, ...], why: str) -> None:
+    job = load(job_file, ("plan.name=experts", "batch={size=12, micro=2}", *settings))
+    with pytest.raises(UserError, match=why):
+        planned(job, 2)
+
+
+def test_a_plan_says_where_experts_live(job_file: Path) -> None:
+    """Who computes faster has more of them, and a rehearsal of timing needs nothing but the plan."""
+    job = load(job_file, (*BASE, *SHORT))
+    cluster = flat(3, speed={1: 2.0})
+    plan = planning.plan(job, cluster)
+    assert Plan.from_json(plan.to_json()) == plan
+    assert plan.experts is not None
+    homes = Counter(home for layer in plan.experts.layers for home in layer.homes)
+    assert homes == {"p0000": 3, "p0001": 6, "p0002": 3}
+    rehearse(job, cluster, plan, timing=True).or_raise()

@@ -1,0 +1,69 @@
+"""A checkpoint that cannot be written ends no run, and costs no older one that is needed."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shoal import cluster as clusters
+from shoal.core.state import checkpoint
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.worker import Report, RunFolder, work
+from shoal.simulation.virtual.simulation import Simulation
+
+FULL = "worker-1 cannot write: No space left on device"
+
+
+@pytest.fixture
+def run(
+    make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Callable[[Collection[int]], list[Report]]:
+    """Train 8 steps, saving every second one; the second worker's disk is full at its shards of these numbers."""
+    real, count = checkpoint.write_shard, 0
+
+    def begin(full: Collection[int]) -> list[Report]:
+        def write_shard(folder: Path, step: int, peer: str, *more: Any) -> checkpoint.ShardInfo:
+            nonlocal count
+            count += peer == "worker-1"
+            if peer == "worker-1" and count in full:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return real(folder, step, peer, *more)
+
+        monkeypatch.setattr(checkpoint, "write_shard", write_shard)
+        job, cluster = make_job("run.steps=8", "run.checkpoint_every=2", "model.args.layers=1"), clusters.local(2)
+        plan, told, place = planning.plan(job, cluster), list[Report](), RunFolder(tmp_path).make()
+        Simulation(cluster, threads=1).run(lambda w: work(w, job, plan, folder=place, tell=told.append))
+        return told
+
+    return begin
+
+
+def test_training_goes_on_and_the_oldest_makes_room(
+    run: Callable[[Collection[int]], list[Report]], tmp_path: Path
+) -> None:
+    told = run({3})
+    (unsaved,) = [report.fields for report in told if report.kind == "unsaved"]
+    assert unsaved == {"step": 6, "text": f"no checkpoint: {FULL}; training goes on"}
+    assert [report.fields["step"] for report in told if report.kind == "checkpoint"] == [2, 4, 8]
+    assert checkpoint.committed(tmp_path / "checkpoints") == [4, 8]
+    assert sorted(path.name for path in (tmp_path / "checkpoints").iterdir()) == ["step-00000004", "step-00000008"]
+
+
+def test_the_last_one_is_tried_again(run: Callable[[Collection[int]], list[Report]], tmp_path: Path) -> None:
+    assert run({4})[-1].kind == "done"
+    assert checkpoint.committed(tmp_path / "checkpoints") == [4, 6, 8]
+
+
+def test_if_the_last_one_is_lost_the_run_has_failed(
+    run: Callable[[Collection[int]], list[Report]], tmp_path: Path
+) -> None:
+    with pytest.raises(UserError, match=f"the last checkpoint could not be saved: {FULL}; make room"):
+        run({4, 5})
+    assert checkpoint.committed(tmp_path / "checkpoints") == [6]

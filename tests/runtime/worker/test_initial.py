@@ -1,0 +1,144 @@
+"""One seed gives other last bits on another processor: workers take the first holder's values, and refuse more."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from runtime.worlds.clusters import flat
+from shoal.core import loading
+from shoal.core.world import World
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.worker import Outcome, work
+from shoal.runtime.worker.initial import alike
+from shoal.simulation.virtual.faults import Arrive
+from shoal.simulation.virtual.simulation import Simulation
+
+SMALL = ("run.steps=4", "run.eval_every=0", "run.sample=0", "model.args={vocab=256, layers=2, width=8, heads=2}")
+Change = Callable[[torch.Tensor], torch.Tensor]
+
+
+def rounded(x: torch.Tensor) -> torch.Tensor:
+    return torch.where(x != 0, x.nextafter(2 * x), x)
+
+
+def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", first: int = 0) -> dict[str, str]:
+    """Each worker's digest of its tensors at the end. One matrix is frozen.
+
+    Args:
+        change: what becomes of the initial values of `odd`.
+        first: so many begin an open run, and the others arrive; 0: a closed run.
+    """
+    cluster, real = flat(n, flops=1e7), loading._with_model
+    building = list[str]()
+
+    def with_model(*what: Any, **how: Any) -> loading.Ingredients:
+        loaded = real(*what, **how)
+        [p for p in loaded.model.parameters() if p.ndim == 2][3].requires_grad_(False)
+        if building and change is not None and building[-1] == odd:
+            for p in loaded.model.parameters():
+                p.data.copy_(change(p.data))
+        return loaded
+
+    async def program(world: World) -> Outcome:
+        building.append(world.me)
+        return await work(world, job, plan)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loading, "_with_model", with_model)
+        plan = planning.plan(job, flat(first, flops=1e7) if first else cluster)
+        late = [Arrive(peer, 0.05) for peer in cluster.peers[first:]] if first else []
+        outcomes = Simulation(cluster, open=bool(first), faults=late, seed=0).run(program, peers=plan.peers)
+    return {peer: f"{outcome.digest} {outcome.eval_loss}" for peer, outcome in outcomes.items()}
+
+
+@pytest.mark.quick(cases=1)
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'mixing={name="all-reduce"}',
+        'mixing={name="zero"}',
+        'mixing={name="diloco", period=2}',
+        'mixing={name="decoupled-diloco", period=3}',
+        'mixing={name="choco", topology="ring", codec="top-k/0.2"}',
+        'memory.name="offload"',
+    ],
+)
+def test_rounding_at_the_start_leaves_no_trace(make_job: Callable[..., Job], setting: str) -> None:
+    job = make_job(*SMALL, setting)
+    assert trained(job, 2, rounded) == trained(job, 2, None)
+
+
+def test_stages_that_share_only_a_tied_matrix_agree_on_it(make_job: Callable[..., Job]) -> None:
+    def embedding(x: torch.Tensor) -> torch.Tensor:
+        return rounded(x) if len(x) == 256 else x
+
+    job = make_job(*SMALL, 'plan.name="even"')
+    assert trained(job, 2, embedding) == trained(job, 2, None)
+
+
+@pytest.mark.parametrize("first", [1, 2])
+def test_in_an_open_run_too(make_job: Callable[..., Job], first: int) -> None:
+    """Whether it joins, when only the frozen matrix is not handed over anyway, or is among those who begin."""
+    job = make_job(*SMALL)
+    found = trained(job, 2, rounded, first=first)
+    assert len(found) == 2 and len(set(found.values())) == 1
+
+
+@pytest.mark.parametrize(("first", "said"), [(0, "differ in '"), (1, "trains with another set of untrained tensors")])
+def test_a_factory_that_ignores_the_seed_is_refused(make_job: Callable[..., Job], first: int, said: str) -> None:
+    def drawn_anew(x: torch.Tensor) -> torch.Tensor:
+        return 0.02 * torch.randn(x.shape, generator=torch.Generator().manual_seed(1))
+
+    with pytest.raises(UserError, match=said):
+        trained(make_job(*SMALL), 2, drawn_anew, first=first)
+
+
+@pytest.mark.quick
+def test_a_description_tells_rounding_from_other_weights() -> None:
+    def described(weight: torch.Tensor) -> str:
+        return loading.describe(torch.nn.ParameterList([weight]))[0][1]
+
+    x = 0.02 * torch.randn(300, 300, generator=torch.Generator().manual_seed(0))
+    one_changed = x.clone()
+    one_changed[7, 7] += 0.01
+    assert described(rounded(x)) != described(x) and alike(described(rounded(x)), described(x))
+    for other in (one_changed, x * 1.001, x.T.contiguous(), x.reshape(900, 100), x.double()):
+        assert not alike(described(other), described(x))
+
+
+@pytest.mark.skipif(
+    torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"), reason="needs two kinds of kernels"
+)
+def test_real_processes_with_different_kernels_train_together(job_file: Path, tmp_path: Path) -> None:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        place = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
+    argv = [sys.executable, "-m", "shoal", "train", str(job_file), "--json", "--runs", str(tmp_path), "--steps", "5"]
+    ranks = [
+        subprocess.Popen(
+            argv,
+            env=os.environ | place | {"RANK": str(rank), "LOCAL_RANK": str(rank), "ATEN_CPU_CAPABILITY": kernels},
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        for rank, kernels in enumerate(("avx2", "default"))
+    ]
+    try:
+        out, _ = (rank.communicate(timeout=120)[0] for rank in ranks)
+    finally:
+        for rank in ranks:
+            rank.kill()
+    assert json.loads(out.splitlines()[-1])["status"] == "done"
+    assert '"initial-values"' in (tmp_path / "small" / "1" / "events" / "worker-1.jsonl").read_text()

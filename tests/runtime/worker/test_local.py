@@ -1,0 +1,202 @@
+"""Pipelines whose parts learn by losses of their own (PPLL): nothing comes back, and nobody waits for later ones."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+import torch
+
+from runtime.worker.networks import PERCEPTRON
+from runtime.worker.pipelines import BASE, largest_difference, planned, route, single_process, trained
+from runtime.worker.programs import Counted
+from runtime.worlds.processes import Crowd
+from shoal import cluster as clusters
+from shoal.core import loading
+from shoal.errors import UserError
+from shoal.job import load
+from shoal.planners import Draft, planning
+from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker.export import export, newest
+from shoal.simulation.runs import judge, rehearse
+from shoal.simulation.virtual.simulation import Simulation
+
+PARTS = ("model.args={layers=4, width=16, heads=2}", "model.local.parts=3")
+STEADY = 'optimizer={name="adamw", lr=1e-2, weight_decay=0.1, betas=[0.9, 0.95]}'
+"""Without clipping, which is by the norm of a part in a pipeline and by that of all in one process."""
+LAYERS = 9  # embed, dropout, four blocks, norm, output, loss
+
+
+@pytest.mark.parametrize(
+    ("schedule", "cuts"), [("1f1b", (3, 4)), ("1f1b", (5, 7)), ("zero-bubble", (2, 5))], ids=["ends", "after", "inside"]
+)
+def test_any_cuts_train_like_one_process(job_file: Path, schedule: str, cuts: Sequence[int]) -> None:
+    job = load(job_file, (*BASE, *PARTS, STEADY, f'plan.schedule="{schedule}"'))
+    plan = planned(job, 3, lambda n: Draft(routes=(route(7, [0, 1, 2], [*cuts], n),), micro=2))
+    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < 1e-10
+
+
+def test_what_two_parts_still_share_has_both_gradients(job_file: Path) -> None:
+    """A table that the model's own code uses twice: it comes and goes once a step, and nothing waits in a circle."""
+    tied = "model.args={layers=4, width=16, heads=2, tied=true}", "model.local.parts=3", "plan.queue=1"
+    job = load(job_file, (*BASE, *tied, STEADY))
+    plan = planned(job, 3, lambda n: Draft(routes=(route(7, [0, 1, 2], [3, 4], n),), micro=2))
+    assert plan.routes[0].part_of("worker-0") == (0, 2)
+    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < 1e-10
+
+
+@pytest.mark.parametrize("schedule", ["gpipe", "interleaved"])
+def test_a_device_with_several_stages_waits_for_no_room_that_it_makes_itself(job_file: Path, schedule: str) -> None:
+    job = load(job_file, (*BASE, *PARTS, STEADY, f'plan={{schedule="{schedule}", queue=1}}'))
+    plan = planned(job, 2, lambda n: Draft(routes=(route(7, [0, 1, 0], [3, 4], n),), micro=1))
+    assert largest_difference(trained(job, plan, 2), single_process(job, 3)) < 1e-10
+
+
+def test_two_pipelines_agree_on_parts_and_heads(job_file: Path) -> None:
+    job = load(job_file, (*BASE, *PARTS, STEADY))
+    routes = route(4, [0, 1], [3], LAYERS), route(3, [2, 3], [4], LAYERS)
+    plan = planned(job, 4, lambda n: Draft(routes=routes, micro=2))
+    assert largest_difference(trained(job, plan, 4), single_process(job, 3, micro={0: 4, 1: 3})) < 1e-10
+
+
+def test_no_gradient_crosses_in_either_world(job_file: Path, crowd: Crowd) -> None:
+    """Neither does the number of targets, nor a norm. And both worlds are equal to the bit."""
+    cuts = 'plan={name="manual", devices=["worker-0", "worker-1", "worker-2"], cuts=["blocks.1", "blocks.2"]}'
+    small = "model.args={layers=3, width=16, heads=2}"  # each process captures it
+    steps = Counted(job_file, (*BASE, *PARTS, small, cuts, 'run.precision="float32"'), 3)
+    expected = Simulation(steps.cluster(), seed=steps.loaded().run.seed, threads=1).run(steps, peers=steps.plan().peers)
+    endings = crowd.run(steps, list(steps.plan().peers))
+    assert [ending.error for ending in endings.values()] == [None] * 3
+    micros = 4 * 3
+    for sent in (expected, {peer: ending.value for peer, ending in endings.items()}):
+        assert {peer: counts for peer, (_, counts) in sent.items()} == {
+            "worker-0": {("value", "worker-1"): micros},
+            "worker-1": {("value", "worker-2"): micros, ("taken", "worker-0"): micros},
+            "worker-2": {("taken", "worker-1"): micros},
+        }
+    for peer, (values, _) in expected.items():
+        assert all(torch.equal(value, endings[peer].value[0][name]) for name, value in values.items())
+
+
+THREE = """
+name = "three"
+island = [{ name = "x" }, { name = "y" }, { name = "z" }]
+
+[defaults.between_islands]
+latency = "40 ms"
+bandwidth = "200 Mbps"
+
+[[device]]
+name = "a"
+island = "x"
+speed = "50 GFLOP/s"
+memory = "8 GiB"
+
+[[device]]
+name = "b"
+island = "y"
+speed = "50 GFLOP/s"
+memory = "8 GiB"
+
+[[device]]
+name = "c"
+island = "z"
+speed = "%s GFLOP/s"
+memory = "8 GiB"
+"""
+LARGE = (
+    "model.args={layers=3, width=256, heads=4}",
+    "model.local.parts=3",
+    "data.sequence=128",
+    "batch={size=32, micro=2}",
+    'plan={name="manual", devices=["a", "b", "c"], cuts=["blocks.1", "blocks.2"]}',
+)
+
+
+@pytest.mark.parametrize("speed", [50, 20])
+def test_a_step_lasts_as_long_as_that_of_the_slowest_part(job_file: Path, speed: int) -> None:
+    """No bubble behind slow links, and the planner knows it."""
+    job, cluster = load(job_file, LARGE), clusters.parse(THREE % speed)
+    plan = planning.plan(job, cluster)
+    found = judge(job, cluster, plan).prediction
+    assert plan.prediction is not None
+    assert found is not None
+    slowest = max(load.compute_s for load in found.loads.values())
+    assert found.step_s == pytest.approx(slowest, rel=0.02)
+    assert plan.prediction.step_s == pytest.approx(found.step_s, rel=0.02)
+
+
+@pytest.mark.parametrize("room", [1, 3])
+def test_nobody_is_further_ahead_than_the_queue_holds(job_file: Path, room: int) -> None:
+    job = load(job_file, (*LARGE, f"plan.queue={room}", "run.steps=4"))
+    cluster = clusters.parse(THREE % 5)
+    traces = rehearse(job, cluster, planning.plan(job, cluster), timing=True).or_raise().traces
+    forward = {peer: [span for span in trace.spans if span.name == "forward"] for peer, trace in traces.items()}
+    ahead = [
+        sum(span.start <= now.start for span in forward["b"]) - sum(span.start <= now.start for span in forward["c"])
+        for now in forward["b"]
+    ]
+    assert max(ahead) == room
+
+
+def test_what_waits_is_held(job_file: Path) -> None:
+    cluster, held = clusters.parse(THREE % 50), []
+    for room in (2, 5):
+        found = planning.plan(load(job_file, (*LARGE, f"plan.queue={room}")), cluster).prediction
+        assert found is not None
+        held.append([found.loads[device].memory_bytes for device in "abc"])
+    value = 2 * 128 * 256 * 4
+    assert [after - before for before, after in zip(*held, strict=True)] == pytest.approx([0, 3 * value, 3 * value])
+
+
+def test_a_run_goes_on_with_other_cuts_and_exports_no_heads(job_file: Path, tmp_path: Path) -> None:
+    def run(steps: int, cuts: Sequence[int], folder: Path, *, resume: bool = False) -> float:
+        job = load(job_file, (*sets, f"run.steps={steps}"))
+        plan = planned(job, 3, lambda n: Draft(routes=(route(6, [0, 1, 2], [*cuts], n),), micro=2))
+        told = RunFolder(folder).make()
+        ended = rehearse(job, clusters.local(3, islands=2), plan, folder=told, resume=resume).or_raise()
+        return float(ended.outcomes["worker-0"].eval_loss or 0.0)
+
+    sets = (*BASE, *PARTS, STEADY, "batch={size=6, micro=2}", 'schedule={name="constant"}', "run.eval_batches=3")
+    expected = run(4, (3, 4), tmp_path / "whole")
+    run(2, (3, 4), tmp_path / "cut")
+    assert run(4, (2, 6), tmp_path / "cut", resume=True) == pytest.approx(expected, rel=1e-12)
+
+    job = load(job_file, sets)
+    written = export(job, newest(tmp_path / "cut" / "checkpoints", None), tmp_path / "out")
+    plain = load(job_file, (*sets, "model.local.parts=1", "model.args.tied=false", f'model.weights="{written.path}"'))
+    loaded = loading.load(plain)
+    held_out = loaded.corpus.held_out
+    with torch.no_grad():
+        told = [loaded.loss(loaded.model, held_out.batch(range(k, k + 2))) for k in (0, 2, 4)]
+    assert float(sum(t for t, _ in told) / sum(w for _, w in told)) == pytest.approx(expected, rel=1e-6)
+
+
+def test_a_classifier_and_coded_values(job_file: Path) -> None:
+    """What a part hands on may travel in a codec like any other value."""
+    sets = (*BASE, *PERCEPTRON, 'model.local.after=["hidden.0"]', STEADY)
+    job = load(job_file, (*sets, 'compress={name="int8"}'))
+    plan = planned(job, 2, lambda n: Draft(routes=(route(7, [0, 1], [1], n),), micro=2))
+    assert plan.codecs == {"worker-0>worker-1": "int8/256"}
+    found = trained(job, plan, 2)
+    assert 0 < largest_difference(found, single_process(job, 3)) < 0.1
+
+
+def test_heads_are_not_computed_where_nobody_learns(job_file: Path) -> None:
+    job = load(job_file, (*BASE, *PARTS))
+    captured = loading.capture(job, loading.load(job))
+    graph, ops = captured.graph, [op.name for op in captured.graph.ops]
+    read = [
+        captured.program(some, [graph.loss, graph.weight], device=torch.device("cpu")).parameters
+        for some in (ops, captured.behind([graph.loss, graph.weight], ops))
+    ]
+    heads = {name for name in read[0] if name.startswith("local_heads.")}
+    assert len(heads) == 2 * 3 and set(read[1]) == set(read[0]) - heads
+
+
+def test_what_does_not_go_together_is_refused(job_file: Path) -> None:
+    with pytest.raises(UserError, match=r"model\.local"):
+        planning.plan(load(job_file, (*BASE, *PARTS, 'plan={name="pools"}')), clusters.local(4))
+    with pytest.raises(UserError, match=r"plan\.layers"):
+        planning.plan(load(job_file, (*BASE, *PARTS, 'plan={name="even", layers=["embed"]}')), clusters.local(2))

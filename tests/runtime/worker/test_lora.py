@@ -1,0 +1,290 @@
+"""Adapters on unlike workers: what is exact, what travels, and what `peft` and transformers read afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import safetensors.torch
+import torch
+from torch import Tensor, nn
+
+from runtime.worlds.clusters import flat
+from shoal import cluster as clusters
+from shoal.core import loading
+from shoal.core.graph import fake_tensors
+from shoal.core.state import checkpoint
+from shoal.core.world import World
+from shoal.data.tokenizer import save_bytes
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.models import lora
+from shoal.models.compact import Kind, compact
+from shoal.planners import planning
+from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker.export import ADAPTER, export, newest
+from shoal.runtime.worker.handshake import brief, refuse_unlike
+from shoal.runtime.worker.setup import assemble, hello
+from shoal.simulation.runs import rehearse
+from shoal.simulation.virtual.simulation import Simulation
+
+transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+peft = pytest.importorskip("peft", reason="needs shoal[hf]")
+
+LOCAL = {"name": "local-sgd", "period": 2}
+GOSSIP = {"name": "gossip", "topology": "ring"}
+CONFIGS: dict[str, dict[str, Any]] = {
+    "gpt2": {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16},
+    "llama": {
+        "num_hidden_layers": 1,
+        "hidden_size": 16,
+        "intermediate_size": 24,
+        "num_attention_heads": 2,
+        "num_key_value_heads": 1,
+        "max_position_embeddings": 16,
+    },
+}
+
+
+@pytest.fixture(scope="module", params=CONFIGS)
+def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A pretrained model, and text."""
+    made = tmp_path_factory.mktemp(request.param)
+    config = transformers.AutoConfig.for_model(request.param, vocab_size=256, **CONFIGS[request.param])
+    torch.manual_seed(1)
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(made / "trained")
+    save_bytes(made / "trained")
+    (made / "text.txt").write_text("".join(f"{n} fish, {n * n % 97} shoals\n" for n in range(300)))
+    return made
+
+
+def job_of(folder: Path, mixing: Mapping[str, Any], steps: int = 6, **adapt: Any) -> Job:
+    return Job.model_validate(
+        {
+            "folder": str(folder),
+            "model": {
+                "pretrained": "trained",
+                "args": {"attn_pdrop": 0.0, "resid_pdrop": 0.0, "embd_pdrop": 0.0} if "gpt2" in folder.name else {},
+                "adapt": {"name": "lora", "rank": 2, **adapt},
+            },
+            "data": {"source": "files", "files": ["text.txt"], "sequence": 8},
+            "batch": {"size": 6, "micro": 2},
+            "optimizer": {"name": "adamw", "lr": 0.02, "weight_decay": 0.1},
+            "schedule": {"name": "constant"},
+            "mixing": dict(mixing),
+            "run": {"steps": steps, "precision": "float64", "eval_batches": 1},
+        }
+    )
+
+
+def trained(job: Job, out: Path, workers: int) -> dict[str, dict[str, Tensor]]:
+    """What each worker's checkpoint has of the model."""
+    plan = planning.plan(job, clusters.local(workers))
+    rehearse(job, clusters.local(workers), plan, folder=RunFolder(out).make()).or_raise()
+    found = newest(out / "checkpoints", None)
+    return {
+        peer: {
+            name.removeprefix("model/"): tensor
+            for name, tensor in checkpoint.read_shard(found, peer).tensors.items()
+            if name.startswith("model/")
+        }
+        for peer in found.shards
+    }
+
+
+def products(job: Job, state: Mapping[str, Tensor]) -> list[Tensor]:
+    """What the adapter adds to each weight."""
+    return [
+        state[name.replace("lora_A", "lora_B")] @ a * (job.model.adapt.alpha / job.model.adapt.rank)
+        for name, a in sorted(state.items())
+        if "lora_A" in name
+    ]
+
+
+def test_gradients_that_are_averaged_give_what_one_process_gives(folder: Path, tmp_path: Path) -> None:
+    job = job_of(folder, {"name": "all-reduce"})
+    many, one = (trained(job, tmp_path / str(n), n) for n in (3, 1))
+    assert all("lora" in name for name in one["worker-0"]), "only the adapter is stored"
+    for name, tensor in one["worker-0"].items():
+        torch.testing.assert_close(many["worker-2"][name], tensor, atol=1e-6, rtol=0)
+    assert any(product.abs().max() > 1e-3 for product in products(job, one["worker-0"]))
+
+
+@pytest.mark.parametrize("bandwidth", [1e12, 1e2])
+def test_an_open_run_trains_both_factors_unless_it_takes_local_steps(
+    folder: Path, tmp_path: Path, bandwidth: float
+) -> None:
+    job, cluster = job_of(folder, {"name": "adaptive"}), flat(3, bandwidth=bandwidth, flops=1e6)
+    job = job.model_copy(update={"run": job.run.model_copy(update={"wait_deadline": 1e6, "peer_deadline": 1e6})})
+    rehearse(job, cluster, planning.plan(job, cluster), folder=RunFolder(tmp_path).make(), open=True).or_raise()
+    saved = checkpoint.read_shard(newest(tmp_path / "checkpoints", None), "p0001").tensors
+    if bandwidth > 1e6:
+        wanted = trained(job_of(folder, {"name": "all-reduce"}), tmp_path / "one", 1)["worker-0"]
+    else:
+        begun = loading.load(job).model.named_parameters()
+        wanted = {name: p.detach() for name, p in begun if "lora_A" in name}
+        assert all(saved[f"model/{name.replace('lora_A', 'lora_B')}"].any() for name in wanted)
+    assert any("lora_A" in name for name in wanted)
+    for name, tensor in wanted.items():
+        torch.testing.assert_close(saved[f"model/{name}"], tensor, atol=1e-6, rtol=0)
+
+
+@pytest.mark.parametrize(("mixing", "turn"), [(GOSSIP, 3), (LOCAL, 4)])
+def test_the_mean_of_adapters_is_the_mean_of_models(
+    folder: Path, tmp_path: Path, mixing: Mapping[str, Any], turn: int
+) -> None:
+    """In mid-turn workers differ in one factor alone, so the exported adapter is the mean of their products."""
+    plain = 0.0
+    for average in ("alternate", "frozen-a", "plain"):
+        job = job_of(folder, mixing, 5, average=average, turn=turn)
+        states = [*trained(job, tmp_path / average, 3).values()]
+        mean = {name: torch.stack([state[name] for state in states]).mean(0) for name in states[0]}
+        wanted = [torch.stack(each).mean(0) for each in zip(*(products(job, state) for state in states), strict=True)]
+        error = max(float((a - b).abs().max()) for a, b in zip(products(job, mean), wanted, strict=True))
+        apart = max(float((states[0][name] - states[1][name]).abs().max()) for name in mean)
+        assert apart > 1e-4, "workers differ, or there is nothing to see"
+        if average == "plain":
+            plain = error
+        else:
+            assert error < 1e-15
+            rests = "lora_A" if average == "frozen-a" else "lora_B"
+            assert all(torch.equal(state[n], states[0][n]) for state in states for n in mean if rests in n)
+    assert plain > 1e-8, "with both factors it is not exact"
+
+
+def test_a_turn_moves_one_factor(folder: Path, tmp_path: Path) -> None:
+    """Neither weight decay nor momentum moves the other one."""
+    job = job_of(folder, LOCAL, 2, turn=2)
+    begun = loading.load(job).model.state_dict()
+    first = trained(job, tmp_path / "2", 2)["worker-0"]
+    second = trained(job_of(folder, LOCAL, 4, turn=2), tmp_path / "4", 2)["worker-0"]
+    for name, tensor in first.items():
+        rests = begun[name] if "lora_A" in name else tensor
+        assert torch.equal(tensor, begun[name]) == ("lora_A" in name)
+        assert torch.equal(second[name], rests) == ("lora_B" in name)
+
+
+def test_what_travels_is_the_adapter(folder: Path) -> None:
+    sizes = dict[str, int]()
+    for average in ("alternate", "frozen-a"):
+        job = job_of(folder, GOSSIP, average=average)
+        plan = planning.plan(job, clusters.local(2))
+        model = loading.load(job).model
+        sizes[average] = sum(piece.numel for spec in plan.blocks for piece in spec.slices)
+        parts = lora.factors(model)
+        assert sizes[average] == sum(p.numel() for f in ("AB" if average == "alternate" else "B") for p in parts[f])
+        assert sizes[average] < sum(p.numel() for p in model.parameters()) / 2
+    assert sizes["frozen-a"] < sizes["alternate"]
+
+
+def test_others_read_what_is_exported(folder: Path, tmp_path: Path) -> None:
+    job = job_of(folder, GOSSIP)
+    trained(job, tmp_path / "run", 3)
+    found = newest(tmp_path / "run" / "checkpoints", None)
+    adapter = export(job, found, tmp_path / "adapter", layout="huggingface").path
+    merged = export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True).path
+    assert (adapter / ADAPTER).is_file() and not (adapter / "model.safetensors").exists()
+    ids = loading.load(job).corpus.held_out.batch([0])[0]
+    base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained")
+    with torch.no_grad():
+        before = base.eval()(ids).logits
+        theirs = peft.AutoPeftModelForCausalLM.from_pretrained(adapter).eval()(ids).logits
+        whole = transformers.AutoModelForCausalLM.from_pretrained(merged).eval()(ids).logits
+    torch.testing.assert_close(whole.double(), theirs.double(), atol=1e-5, rtol=0)
+    assert (theirs - before).abs().max() > 1e-3
+    assert safetensors.torch.load_file(merged / "model.safetensors").keys() == base.state_dict().keys() - {
+        "lm_head.weight" if base.config.tie_word_embeddings else ""
+    }
+
+
+def test_an_adapter_of_coded_weights_goes_into_those_that_were_saved(folder: Path, tmp_path: Path) -> None:
+    job = job_of(folder, {"name": "all-reduce"}, 2, frozen="nf4")
+    state = trained(job, tmp_path / "one", 1)["worker-0"]
+    assert all(tensor.dtype == torch.float64 and "lora" in name for name, tensor in state.items())
+    found = newest(tmp_path / "one" / "checkpoints", None)
+    merged = export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True).path
+    base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained").state_dict()
+    whole = transformers.AutoModelForCausalLM.from_pretrained(merged).state_dict()
+    moved = [float((whole[name] - value).abs().max()) for name, value in base.items()]
+    assert sum(each > 1e-4 for each in moved) == len(products(job, state)), "all others are as they were"
+
+
+def test_frozen_weights_that_have_changed_are_noticed(folder: Path, tmp_path: Path) -> None:
+    """Whoever goes on, or exports, would have an adapter for another model. What they are kept in may change."""
+    job, run = job_of(folder, GOSSIP, 2), tmp_path / "run"
+    trained(job, run, 2)
+    plan, more = planning.plan(job, clusters.local(2)), job_of(folder, GOSSIP, 3, frozen="int8")
+    rehearse(more, clusters.local(2), plan, folder=RunFolder(run), resume=True).or_raise()
+    file = folder / "trained" / "model.safetensors"
+    before = file.read_bytes()
+    try:
+        weights = safetensors.torch.load(before)
+        safetensors.torch.save_file({name: weight + 1 for name, weight in weights.items()}, file, {"format": "pt"})
+        with pytest.raises(UserError, match=r"model.pretrained: model.safetensors is not what the .* adapter"):
+            rehearse(job_of(folder, GOSSIP, 4), clusters.local(2), plan, folder=RunFolder(run), resume=True).or_raise()
+        with pytest.raises(UserError, match=r"model.pretrained: model.safetensors is not"):
+            export(job, newest(run / "checkpoints", None), tmp_path / "out", layout="huggingface")
+    finally:
+        file.write_bytes(before)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("frozen", ["bfloat16", "int8", "nf4"])
+def test_a_pipeline_of_coded_weights_gives_what_one_process_gives(folder: Path, tmp_path: Path, frozen: str) -> None:
+    job = job_of(folder, {"name": "all-reduce"}, frozen=frozen)
+    one = trained(job, tmp_path / "one", 1)["worker-0"]
+    cut = job.model_copy(update={"plan": job.plan.model_copy(update={"name": "even"})})
+    both = trained(cut, tmp_path / "cut", 2)
+    for name, tensor in {name: t for state in both.values() for name, t in state.items()}.items():
+        torch.testing.assert_close(tensor, one[name], atol=1e-9, rtol=0)
+
+
+def test_a_large_model_is_planned_without_its_memory(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 1000)
+    for frozen in ("float32", "nf4"):
+        job = job_of(folder, GOSSIP, frozen=frozen)
+        seen = loading.look(job, lambda found: found)
+        assert fake_tensors.is_weightless(seen.model)
+        assert loading.model_digest(seen.model) == loading.model_digest(loading.load(job).model)
+
+
+@pytest.mark.parametrize("frozen", [None, "int8"])
+def test_an_evaluation_has_the_adapter_in_it(frozen: Kind | None) -> None:
+    """Without gradients torch's own encoder reads the weights of its layers itself, and would pass adapters by."""
+    layer = nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True)
+    model = lora.adapt(layer, rank=2, alpha=4.0, dropout=0.0, targets=None, freeze_a=False)
+    for factor in lora.factors(model)["B"]:
+        nn.init.normal_(factor)
+    model = model if frozen is None else compact(model, frozen)
+    x = torch.randn(2, 3, 16)
+    trained = model.train()(x)
+    with torch.no_grad():
+        torch.testing.assert_close(model.eval()(x), trained)
+
+
+def test_modules_that_are_not_there(folder: Path) -> None:
+    with pytest.raises(UserError, match=r"model.adapt.targets: Target modules .* not found"):
+        loading.load(job_of(folder, GOSSIP, targets=["nothing"]))
+
+
+def test_who_joins_with_another_base_is_refused(folder: Path) -> None:
+    """Frozen weights are handed over by nobody, so a newcomer's must be the same, whenever it comes."""
+    job = job_of(folder, GOSSIP)
+    plan = planning.plan(job, clusters.local(1))
+
+    async def say(world: World) -> dict[str, str]:
+        parts = assemble(world, job, plan)
+        mine = brief(hello(plan, parts, []))
+        assert parts.ingredients is not None
+        next(p for p in parts.ingredients.model.parameters() if not p.requires_grad).data.add_(1.0)
+        parts = replace(parts, described=loading.describe(parts.ingredients.model))
+        theirs = brief(hello(plan, parts, []))
+        del mine["weights"], theirs["weights"]  # as when a run is under way
+        with pytest.raises(UserError, match=r"trains with another pretrained model.*copy what model.pretrained"):
+            refuse_unlike(mine, theirs, "other")
+        return mine
+
+    Simulation(clusters.local(1)).run(say)

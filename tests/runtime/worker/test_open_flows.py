@@ -1,0 +1,109 @@
+"""Pools of peers in an open run: whoever comes, leaves or is lost, the result is that of one process."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any, cast
+
+import pytest
+
+from runtime.worlds.clusters import flat
+from shoal.cluster import Cluster
+from shoal.core.world import Peer, World
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.flows import finding
+from shoal.runtime.worker import Outcome, Report, work
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Partition
+from shoal.simulation.virtual.simulation import Simulation
+from soak import some
+
+STEPS = 3
+RUN = (
+    *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=1", "run.sample=0", "batch={size=12, micro=2}"),
+    "model.args={vocab=256, layers=2, width=16, heads=2}",
+    'mixing={name="all-reduce", bucket="16 KiB"}',
+    'plan={name="pools", stages=2}',
+    'run.precision="float64"',
+)
+Told = dict[Peer, list[Report]]
+FOUNDERS = 7
+"""Three data nodes, and two peers for each of two stages."""
+
+
+def crowd(n: int) -> Cluster:
+    return flat(n, latency=1e-3, bandwidth=1e7, flops=7e7, memory_bandwidth=2e8)
+
+
+@pytest.fixture(scope="module")
+def train(make_job: Callable[..., Job]) -> Iterator[Callable[..., tuple[dict[Peer, Outcome], float]]]:
+    """What became of each peer that was not killed, and when."""
+    job = make_job(*RUN)
+    plan = planning.plan(job, crowd(FOUNDERS))
+    rounds, finding.ROUNDS = finding.ROUNDS, 8  # any flows will do
+
+    def train(
+        *faults: Fault, seed: int = 0, steps: int = STEPS, told: Told | None = None, **settings: float
+    ) -> tuple[dict[Peer, Outcome], float]:
+        longer = job.model_copy(update={"run": job.run.model_copy(update={"steps": steps})})
+
+        async def program(world: World) -> Outcome:
+            tell = None if told is None else told[world.me].append
+            return await work(world, longer, plan, tell=tell or (lambda _: None), cluster=cluster)
+
+        cluster, more = crowd(FOUNDERS + 2), {"network_seed": seed, "seed": job.run.seed, "threads": 1}
+        simulation = Simulation(cluster, faults=faults, open=True, **cast(Any, more | settings))
+        return simulation.run(program, peers=cluster.peers[:FOUNDERS]), simulation.now
+
+    yield train
+    finding.ROUNDS = rounds
+
+
+@pytest.fixture(scope="module")
+def undisturbed(train: Callable[..., tuple[dict[Peer, Outcome], float]]) -> tuple[float, float]:
+    """The held-out loss, and how long it takes."""
+    outcomes, seconds = train()
+    assert {outcome.step for outcome in outcomes.values()} == {STEPS}
+    return cast(float, outcomes["p0000"].eval_loss), seconds
+
+
+def faults(seed: int, seconds: float) -> list[Fault]:
+    """One peer dies at any moment before the end, or two of unlike pools; or one comes early."""
+    random = Random(seed)
+    if seed % 4 == 3:
+        return [Arrive("p0007", random.uniform(0, 0.1 * seconds))]
+    dead = random.choice([["p0000"], ["p0001"], ["p0002"], ["p0003", "p0004"], ["p0005", "p0006"], ["p0001", "p0002"]])
+    return [Crash(peer, at=random.uniform(0, 0.8 * seconds)) for peer in dead]
+
+
+@pytest.mark.parametrize("seed", some(range(1, 301), 2))
+def test_whoever_is_lost_or_comes_the_result_is_the_same(
+    train: Callable[..., tuple[dict[Peer, Outcome], float]], undisturbed: tuple[float, float], seed: int
+) -> None:
+    """In float64 to 1e-9: no micro-batch was lost, or counted twice."""
+    loss, seconds = undisturbed
+    outcomes, _ = train(*faults(seed, seconds), seed=seed)
+    for outcome in outcomes.values():
+        assert outcome.step == STEPS and outcome.eval_loss == pytest.approx(loss, abs=1e-9)
+
+
+def test_two_halves_find_each_other_again(train: Callable[..., tuple[dict[Peer, Outcome], float]]) -> None:
+    """Each has all stages. The smaller one comes to the larger, and nobody is told anything twice."""
+    told: Told = defaultdict(list)
+    apart = Partition((("p0000", "p0001", "p0002"),), at=0.3, seconds=0.2)
+    outcomes, _ = train(apart, steps=9, told=told, peer_deadline=0.15, wait_deadline=20.0)
+    assert {outcome.step for outcome in outcomes.values()} == {9} and len(outcomes) == FOUNDERS
+    for reports in told.values():
+        assert [len(report.fields["peers"]) for report in reports if report.kind == "members"] in ([3, 7], [4, 7])
+        steps = [report.fields["step"] for report in reports if report.kind == "step"]
+        assert steps == sorted({*steps}) and steps[-1] == 9
+
+
+def test_without_checkpoints_the_loss_of_a_whole_pool_repeats_the_run(
+    train: Callable[..., tuple[dict[Peer, Outcome], float]], undisturbed: tuple[float, float]
+) -> None:
+    loss, seconds = undisturbed
+    outcomes, _ = train(Crash("p0001", at=seconds / 2), Crash("p0004", at=seconds / 2))
+    assert [outcome.eval_loss for outcome in outcomes.values()] == pytest.approx([loss] * (FOUNDERS - 2), abs=1e-9)

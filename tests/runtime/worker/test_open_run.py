@@ -1,0 +1,280 @@
+"""Workers come, leave and are lost at any moment, and the others train on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+from statistics import median
+from typing import Any, cast
+
+import pytest
+import torch
+
+from runtime.worlds.clusters import flat
+from shoal.cluster import Cluster
+from shoal.core.loading import load as load_ingredients
+from shoal.core.plan import Plan
+from shoal.core.state import checkpoint
+from shoal.core.world import Payload, Peer, World, dense
+from shoal.data import samples_at
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.worker import Outcome, Report, RunFolder, group, work
+from shoal.runtime.worker.member_state import Take
+from shoal.runtime.worker.setup import Parts
+from shoal.runtime.worker.trainer import Trainer
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part, Partition
+from shoal.simulation.virtual.simulation import Simulation
+from soak import some
+
+STEPS, BATCH = 20, 12
+RUN_S = 1.2
+"""About so long take the steps."""
+RUN = (
+    *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=4", "run.sample=0", f"batch.size={BATCH}"),
+    "model.args={vocab=256, layers=1, width=16, heads=2}",
+)
+ALL_REDUCE = 'mixing={name="all-reduce", bucket="4 KiB"}'
+MIXINGS = {
+    "all-reduce": ALL_REDUCE,
+    "coded": 'mixing={name="all-reduce", codec="int4", bucket="4 KiB"}',
+    "decoupled": 'mixing={name="decoupled-diloco", period=4, bucket="4 KiB"}',
+    "direct": 'mixing={name="direct-all-reduce", bucket="4 KiB"}',
+    "gossip": 'mixing={name="gossip", topology="ring", bucket="4 KiB"}',
+    "local": 'mixing={name="local-sgd", period=4, bucket="4 KiB"}',
+    "diloco": 'mixing={name="diloco", period=4, bucket="4 KiB"}',
+    "streaming": 'mixing={name="diloco", period=4, fragments=2, overlap=1, bucket="4 KiB"}',
+    "sparse": 'mixing={name="sparse-loco", period=4, bucket="4 KiB"}',
+    "power": 'mixing={name="power-sgd", rank=1, bucket="4 KiB"}',
+    "rounds": 'mixing={name="oldsgd", topology="ring", period=3, bucket="4 KiB"}',
+    "estimates": 'mixing={name="choco", topology="ring", codec="top-k/0.2", bucket="4 KiB"}',
+    "squeeze": 'mixing={name="deep-squeeze", topology="ring", codec="int8", bucket="4 KiB"}',
+}
+EQUAL = ("all-reduce", "coded", "direct", "power")
+APART = ("gossip", "local", "rounds", "estimates", "squeeze")
+PLANS: dict[int, Plan] = {}
+Told = list[tuple[Peer, Report]]
+
+
+def crowd(n: int) -> Cluster:
+    return flat(n, latency=1e-3, bandwidth=1e7, flops=7e7, memory_bandwidth=2e8)
+
+
+def planned(job: Job, n: int) -> Plan:
+    """Planning takes longer than training, and makes the same of all these jobs but for the mixing."""
+    if n not in PLANS:
+        PLANS[n] = planning.plan(job, crowd(n))
+    (sync,) = PLANS[n].sync
+    return replace(PLANS[n], sync=(replace(sync, mixing=job.mixing.name, topology=job.mixing.topology),))
+
+
+def train(
+    job: Job, n: int, *faults: Fault, first: int | None = None, seed: int = 0, folder: Path | None = None, **more: Any
+) -> tuple[dict[Peer, Outcome], Told]:
+    """What became of each worker that was not killed, and what all were told. The `first` ones begin the run."""
+    cluster, told = crowd(n), Told()
+    begin = cluster.peers[: first or n]
+    plan, runs = planned(job, len(begin)), None if folder is None else RunFolder(folder).make()
+
+    async def program(world: World) -> Outcome:
+        return await work(world, job, plan, folder=runs, tell=lambda report: told.append((world.me, report)), **more)
+
+    settings = {"seed": job.run.seed, "threads": 1, "peer_deadline": 0.15, "wait_deadline": 20.0}
+    simulation = Simulation(cluster, faults=faults, open=True, network_seed=seed, **cast(Any, settings))
+    return simulation.run(program, peers=begin), told
+
+
+@pytest.fixture(scope="module")
+def undisturbed(make_job: Callable[..., Job]) -> float:
+    """The held-out loss of a single worker that sees all samples."""
+    return cast(float, train(make_job(*RUN, ALL_REDUCE), 1)[0]["p0000"].eval_loss)
+
+
+@pytest.mark.parametrize("at", some([k * RUN_S / 60 for k in range(60)], 2))
+@pytest.mark.parametrize(("end", "peer"), [(Crash, "p0000"), (Crash, "p0001"), (Part, "p0000")])
+def test_the_others_do_what_one_process_would(
+    make_job: Callable[..., Job], undisturbed: float, end: Callable[[Peer, float], Fault], peer: Peer, at: float
+) -> None:
+    """That saw the same samples: all of them, each once. And they hold the same bits."""
+    outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, end(peer, at))
+    stayed = [outcome for outcome in outcomes.values() if not outcome.stopped]
+    assert len(stayed) >= 2 and len({outcome.digest for outcome in stayed}) == 1
+    for outcome in stayed:
+        assert (outcome.step, outcome.again, outcome.twice) == (STEPS, 0, 0)
+        assert outcome.eval_loss == pytest.approx(undisturbed, rel=1e-5)
+
+
+@pytest.mark.parametrize("at", some([k * RUN_S / 60 for k in (20, *range(50))], 1))
+def test_a_newcomer_holds_what_the_others_do(make_job: Callable[..., Job], undisturbed: float, at: float) -> None:
+    outcomes, told = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", at), first=2)
+    assert len({outcome.digest for outcome in outcomes.values()}) == 1
+    assert outcomes["p0002"].eval_loss == pytest.approx(undisturbed, rel=1e-5)
+    (came,) = [report.fields for peer, report in told if peer == "p0000" and report.kind == "members"]
+    assert (came["came"], came["left"], came["again"]) == (["p0002"], [], 0)
+
+
+def storm(seed: int) -> tuple[int, int, list[Fault]]:
+    """Workers, how many of them begin, and what happens. The first one always stays."""
+    random = Random(seed)
+    n = random.randint(3, 5)
+    first, faults = random.randint(2, n), list[Fault]()
+    for k in range(1, n):
+        at, peer = 0.0, f"p{k:04d}"
+        if k >= first:
+            at = random.uniform(0, 0.6 * RUN_S)
+            faults.append(Arrive(peer, at))
+        end = random.choice([None, None, Crash, Crash, Part])
+        if end is not None:
+            faults.append(end(peer, random.uniform(at, 0.8 * RUN_S)))
+    return n, first, faults
+
+
+@pytest.mark.parametrize(("seed", "mixing"), some([(seed, name) for seed in range(40) for name in MIXINGS], 7))
+def test_storms(make_job: Callable[..., Job], tmp_path: Path, seed: int, mixing: str) -> None:
+    """Also in the midst of an evaluation or a checkpoint. Whatever a mixing's workers hold alike they hold alike."""
+    job = make_job(*RUN, "run.checkpoint_every=3", "run.eval_every=5", MIXINGS[mixing])
+    n, first, faults = storm(seed)
+    outcomes, _ = train(job, n, *faults, first=first, seed=seed, folder=tmp_path)
+    assert {outcome.step for outcome in outcomes.values() if not outcome.stopped} == {STEPS}
+    found = checkpoint.find(tmp_path / "checkpoints", STEPS)
+    assert {peer for peer, outcome in outcomes.items() if not outcome.stopped} <= set(found.shards)
+    first_shard, *others = [checkpoint.read_shard(found, peer).tensors for peer in sorted(found.shards)]
+    held = "mixing.diloco." if mixing not in EQUAL else ("model/", "optimizer.")
+    alike = [key for key in first_shard if key.startswith(held)]
+    assert bool(alike) == (mixing not in APART)
+    for shard in others:
+        assert all(torch.equal(shard[key], first_shard[key]) for key in alike)
+
+
+@pytest.mark.parametrize(("seed", "mixing"), some([(seed, name) for seed in range(20) for name in MIXINGS], 3))
+def test_two_halves_find_each_other_again(make_job: Callable[..., Job], seed: int, mixing: str) -> None:
+    random = Random(seed)
+    apart = Partition((("p0000", "p0002"),), random.uniform(0.1, 0.4) * RUN_S, random.uniform(0.2, 0.4) * RUN_S)
+    job = make_job(*RUN, f"run.steps={2 * STEPS}", MIXINGS[mixing])
+    outcomes, told = train(job, random.randint(3, 4), apart, seed=seed)
+    assert {outcome.step for outcome in outcomes.values()} == {2 * STEPS}
+    assert len({outcome.twice for outcome in outcomes.values()}) == 1
+    if mixing in EQUAL:
+        assert len({outcome.digest for outcome in outcomes.values()}) == 1
+    last = [report.fields for peer, report in told if peer == "p0000" and report.kind == "members"][-1]
+    assert last["peers"] == sorted(outcomes)
+
+
+@pytest.mark.parametrize("came", [(), (0.1,), (0.05, 0.15)])
+@pytest.mark.parametrize("at", some([k * RUN_S / 60 for k in (25, *range(10, 35))], 1))
+def test_no_sample_is_lost(
+    make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch, at: float, came: tuple[float, ...]
+) -> None:
+    """What a lost worker has learnt since the others heard of it is learnt again, and everything else once; also if
+    others came in between, so many seconds before."""
+    drawn, original = dict[tuple[Peer, int], list[int]](), Trainer._samples
+
+    def samples(self: Trainer, t: int) -> Any:
+        drawn[self._world.me, t] = found = list(original(self, t))
+        return found
+
+    monkeypatch.setattr(Trainer, "_samples", samples)
+    job = make_job(*RUN, MIXINGS["diloco"])
+    arrivals = [Arrive(f"p{3 + k:04d}", at - before) for k, before in enumerate(came)]
+    outcomes, told = train(job, 3 + len(came), *arrivals, Crash("p0001", at), first=3)
+    again = outcomes["p0000"].again
+    last = max(t for peer, t in drawn if peer == "p0001")
+    (heard,) = {report.fields["kept"]["p0001"] for _, report in told if "p0001" in report.fields.get("kept", ())}
+    assert heard in (last // 4 * 4, (last + 1) // 4 * 4)  # its steps in whole rounds; the last may have come to an end
+    kept = [i for (peer, t), ids in drawn.items() if peer != "p0001" or t < heard for i in ids]
+    train_set = load_ingredients(job).corpus.train
+    assert sorted(kept) == sorted(samples_at(train_set, job.run.seed, [(0, STEPS * BATCH - again)]))
+
+
+def test_the_run_goes_on_when_everybody_had_left(
+    make_job: Callable[..., Job], undisturbed: float, tmp_path: Path
+) -> None:
+    """The last one saves. Then another one begins, and who comes back takes over from it."""
+    job = make_job(*RUN, ALL_REDUCE)
+    outcomes, _ = train(job, 2, Part("p0000", 0.3 * RUN_S), Part("p0001", 0.5 * RUN_S), folder=tmp_path)
+    assert all(outcome.stopped for outcome in outcomes.values())
+    left = outcomes["p0001"].step
+    assert outcomes["p0000"].step < left < STEPS and checkpoint.committed(tmp_path / "checkpoints")[-1] == left
+    outcomes, told = train(job, 2, Arrive("p0001", 0.1), first=1, folder=tmp_path, resume=True)
+    assert next(report.fields["first_step"] for _, report in told if report.kind == "start") == left
+    for outcome in outcomes.values():
+        assert outcome.eval_loss == pytest.approx(undisturbed, rel=1e-5)
+
+
+def test_nobody_waits_for_a_slow_worker_with_a_checkpoint(make_job: Callable[..., Job], tmp_path: Path) -> None:
+    """And when all are lost, they go on from it, whatever was under way."""
+    job, cluster = make_job(*RUN, "run.checkpoint_every=5", MIXINGS["decoupled"]), crowd(3)
+    plan, folder = planned(job, 3), RunFolder(tmp_path).make()
+
+    async def program(world: World) -> Outcome:
+        return await work(world, job, plan, folder=folder)
+
+    slow, crashes = Jitter(straggler="p0002", slowdown=8), [Crash(peer, at=1.0) for peer in cluster.peers]
+    simulation = Simulation(cluster, faults=crashes, open=True, jitter=slow, seed=job.run.seed, threads=1)
+    simulation.run(program, return_exceptions=True)
+    steps = [event.at for event in simulation.traces["p0000"].events if event.kind == "step"]
+    assert len(steps) > 12
+    assert max(b - a for a, b in pairwise(steps)) < 1.5 * median(b - a for a, b in pairwise(steps))
+    assert 5 <= checkpoint.committed(tmp_path / "checkpoints")[-1] < STEPS
+    outcomes, _ = train(job, 3, folder=tmp_path, resume=True)
+    assert {outcome.step for outcome in outcomes.values()} == {STEPS}
+
+
+def test_who_hands_over_nonsense_is_not_asked_again(
+    make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = group._told
+
+    def told(parts: Parts, take: Take) -> Payload:
+        if parts.trainer.pipeline.world.me == "p0001":
+            return dense(torch.zeros(100, dtype=torch.uint8))
+        return original(parts, take)
+
+    monkeypatch.setattr(group, "_told", told)
+    outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", 0.1 * RUN_S), first=2)
+    assert len({outcome.digest for outcome in outcomes.values()}) == 1
+    assert {outcome.step for outcome in outcomes.values()} == {STEPS}
+
+
+@pytest.mark.parametrize("at", some([0.5 * RUN_S + k * 0.003 for k in range(40)], 1))
+def test_what_was_due_is_done_all_the_same(make_job: Callable[..., Job], tmp_path: Path, at: float) -> None:
+    """What a loss has broken off is made again. Only what was told at that moment is not heard: the next report has it,
+    and the next step has the checkpoint."""
+    due = ("run.checkpoint_every=2", "run.keep=99", "run.eval_every=2", "run.log_every=1")
+    _, told = train(make_job(*RUN, *due, ALL_REDUCE), 3, Crash("p0001", at), folder=tmp_path)
+    saved = set(checkpoint.committed(tmp_path / "checkpoints"))
+    assert all({step, step + 1} & saved for step in range(2, STEPS + 1, 2))
+    mine = [report for peer, report in told if peer == "p0002"]
+    steps = {kind: {report.fields["step"] for report in mine if report.kind == kind} for kind in ("step", "eval")}
+    assert len({*range(2, STEPS + 1, 2)} - steps["eval"]) <= 1 and STEPS in steps["eval"]
+    assert len({*range(1, STEPS + 1)} - steps["step"]) <= 1 and STEPS in steps["step"]
+
+
+@pytest.mark.parametrize("at", some([k * 0.01 for k in range(8)], 2))
+def test_one_who_wants_to_leave_as_the_last_others_are_lost_saves_and_ends(
+    make_job: Callable[..., Job], tmp_path: Path, at: float
+) -> None:
+    """It is asked to before it notices the loss, while a checkpoint may be under way."""
+    faults = Crash("p0000", 0.5 * RUN_S), Part("p0001", 0.5 * RUN_S + at)
+    outcomes, _ = train(make_job(*RUN, "run.checkpoint_every=2", MIXINGS["decoupled"]), 2, *faults, folder=tmp_path)
+    assert outcomes["p0001"].stopped
+    assert checkpoint.committed(tmp_path / "checkpoints")[-1] == outcomes["p0001"].step
+
+
+@pytest.mark.parametrize("mixing", ["all-reduce", "decoupled"])
+def test_a_member_that_leaves_keeps_a_checkpoint(make_job: Callable[..., Job], tmp_path: Path, mixing: str) -> None:
+    """Also before the first one is due, and while others go on."""
+    outcomes, _ = train(make_job(*RUN, MIXINGS[mixing]), 2, Part("p0000", 0.4 * RUN_S), folder=tmp_path)
+    left = outcomes["p0000"]
+    assert 0 < left.step < STEPS == outcomes["p0001"].step
+    assert left.checkpoint == str(checkpoint.step_folder(tmp_path / "checkpoints", left.step))
+    assert checkpoint.read_shard(checkpoint.find(tmp_path / "checkpoints", left.step), "p0000").tensors
+
+
+def test_one_who_leaves_before_it_is_let_in_ends_quietly(make_job: Callable[..., Job], tmp_path: Path) -> None:
+    faults = Arrive("p0002", 0.3 * RUN_S), Part("p0002", 0.3 * RUN_S + 0.001)
+    outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, *faults, first=2, folder=tmp_path)
+    assert outcomes["p0002"].stopped and outcomes["p0000"].step == STEPS

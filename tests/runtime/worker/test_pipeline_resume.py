@@ -1,0 +1,85 @@
+"""A pipeline's checkpoint: the same run to the bit afterwards, and all shards are the whole model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from runtime.worker.networks import NET
+from runtime.worker.pipelines import BASE, planned, route
+from shoal import cluster as clusters
+from shoal.core import loading
+from shoal.job import Job, load
+from shoal.planners import Draft
+from shoal.runtime.worker import Report, RunFolder
+from shoal.simulation.runs import rehearse
+
+GPT = "model.args={layers=2, width=16, heads=2, dropout=0.1}"
+STEADY = 'schedule={name="constant", warmup=0}'
+MODELS = {"gpt": (*BASE, GPT), "residual": (*BASE, *NET)}
+SETS = ("batch={size=6, micro=2}", STEADY, 'run.precision="float64"', "run.eval_batches=3")
+
+
+def run(
+    job: Job,
+    folder: Path,
+    *,
+    cuts: Sequence[int] = (1, 2, 4),
+    devices: Sequence[int] = (0, 1, 0, 2),
+    resume: bool = False,
+) -> list[Report]:
+    workers = max(devices) + 1
+    plan = planned(job, workers, lambda n: Draft(routes=(route(6, [*devices], [*cuts], n),), micro=2))
+    said: list[Report] = []
+    cluster = clusters.local(workers, islands=min(2, workers))
+    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
+    return said
+
+
+def shards(folder: Path, step: int) -> dict[str, dict[str, Tensor]]:
+    """Each peer's part of a checkpoint."""
+    found = sorted((folder / "checkpoints" / f"step-{step:08d}").glob("*.safetensors"))
+    return {file.stem: safetensors.torch.load_file(file) for file in found}
+
+
+@pytest.mark.parametrize(("model", "schedule"), [("gpt", "zero-bubble"), ("residual", "1f1b")])
+def test_three_steps_and_three_more_are_six(job_file: Path, tmp_path: Path, model: str, schedule: str) -> None:
+    """Parameters, optimizer and running statistics, to the bit, with dropout."""
+    sets = (*MODELS[model], *SETS, f'plan={{schedule="{schedule}"}}')
+    run(load(job_file, (*sets, "run.steps=6")), tmp_path / "whole")
+    run(load(job_file, (*sets, "run.steps=3")), tmp_path / "cut")
+    said = run(load(job_file, (*sets, "run.steps=6")), tmp_path / "cut", resume=True)
+    assert said[0].fields["first_step"] == 3
+    whole, cut = shards(tmp_path / "whole", 6), shards(tmp_path / "cut", 6)
+    assert len(whole) == 3 and {k: set(v) for k, v in whole.items()} == {k: set(v) for k, v in cut.items()}
+    assert all(torch.equal(value, cut[peer][name]) for peer, own in whole.items() for name, value in own.items())
+    assert any(name.startswith("optimizer.exp_avg/") for own in whole.values() for name in own)
+
+
+@pytest.mark.parametrize("model", sorted(MODELS))
+def test_shards_are_the_whole_model_and_the_leader_tells_its_loss(job_file: Path, tmp_path: Path, model: str) -> None:
+    """Case E13: held-out loss of the whole model with the trained parameters, dropout off and norms at rest."""
+    job = load(job_file, (*MODELS[model], *SETS, "run.steps=3", "run.eval_every=1"))
+    said = run(job, tmp_path)
+    loaded = loading.load(job)
+    state = {
+        name.removeprefix("model/"): value
+        for own in shards(tmp_path, 3).values()
+        for name, value in own.items()
+        if name.startswith("model/")
+    }
+    assert set(state) == set(dict([*loaded.model.named_parameters(), *loaded.model.named_buffers()]))
+    with torch.no_grad():
+        for name, t in [*loaded.model.named_parameters(), *loaded.model.named_buffers()]:
+            t.copy_(state[name])
+        count = min(6, len(loaded.corpus.held_out))
+        batch = (t.double() if t.is_floating_point() else t for t in loaded.corpus.held_out.batch(range(count)))
+        total, weight = loaded.loss(loaded.model.eval(), tuple(batch))
+    told = [report.fields["loss"] for report in said if report.kind == "eval"]
+    assert len(told) == 3 and told[-1] == pytest.approx(float(total) / float(weight), abs=1e-10)
+    assert said[-1].kind == "done" and said[-1].fields["loss"] == told[-1]

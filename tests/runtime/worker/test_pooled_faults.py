@@ -1,0 +1,230 @@
+"""Members that hold stages fail, sleep, leave and come at any moment, and the model is that of an undisturbed run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from random import Random
+from typing import Any, cast
+
+import pytest
+
+from runtime.worker.networks import PERCEPTRON
+from runtime.worlds.clusters import flat
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.state import checkpoint
+from shoal.core.world import Peer, World
+from shoal.errors import ShoalError, UserError
+from shoal.job import Job
+from shoal.runtime.worker import Outcome, Report, RunFolder, placement, pooling, work
+from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
+from shoal.simulation.virtual.simulation import Simulation
+from soak import some
+
+STEPS = 6
+RUN = (
+    *PERCEPTRON,
+    *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=3", "run.sample=0", "run.eval_batches=1"),
+    *("run.checkpoint_every=2", "batch={size=4, micro=2}", 'run.precision="float64"', 'memory.name="resident"'),
+    *('mixing={name="all-reduce"}', 'plan={name="even", execution="graph"}'),
+)
+CLUSTER = flat(5, latency=1e-3, bandwidth=2e6, flops=1e6, memory_bandwidth=2e8)
+A, B, C, D, E = CLUSTER.peers
+
+
+@dataclass
+class Ran:
+    outcomes: dict[Peer, Outcome] = field(default_factory=dict)
+    told: list[tuple[Peer, Report]] = field(default_factory=list)
+    seconds: float = 0.0
+
+    def fields(self, peer: Peer, kind: str) -> list[dict[str, Any]]:
+        return [report.fields for to, report in self.told if (to, report.kind) == (peer, kind)]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def plans_once() -> Iterator[None]:
+    """Planning takes longer than training; and nobody waits for a day."""
+    known, planned = dict[str, Plan | UserError](), placement.planned
+
+    def cached(job: Job, cluster: Cluster) -> Plan:
+        key = repr((job.plan, job.mixing, cluster.devices))
+        if key not in known:
+            try:
+                known[key] = planned(job, cluster)
+            except UserError as error:
+                known[key] = error
+        if isinstance(found := known[key], UserError):
+            raise found
+        return found
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(placement, "planned", cached)
+        patch.setattr(pooling, "WAIT_S", 20.0)
+        yield
+
+
+def train(
+    job: Job,
+    root: Path,
+    *faults: Fault,
+    first: tuple[Peer, ...] = (A, B, C),
+    cluster: Cluster = CLUSTER,
+    leaves: dict[Peer, float] | None = None,
+    seed: int = 0,
+) -> Ran:
+    """Each member has a folder of its own. Whoever comes after the others have finished fails, and is left out."""
+    ran = Ran()
+    plan = placement.planned(job, replace(CLUSTER, devices=CLUSTER.devices[:3]))
+
+    async def program(world: World) -> None:
+        try:
+            ran.outcomes[world.me] = await work(
+                world,
+                job,
+                plan,
+                folder=RunFolder(root / world.me).make(),
+                cluster=cluster,
+                tell=lambda report: ran.told.append((world.me, report)),
+                should_stop=lambda: world.now() >= (leaves or {}).get(world.me, 1e9),
+            )
+        except ShoalError:
+            if all(outcome.stopped for outcome in ran.outcomes.values()):
+                raise
+
+    settings = {"seed": job.run.seed, "threads": 1, "peer_deadline": 0.05, "wait_deadline": 20.0, "start_deadline": 5.0}
+    simulation = Simulation(cluster, faults=faults, open=True, network_seed=seed, **cast(Any, settings))
+    simulation.run(program, peers=first)
+    ran.seconds = simulation.now
+    return ran
+
+
+@pytest.fixture(scope="module")
+def job(make_job: Callable[..., Job]) -> Job:
+    return make_job(*RUN)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(job: Job, tmp_path_factory: pytest.TempPathFactory) -> Ran:
+    return train(job, tmp_path_factory.mktemp("undisturbed"))
+
+
+@pytest.fixture(scope="module")
+def loss(make_job: Callable[..., Job]) -> float:
+    """Of one worker with the whole model, in a run with fixed membership."""
+    job = make_job(*RUN, 'plan={name="data-parallel"}')
+    alone = replace(CLUSTER, devices=CLUSTER.devices[:1])
+    plan = placement.planned(job, alone)
+    return cast(float, Simulation(alone, seed=job.run.seed).run(lambda world: work(world, job, plan))[A].eval_loss)
+
+
+def check(ran: Ran, loss: float) -> None:
+    """In float64 to 1e-9, which no lost or repeated sample passes."""
+    losses = [outcome.eval_loss for outcome in ran.outcomes.values() if not outcome.stopped and outcome.eval_loss]
+    assert losses and losses == pytest.approx([loss] * len(losses), abs=1e-9)
+
+
+def storm(seed: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
+    """A member fails, sleeps, is cut off or leaves; often a second event follows within its recovery."""
+    random, faults, leaves = Random(seed), list[Fault](), dict[Peer, float]()
+    at, stays = random.uniform(0, seconds), random.choice([A, B, C])
+    for peer in random.sample([peer for peer in (A, B, C) if peer != stays], random.randint(1, 2)):
+        match random.choice(["crash", "silent", "freeze", "partition", "leave"]):
+            case "crash" | "silent" as kind:
+                faults.append(Crash(peer, at=at, silent=kind == "silent"))
+            case "freeze":
+                faults.append(Freeze(peer, at, random.uniform(0.02, 0.3)))
+            case "partition":
+                faults.append(Partition(((peer,),), at, random.uniform(0.02, 0.3)))
+            case _:
+                leaves[peer] = at
+        at += random.expovariate(1 / 0.06)
+    faults += [Arrive(peer, random.uniform(0.001, at)) for peer in (D, E) if random.random() < 0.4]
+    return faults + [Delay(0.003, seed)] * (random.random() < 0.3), leaves
+
+
+@pytest.mark.parametrize("seed", sorted({*some(range(2000), 20), 734}))
+def test_whatever_happens_every_sample_counts_once(
+    make_job: Callable[..., Job],
+    job: Job,
+    undisturbed: Ran,
+    loss: float,
+    tmp_path: Path,
+    seed: int,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Every member gets all shards here, as of an adapter: with one copy, two failures may lose a stage for good."""
+    monkeypatch.setattr("shoal.runtime.worker.replication.to_all", lambda job, step: True)
+    faults, leaves = storm(seed, undisturbed.seconds)
+    check(train(job, tmp_path, *faults, leaves=leaves, seed=seed), loss)
+
+
+@pytest.mark.parametrize(("peer", "steps"), [(A, (2, 4)), (B, (2, 4)), (C, (5,))])
+def test_one_copy_of_each_shard_survives_the_only_holder_of_a_stage(
+    job: Job, undisturbed: Ran, loss: float, tmp_path: Path, peer: Peer, steps: tuple[int, ...]
+) -> None:
+    """The last stage computes only the loss, so nothing is rolled back without it."""
+    ran = train(job, tmp_path, Crash(peer, step=5))
+    check(ran, loss)
+    for survivor in ran.outcomes:
+        first, second = ran.fields(survivor, "plan")
+        assert (len(first["layers"]), len(second["layers"])) == (3, 2) and second["step"] in steps
+        found = checkpoint.latest(tmp_path / survivor / "checkpoints", peers=sorted(ran.outcomes))
+        assert found is not None and found.step == STEPS
+
+
+def test_a_member_that_leaves_hands_over_its_stage(job: Job, undisturbed: Ran, loss: float, tmp_path: Path) -> None:
+    ran = train(job, tmp_path, leaves={B: undisturbed.seconds / 2})
+    check(ran, loss)
+    assert ran.outcomes[B].stopped and [plan["rolled_back"] for plan in ran.fields(A, "plan")] == [0, 0]
+
+
+def test_after_all_have_crashed_they_resume_in_any_order(job: Job, loss: float, tmp_path: Path) -> None:
+    train(job, tmp_path, *(Crash(peer, step=5) for peer in (A, B, C)))
+    ran = train(job, tmp_path, Arrive(B, 1.0), Arrive(A, 2.0), first=(C,))
+    check(ran, loss)
+    assert "no member has all of the checkpoint of step" in ran.fields(C, "waiting")[0]["text"]
+    assert ran.fields(C, "plan")[0]["step"] in (2, 4)
+
+
+def test_a_slow_member_is_a_spare_until_it_is_needed(job: Job, loss: float, tmp_path: Path) -> None:
+    cluster = replace(CLUSTER, devices=tuple(replace(d, flops=1e5) if d.name == D else d for d in CLUSTER.devices))
+    ran = train(job, tmp_path, first=(A, B, C, D), cluster=cluster)
+    check(ran, loss)
+    assert [plan["spares"] for plan in ran.fields(D, "plan")] == [[D]]
+    assert ran.outcomes[D].eval_loss == ran.outcomes[A].eval_loss
+    assert checkpoint.latest(tmp_path / D / "checkpoints", peers=(A, B, C)) is not None
+
+
+def test_a_pool_that_is_too_small_waits_and_says_what_it_lacks(
+    make_job: Callable[..., Job], loss: float, tmp_path: Path
+) -> None:
+    job = make_job(*RUN, 'plan={name="op-fence", execution="graph"}')
+    whole = placement.planned(job, replace(CLUSTER, devices=CLUSTER.devices[:1]))
+    assert whole.prediction is not None
+    memory = {A: 0.5 * whole.prediction.loads[A].memory_bytes, B: whole.prediction.loads[A].memory_bytes}
+    small = replace(CLUSTER, devices=tuple(replace(CLUSTER.device(p), memory_bytes=memory[p]) for p in memory))
+    ran = train(job, tmp_path, Arrive(B, 2.0), first=(A,), cluster=small)
+    check(ran, loss)
+    assert ran.fields(A, "waiting")[0]["text"].startswith("waiting for members: needs ")
+    with pytest.raises(UserError, match=r"in vain: needs .*, 1 member has"):
+        train(job, tmp_path / "alone", first=(A,), cluster=small)
+
+
+@pytest.mark.parametrize("mixing", ["far-all-reduce", "zero"])
+def test_mixings_that_cannot_be_reformed_roll_back(
+    make_job: Callable[..., Job], loss: float, tmp_path: Path, mixing: str
+) -> None:
+    job = make_job(*RUN, 'plan={name="data-parallel"}', f'mixing={{name="{mixing}"}}')
+    ran = train(job, tmp_path, Crash(B, step=5))
+    assert [plan["step"] for plan in ran.fields(A, "plan")] in ([0, 2], [0, 4])
+    assert ran.outcomes[A].eval_loss == pytest.approx(loss, abs=1e-9 if mixing == "zero" else 0.05)
+
+
+def test_checkpoints_by_the_clock_are_replicated(make_job: Callable[..., Job], loss: float, tmp_path: Path) -> None:
+    job = make_job(*RUN, "run.checkpoint_every=0", 'run.checkpoint_interval="0.01 s"')
+    ran = train(job, tmp_path, Crash(B, step=5))
+    check(ran, loss)
+    assert 0 < ran.fields(A, "plan")[1]["step"] < STEPS

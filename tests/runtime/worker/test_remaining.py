@@ -1,0 +1,51 @@
+"""The plan of whoever takes part: a pure function of the first plan and the members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from shoal import cluster as clusters
+from shoal.core.plan import Plan
+from shoal.core.world import Members
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.worker.replanning import remaining
+
+
+@pytest.fixture(scope="module")
+def plan(make_job: Callable[..., Job]) -> Plan:
+    return planning.plan(make_job("batch.size=12"), clusters.local(3))
+
+
+def shares(plan: Plan) -> dict[str, int]:
+    return {route.name: route.share for route in plan.routes}
+
+
+def test_newcomers_get_a_route_like_the_others(plan: Plan) -> None:
+    found = remaining(plan, Members(3, ("anna", "worker-0", "worker-2", "zoe"), 7))
+    assert found.peers == ("anna", "worker-0", "worker-2", "zoe")
+    assert shares(found) == {"anna": 3, "worker-0": 3, "worker-2": 3, "zoe": 3}
+    assert found.route_of("anna").segments[0].ops == ()
+    assert found.island == {"anna": 1, "worker-0": 0, "worker-2": 0, "zoe": 2}
+
+
+def test_who_is_there_again_is_planned_as_at_first(plan: Plan) -> None:
+    assert remaining(plan, Members(5, plan.peers, 9)) == plan
+
+
+def test_faster_ones_get_more(plan: Plan) -> None:
+    members = Members(1, ("anna", *plan.peers), 4)
+    speeds = {"anna": 30.0, "worker-0": 10.0, "worker-1": 10.0}  # nobody knows worker-2: it is taken for a usual one
+    assert shares(remaining(plan, members, speeds)) == {"anna": 5, "worker-0": 2, "worker-1": 2, "worker-2": 3}
+    assert shares(remaining(plan, members, dict.fromkeys(members.peers, 3.0))) == dict.fromkeys(members.peers, 3)
+    assert shares(remaining(plan, members, {"anna": 3.0, "worker-0": 3.1, "worker-1": 2.9})) == dict.fromkeys(
+        members.peers, 3
+    )
+
+
+def test_there_may_be_more_workers_than_samples(plan: Plan) -> None:
+    many = tuple(f"w{n:02d}" for n in range(20))
+    found = shares(remaining(plan, Members(1, many, 4), dict.fromkeys(many, 1.0)))
+    assert list(found.values()) == [1] * 12 + [0] * 8

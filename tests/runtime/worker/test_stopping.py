@@ -1,0 +1,36 @@
+"""Peers stop together, and leave one by one."""
+
+from __future__ import annotations
+
+import pytest
+
+from shoal import cluster as clusters
+from shoal.core.world import Payload, Peer, Tag, World
+from shoal.runtime.worker.stopping import WHEN, Stopping
+from shoal.simulation.virtual.simulation import Simulation
+
+
+class _SlowToReturn:
+    """A world whose `send` returns long after the message has arrived, as a transport's acknowledgement may."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._world, name)
+
+    async def send(self, to: Peer, tag: Tag, payload: Payload) -> None:
+        await self._world.send(to, tag, payload)
+        if tag.kind == WHEN:
+            await self._world.sleep(5.0)
+
+
+@pytest.mark.parametrize("n", [2, 3])
+def test_peers_that_leave_once_released_are_not_lost(n: int) -> None:
+    async def program(world: World) -> int | None:
+        stopping = Stopping(_SlowToReturn(world), should_stop=lambda: False)  # type: ignore[arg-type]
+        assert await stopping.may_begin(0)
+        await stopping.finish()
+        return stopping.last_step
+
+    assert set(Simulation(clusters.local(n)).run(program).values()) == {None}

@@ -1,0 +1,276 @@
+"""What travels between stages: exact where it is dense, of the size that was planned, refused where it is nonsense."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from runtime.worker.networks import PERCEPTRON
+from runtime.worker.pipelines import BASE, planned, route, trained
+from runtime.worlds.clusters import flat
+from shoal import cluster as clusters
+from shoal.compress import parse
+from shoal.core.plan import Edge, Plan
+from shoal.core.world import Message, Payload, Peer, Tag, World, dense
+from shoal.errors import BadMessage
+from shoal.job import Job, load
+from shoal.planners import Draft
+from shoal.runtime.worker.setup import assemble
+from shoal.runtime.worker.wire import Mask, Wire
+from shoal.simulation.virtual.simulation import Simulation
+
+CODECS = [
+    "none",
+    "top-k/0.1",
+    "top-k/0.1/fp16",
+    "top-k/0.5/int8",
+    "random-k/0.25",
+    "int8/256",
+    "int4/64",
+    "rotated/6",
+    "sign",
+    "fp16",
+]
+SIZES = {"float64": 8, "float32": 4, "bfloat16": 2}
+
+
+def edge(**other: Any) -> Edge:
+    told = {"value": "x", "source": 0, "targets": (1,), "per_sample": 60.0, "fixed": 0.0, "dtype": "float32"}
+    return Edge(**{**told, "gradient": True, **other})
+
+
+def in_a_world(fn: Callable[[World], Any]) -> Any:
+    async def program(world: World) -> Any:
+        return fn(world)
+
+    return Simulation(flat(1)).run(program)["p0000"]
+
+
+def wire(codec: str) -> Wire:
+    return in_a_world(lambda world: Wire(world, {"b": parse(codec)}, {"b": parse(codec)}))
+
+
+def drawn(seed: int) -> torch.Generator:
+    return torch.Generator().manual_seed(seed)
+
+
+def message(body: Payload, kind: str = "value") -> Message:
+    return Message("b", Tag(kind, 7, (0, "x")), body)
+
+
+@pytest.mark.parametrize("dtype", sorted(SIZES))
+@pytest.mark.parametrize("codec", CODECS)
+def test_a_value_and_its_gradient_have_the_planned_size(codec: str, dtype: str) -> None:
+    """There and back, as they are decoded at the other end."""
+    x = torch.randn(4, 60, generator=drawn(1)).to(getattr(torch, dtype))
+    line, where = wire(codec), edge(dtype=dtype)
+    body, mask = line.pack(x, "b", where, partial(drawn, 2))
+    assert body.nbytes == sum(t.numel() * t.element_size() for t in body.tensors) == line.size("b", where, 4).nbytes
+    assert body.nbytes == parse(codec).nbytes(240, SIZES[dtype])
+    got, _ = line.unpack(message(body), (4, 60), where)
+    assert got.shape == x.shape and got.dtype == x.dtype
+    if codec == "none":
+        assert torch.equal(got, x)
+    back = line.pack_gradient(x, "b", where, mask, partial(drawn, 3))
+    assert back.nbytes == line.gradient_size("b", where, 4).nbytes
+
+
+def test_the_gradient_of_a_sparse_value_is_at_the_elements_that_were_sent() -> None:
+    x, g = torch.randn(2, 60, generator=drawn(1)), torch.randn(2, 60, generator=drawn(2))
+    line = wire("top-k/0.1")
+    body, sent = line.pack(x, "b", edge(), partial(drawn, 0))
+    value, mask = line.unpack(message(body), (2, 60), edge())
+    assert sent is not None and mask is not None and torch.equal(sent.index, mask.index)
+    back = line.pack_gradient(g, "b", edge(), mask, partial(drawn, 0))
+    got, _ = line.unpack(message(back, "gradient"), (2, 60), edge(), mask)
+    assert int((value != 0).sum()) == 12
+    assert torch.equal(got, torch.where(value != 0, g, torch.zeros(())))
+
+
+@pytest.mark.parametrize(
+    "other", [{"gradient": False, "dtype": "int64"}, {"gradient": False}, {"per_step": True}], ids=str
+)
+def test_what_must_arrive_as_it_is_does(other: Mapping[str, Any]) -> None:
+    """Ids, masks and parameters go uncompressed under any codec."""
+    x = torch.arange(60).view(1, 60).to(getattr(torch, other.get("dtype", "float32")))
+    line = wire("top-k/0.1")
+    body, mask = line.pack(x, "b", edge(**other), partial(drawn, 0))
+    assert body.codec == "dense" and mask is None
+    assert torch.equal(line.unpack(message(body), (1, 60), edge(**other))[0], x)
+
+
+def test_a_value_in_another_precision_than_planned_is_encoded_in_the_planned_one() -> None:
+    """Case E12: devices of two kinds need not agree on what autocast computes in bfloat16."""
+    x = torch.randn(2, 60, generator=drawn(1)).bfloat16()
+    for codec in CODECS[1:]:
+        line = wire(codec)
+        body, _ = line.pack(x, "b", edge(), partial(drawn, 2))
+        assert body.nbytes == line.size("b", edge(), 2).nbytes
+        assert line.unpack(message(body), (2, 60), edge())[0].dtype == torch.float32
+
+
+BAD = {
+    "shape": (dense(torch.zeros(2, 59)), r"got \(2, 59\) torch.float32, expected \(2, 60\) float32"),
+    "kind": (dense(torch.zeros(2, 60, dtype=torch.int64)), "torch.int64"),
+    "two": (dense(torch.zeros(2, 60), torch.zeros(2, 60)), "no single tensor"),
+    "empty": (Payload((), 0), "no single tensor"),
+    "codec": (Payload((torch.zeros(120),), 480, "zip"), "no codec 'zip'"),
+    "options": (Payload((torch.zeros(120),), 480, "top-k/7"), "ratio"),
+    "module": (Payload((torch.zeros(120),), 480, "os:system"), "no codec 'os:system'"),
+    "parts": (Payload((torch.zeros(5),), 20, "int8/256"), "a packet of"),
+    "indices": (Payload((torch.zeros(12), torch.full((12,), 200, dtype=torch.uint8)), 60, "top-k/0.1"), "ascending"),
+    "masked": (Payload((torch.zeros(12),), 48, "masked/none"), "all of which was sent"),
+}
+
+
+@pytest.mark.parametrize("bad", sorted(BAD))
+def test_nonsense_is_refused(bad: str) -> None:
+    body, said = BAD[bad]
+    with pytest.raises(BadMessage, match=rf"peer 'b' at step 7: value of x: .*{said}"):
+        wire("none").unpack(message(body), (2, 60), edge())
+
+
+def test_a_gradient_at_other_elements_than_were_sent_is_refused() -> None:
+    body = Payload((torch.zeros(11),), 44, "masked/none")
+    with pytest.raises(BadMessage, match="gradient of x: a packet of 11 float32 instead of 12 float32"):
+        wire("none").unpack(message(body, "gradient"), (2, 60), edge(), Mask(torch.arange(12), parse("none")))
+
+
+@pytest.mark.parametrize("shape", [(2, 17, 64), (3, 1, 5), (7,), (), (0, 4)], ids=str)
+@pytest.mark.parametrize("codec", CODECS)
+def test_a_message_can_state_its_shape(codec: str, shape: tuple[int, ...]) -> None:
+    x, line = torch.randn(shape, generator=drawn(1)), wire(codec)
+    plain, _ = line.pack(x, "b", edge(), partial(drawn, 2))
+    shaped, _ = line.pack(x, "b", edge(), partial(drawn, 2), with_shape=True)
+    expected = line.unpack(message(plain), shape, edge())[0]
+    assert plain.codec in ("dense", codec) and shaped.nbytes == plain.nbytes
+    for known in (None, shape):
+        got = line.unpack(message(shaped), known, edge())[0]
+        assert got.shape == shape and torch.equal(got, expected)
+
+
+@pytest.mark.parametrize(
+    ("codec", "known", "said"),
+    [
+        ("int8/256", None, "without its shape"),
+        ("shaped/2x-60/int8/256", None, "not a shape"),
+        ("shaped/1x1x1x1x1x1x1x2x60/int8/256", None, "not a shape"),
+        ("shaped/3x40/int8/256", (2, 60), r"got shape \(3, 40\)"),
+        ("shaped/2x61/int8/256", None, "a packet of"),
+        ("shaped/40000x40000/top-k/1e-9", None, "too large"),
+        ("shaped/0x9999999999x9999999999/int8/256", None, "too large"),
+    ],
+)
+def test_a_wrong_shape_is_refused(codec: str, known: tuple[int, ...] | None, said: str) -> None:
+    body, _ = wire("int8/256").pack(torch.ones(2, 60), "b", edge(), partial(drawn, 0))
+    with pytest.raises(BadMessage, match=said):
+        wire("none").unpack(message(Payload(body.tensors, body.nbytes, codec)), known, edge())
+
+
+class Lying:
+    """A world whose messages of one kind are replaced."""
+
+    def __init__(self, world: World, kind: str, lie: Callable[[Payload], Payload]) -> None:
+        self._world, self._kind, self._lie = world, kind, lie
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._world, name)
+
+    async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
+        lied = tag.kind == self._kind and tag.step == 1
+        await self._world.send(to, tag, self._lie(body) if lied else body, priority=priority)
+
+
+def chain(job: Job) -> Plan:
+    return planned(job, 3, lambda n: Draft(routes=(route(5, [0, 1, 2], [1, 3], n),), micro=2))
+
+
+def steps(job: Job, plan: Plan, lies: Mapping[Peer, tuple[str, Callable[[Payload], Payload]]], **more: Any) -> Any:
+    async def program(world: World) -> tuple[int, int]:
+        seen: Any = Lying(world, *lies[world.me]) if world.me in lies else world
+        parts = assemble(seen, job, plan)
+        for t in range(2):
+            await parts.trainer.step(t)
+        await parts.mixing.settle()
+        return world.sent_bytes, world.received_bytes
+
+    simulation = Simulation(clusters.local(3, islands=2), seed=0, threads=1, **more)
+    return simulation.run(program, peers=plan.peers)
+
+
+@pytest.mark.parametrize(
+    ("liar", "kind", "named"),
+    [("worker-0", "value", "value of tanh"), ("worker-1", "value", "value of tanh_2"),
+     ("worker-1", "gradient", "gradient of tanh"), ("worker-2", "gradient", "gradient of tanh_2"),
+     ("worker-2", "weight", "weight"), ("worker-0", "norm", "norm"), ("worker-2", "norm", "norm")],
+)  # fmt: skip
+@pytest.mark.parametrize(
+    "lie",
+    [
+        lambda body: dense(body.tensors[0][..., :0].contiguous()),
+        lambda body: dense(body.tensors[0].to(torch.int32)),
+    ],
+    ids=["shape", "kind"],
+)
+def test_a_peer_that_sends_nonsense_is_named(
+    job_file: Path, liar: str, kind: str, named: str, lie: Callable[[Payload], Payload]
+) -> None:
+    """Whatever the message: who sent it, at which step, and what it was about."""
+    job = load(job_file, (*BASE, *PERCEPTRON, "batch={size=5, micro=2}"))
+    with pytest.raises(BadMessage, match=rf"peer '{liar}' at step 1: {named}"):
+        steps(job, chain(job), {liar: (kind, lie)})
+
+
+@pytest.mark.parametrize("precision", sorted(SIZES))
+@pytest.mark.parametrize("codec", CODECS)
+def test_a_timed_step_sends_what_a_computed_one_does(job_file: Path, codec: str, precision: str) -> None:
+    name, *options = codec.split("/")
+    keys = {
+        "top-k": ("ratio", "values"),
+        "random-k": ("ratio",),
+        "int8": ("block",),
+        "int4": ("block",),
+        "rotated": ("bits",),
+    }.get(name, ())
+    told = ", ".join(f"{k}={v}" if v[0].isdigit() else f'{k}="{v}"' for k, v in zip(keys, options, strict=False))
+    compress = f'compress={{name="{name}"{", " + told if told else ""}}}'
+    job = load(job_file, (*BASE, *PERCEPTRON, "batch={size=5, micro=2}", compress, f'run.precision="{precision}"'))
+    plan = chain(job)
+    assert set(plan.codecs.values()) == ({codec} if codec != "none" else set())
+    assert steps(job, plan, {}) == steps(job, plan, {}, numeric=False)
+
+
+def test_bytes_are_those_of_the_codec(job_file: Path) -> None:
+    """Counted by hand: per step, values there, their gradients back at the same elements, a weight and a norm."""
+    job = load(job_file, (*BASE, *PERCEPTRON, "batch={size=5, micro=2}", 'compress={name="top-k", ratio=0.25}'))
+    sent = steps(job, chain(job), {})
+    there = [16 * n // 4 * 8 + 16 * n // 8 for n in (2, 2, 1)]  # of 16 float64 values one in four, a bit each
+    narrow = [8 * n // 4 * 8 + 8 * n // 8 for n in (2, 2, 1)]
+    back = [16 * n // 4 * 8 for n in (2, 2, 1)]
+    assert sent["worker-0"][0] == 2 * (sum(there) + 2 * 8)
+    assert sent["worker-1"][0] == 2 * (sum(narrow) + sum(back) + 8)
+    assert sent["worker-2"][0] == 2 * (sum(8 * n // 4 * 8 for n in (2, 2, 1)) + 2 * 8 + 8)
+
+
+def test_a_codec_that_loses_nothing_changes_no_bit_and_one_that_does_little(job_file: Path) -> None:
+    base = (*BASE, *PERCEPTRON, "batch={size=5, micro=2}")
+
+    def ends(codec: str) -> dict[str, dict[str, Tensor]]:
+        job = load(job_file, (*base, f"compress={codec}"))
+        return trained(job, chain(job), 3)
+
+    plain, none, half, tenth = (
+        ends(codec) for codec in ("{}", '{name="none"}', '{name="fp16"}', '{name="top-k", ratio=0.1}')
+    )
+
+    def apart(other: dict[str, dict[str, Tensor]]) -> float:
+        return max(float((v - plain[p][name]).abs().max()) for p, own in other.items() for name, v in own.items())
+
+    assert apart(none) == 0.0
+    assert 0.0 < apart(half) < 2e-3 < apart(tenth)

@@ -1,0 +1,169 @@
+"""Open runs in virtual time: members come, leave, die and are cut off, and the others go on."""
+
+from __future__ import annotations
+
+from functools import partial
+from random import Random
+
+import pytest
+import torch
+
+from runtime.worlds.clusters import flat
+from shoal.core.world import Members, Peer, Tag, World, dense
+from shoal.errors import PeerLost
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition
+from shoal.simulation.virtual.simulation import Simulation
+from soak import some
+
+STEP_S, STEPS, SILENCE_S = 0.1, 60, 0.6
+Seen = list[tuple[int, Members, int]]
+
+
+async def counting(world: World, steps: int = STEPS, every: int = 1) -> Seen:
+    """Everybody adds 1 to a sum, and notes what came out; in steps between, it hears from one neighbour alone."""
+    seen: Seen = []
+    step = 0
+
+    async def epoch(members: Members) -> bool:
+        nonlocal step
+        while step < steps:
+            if await world.regroup(step) != members:
+                return True
+            await world.sleep(STEP_S)
+            one = torch.ones(1)
+            if step % every:
+                await neighbour(world, step)
+            else:
+                await world.collective("sum", one, world.peers, Tag("sum", step))
+            seen.append((step, members, len(members.peers) if step % every else int(one)))
+            step += 1
+        return False
+
+    while True:
+        members = await world.regroup(step)
+        if world.me not in members.peers:
+            return seen
+        step = max(step, members.since)
+        try:
+            if not await world.attempt(epoch(members)):
+                return seen
+        except PeerLost:
+            continue
+
+
+async def neighbour(world: World, step: int) -> None:
+    """Nobody hears of other members than its own."""
+    peers, mine = world.peers, world.members.epoch
+    at = peers.index(world.me)
+    if len(peers) > 1:
+        await world.send(peers[at - 1], Tag("epoch", step), dense(torch.tensor([mine])))
+        message = await world.recv(Tag("epoch", step), source=peers[(at + 1) % len(peers)])
+        assert int(message.one(torch.tensor([mine]))) == mine
+
+
+def run(n: int, *faults: Fault, first: int | None = None, seed: int = 0, every: int = 1) -> dict[Peer, Seen]:
+    cluster, program = flat(n, latency=1e-3), partial(counting, every=every)
+    simulation = Simulation(
+        cluster, faults=faults, open=True, network_seed=seed, peer_deadline=SILENCE_S, wait_deadline=20.0
+    )
+    results = simulation.run(program, peers=cluster.peers[: first or n], return_exceptions=True)
+    crashed = {fault.peer for fault in faults if isinstance(fault, Crash)}
+    for peer, result in results.items():
+        assert isinstance(result, list) or peer in crashed, (peer, result)
+    return {peer: result for peer, result in results.items() if isinstance(result, list)}
+
+
+A, B, C, D, E = (f"p{n:04d}" for n in range(5))
+
+
+def test_nobody_comes_or_goes() -> None:
+    for seen in run(3).values():
+        assert [(t, count) for t, _, count in seen] == [(t, 3) for t in range(STEPS)]
+        assert len({members for _, members, _ in seen}) == 1
+
+
+def test_one_comes() -> None:
+    seen = run(3, Arrive(C, 1.0), first=2)
+    assert [t for t, _, _ in seen[A]] == list(range(STEPS))  # nobody stops for it
+    since = seen[C][0][0]
+    assert 10 <= since <= 13
+    assert seen[C] == seen[A][since:] == seen[B][since:]
+    assert [count for _, _, count in seen[A]] == [2] * since + [3] * (STEPS - since)
+
+
+def test_one_leaves() -> None:
+    seen = run(3, Part(A, 1.0))
+    until = len(seen[A])
+    assert 10 <= until <= 13
+    assert seen[A] == seen[B][:until]
+    assert [count for _, _, count in seen[B]] == [3] * until + [2] * (STEPS - until)
+
+
+@pytest.mark.parametrize("peer", [A, C])
+def test_one_dies(peer: Peer) -> None:
+    seen = run(3, Crash(peer, at=1.05))
+    (one, two) = seen.values()
+    assert one == two
+    assert [t for t, _, _ in one] == list(range(STEPS))
+    assert [count for _, _, count in one] == [3] * 10 + [2] * (STEPS - 10)
+
+
+def test_who_comes_when_the_run_ends_is_told_so() -> None:
+    """It freezes before it is let in, and wakes up alone."""
+    cluster, came = flat(2, latency=1e-3), 0.95 * STEP_S * STEPS
+    faults = Arrive(B, came), Freeze(B, came + 0.055, 0.5)
+    results = Simulation(cluster, faults=faults, open=True).run(counting, peers=[A], return_exceptions=True)
+    assert "has finished, and nobody else is in the run" in str(results[B])
+
+
+QUIET_S = STEP_S * STEPS * 0.7
+"""Nothing happens after that."""
+
+
+def storm(seed: int) -> tuple[int, list[Fault], int]:
+    """Peers, faults and how many peers begin; all drawn from `seed`."""
+    random = Random(seed)
+    n = random.randint(2, 7)
+    first = random.randint(1, n)
+    peers = [f"p{k:04d}" for k in range(n)]
+    faults: list[Fault] = []
+    for place, peer in enumerate(peers):
+        begins = 0.0 if place < first else random.uniform(0.0, QUIET_S)
+        if begins:
+            faults.append(Arrive(peer, begins))
+        kind = random.choice(["stay", "stay", "crash", "part", "freeze", "again"]) if place else "stay"
+        when = random.uniform(begins, QUIET_S)
+        if kind == "crash":
+            faults.append(Crash(peer, at=when))
+        elif kind == "part":
+            faults.append(Part(peer, when))
+        elif kind == "freeze":
+            faults.append(Freeze(peer, when, random.uniform(0.0, QUIET_S - when)))
+        elif kind == "again":
+            faults += [Crash(peer, at=when), Arrive(peer, random.uniform(when, QUIET_S))]
+    if n > 2 and random.random() < 0.5:
+        group, when = tuple(random.sample(peers, random.randint(1, n - 1))), random.uniform(0.0, QUIET_S)
+        faults.append(Partition((group,), when, random.uniform(0.0, QUIET_S - when)))
+    return n, faults, first
+
+
+HARD = 1553, 1915, 2271, 4260, 5359, 5374, 6088, 6419
+"""Storms in which somebody once waited in vain."""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("seed", sorted({*some(range(10_000), 30), *HARD}))
+def test_storms(seed: int) -> None:
+    """All who do a step as the same members agree on its sum. In the end all who are there are the members."""
+    n, faults, first = storm(seed)
+    results = run(n, *faults, first=first, seed=seed, every=5)
+    sums: dict[tuple[int, Members], int] = {}
+    for seen in results.values():
+        steps = [t for t, _, _ in seen]
+        assert steps == sorted(set(steps))
+        for t, members, count in seen:
+            assert count == sums.setdefault((t, members), len(members.peers))
+    last = {peer: seen[-1][1] for peer, seen in results.items() if seen and seen[-1][0] == STEPS - 1}
+    gone = {fault.peer for fault in faults if isinstance(fault, Part)}
+    assert set(last) == results.keys() - gone
+    assert {members.peers for members in last.values()} == {tuple(sorted(last))}

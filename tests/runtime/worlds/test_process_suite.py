@@ -1,0 +1,27 @@
+"""The world suite on real processes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from runtime.worlds.processes import Crowd
+from runtime.worlds.suite import SEED, Program, WorldSuite
+from shoal.core.world import Peer
+
+
+class TestProcessWorld(WorldSuite):
+    @pytest.fixture(autouse=True)
+    def _use(self, crowd: Crowd) -> None:
+        self.crowd = crowd
+
+    def launch(self, program: Program, n: int, *, keep_going: bool = False) -> dict[Peer, Any]:
+        names = [f"p{number:04d}" for number in range(n)]
+        endings = self.crowd.run(program, names, seed=SEED)
+        assert sorted(endings) == names
+        if not keep_going:
+            first = next((ending.error for ending in endings.values() if ending.error is not None), None)
+            if first is not None:
+                raise first
+        return {peer: ending.value if ending.error is None else ending.error for peer, ending in endings.items()}
