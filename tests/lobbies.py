@@ -7,12 +7,12 @@ from typing import Any
 
 from shoal.transport.peering.admission import Doorkeeper, Part
 from shoal.transport.peering.downloads import Shelf
-from shoal.transport.peering.invitation import Charter
+from shoal.transport.peering.invitation import RunCredentials
 from shoal.transport.peering.keys import peer_name, public_key
 from shoal.transport.peering.lobby import Lobby, unheard
 from shoal.transport.peering.memory import Cables
 
-CHARTER = Charter(bytes(range(32)))
+CHARTER = RunCredentials(bytes(range(32)))
 
 
 class Run:

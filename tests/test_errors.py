@@ -15,9 +15,9 @@ ALL = [cls for cls in vars(errors).values() if isinstance(cls, type) and issubcl
 
 
 def test_a_user_error_names_file_line_key_value_and_mend() -> None:
-    error = UserError("must be at least 1", mend="write 1", file="job.toml", key="run.steps", value=0, line=3)
+    error = UserError("must be at least 1", hint="write 1", file="job.toml", key="run.steps", value=0, line=3)
     assert str(error) == "job.toml:3: run.steps: must be at least 1, got 0; write 1"
-    assert (error.problem, error.mend, error.file, error.key, error.value, error.line) == (
+    assert (error.problem, error.hint, error.file, error.key, error.value, error.line) == (
         "must be at least 1",
         "write 1",
         "job.toml",
@@ -44,7 +44,7 @@ def test_a_user_error_leaves_out_what_is_not_known(error: UserError, text: str) 
 @pytest.mark.parametrize(
     "error",
     [
-        UserError("odd", mend="even", file="f", key="k", value=3, line=4),
+        UserError("odd", hint="even", file="f", key="k", value=3, line=4),
         PeerError("a", 3, "why"),
         PeerLost("a", 3, "why"),
         BadMessage("a", 3, "why"),

@@ -60,7 +60,7 @@ def corpus(held_out: float = 0.2) -> Digits:
     try:
         from sklearn.datasets import load_digits
     except ImportError as error:
-        raise UserError("the digits come with scikit-learn", mend="pip install scikit-learn") from error
+        raise UserError("the digits come with scikit-learn", hint="pip install scikit-learn") from error
     pixels, digits = load_digits(return_X_y=True)
     images = torch.tensor(pixels, dtype=torch.float32).view(-1, 1, 8, 8) / 8 - 1
     labels = torch.tensor(digits, dtype=torch.int64)

@@ -27,11 +27,12 @@ class UserError(ShoalError):
 
     Args:
         problem: what is wrong, one sentence without a full stop.
-        mend: what to write instead.
+        hint: what to write instead.
         file: path of the file, if the problem is in a file.
         key: dotted key inside the file (``"run.steps"``).
         value: the offending value, shown with `repr`.
         line: line number in `file`, if known.
+        mend: another name of `hint`, also as an attribute.
     """
 
     code = "user"
@@ -41,19 +42,21 @@ class UserError(ShoalError):
         self,
         problem: str,
         *,
-        mend: str = "",
+        hint: str = "",
         file: str | None = None,
         key: str | None = None,
         value: object = None,
         line: int | None = None,
+        mend: str = "",
     ) -> None:
-        self.problem, self.mend, self.file, self.key, self.value, self.line = problem, mend, file, key, value, line
+        hint = self.mend = hint or mend
+        self.problem, self.hint, self.file, self.key, self.value, self.line = problem, hint, file, key, value, line
         where = file or ""
         if line is not None:
             where = f"{where}:{line}" if where else f"line {line}"
         parts = [where, key or "", problem if value is None else f"{problem}, got {value!r}"]
         text = ": ".join(part for part in parts if part)
-        super().__init__(f"{text}; {mend}" if mend else text)
+        super().__init__(f"{text}; {hint}" if hint else text)
 
 
 class PeerError(ShoalError):

@@ -20,7 +20,7 @@ from forks import Program
 from offline import CLONE_NEWNET, offline, unavailable
 from shoal.cli.joining import _pasted
 from shoal.cli.members import invitation_text
-from shoal.transport.peering.invitation import Charter
+from shoal.transport.peering.invitation import RunCredentials
 
 Shoal = Callable[..., Any]
 INSIDE = """
@@ -268,7 +268,7 @@ def test_after_all_have_crashed_they_return_in_any_order(
 
 
 def test_a_pasted_message_is_read_past_its_empty_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    made = Charter.new().invite(expires=0, contacts=[])
+    made = RunCredentials.new().invite(expires=0, contacts=[])
     wrapped = "\n\n".join(textwrap.wrap(str(made), 30))
     for message in (invitation_text(made, 3600), f"hello,\n\n\n\n{wrapped}\n\nsee you"):
         monkeypatch.setattr(sys, "stdin", io.StringIO(message))

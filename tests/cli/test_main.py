@@ -184,7 +184,7 @@ def test_unknown_flag_is_refused_with_the_nearest(shoal: Shoal) -> None:
     ("error", "status", "text"),
     [
         (
-            UserError("must be more than 0", file="job.toml", line=3, key="run.steps", value=0, mend="write 1"),
+            UserError("must be more than 0", file="job.toml", line=3, key="run.steps", value=0, hint="write 1"),
             2,
             "job.toml:3: run.steps",
         ),

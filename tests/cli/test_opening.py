@@ -11,14 +11,14 @@ from shoal.cli.elastic import _Company
 from shoal.cli.running import Shown
 from shoal.runtime.launch.credentials import Network, View
 from shoal.transport.peering.address import Address
-from shoal.transport.peering.invitation import Charter, Invitation
+from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import peer_name
 
 KEY = bytes(32)
 
 
 def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_path: Path) -> None:
-    network, printed = Network(tmp_path).make(Charter.new()), list[str]()
+    network, printed = Network(tmp_path).make(RunCredentials.new()), list[str]()
     watching = cast(Any, SimpleNamespace(note=printed.append))
     company = _Company(network, watching, Shown(world="open", command=""), 3600, joined=False)
 

@@ -146,7 +146,7 @@ def test_later_complaints_name_file_and_line_also_of_a_changed_copy(tmp_path: Pa
     loaded = job.load(write(tmp_path, "[batch]\nsize = 8\n"), ["run.steps=7"])
     copy = loaded.model_copy(update={"run": loaded.run.model_copy(update={"threads": 2})})
     for made in (copy, pickle.loads(pickle.dumps(copy))):
-        text = str(made.error("batch.size", "too small", mend="write 16"))
+        text = str(made.error("batch.size", "too small", hint="write 16"))
         assert text == f"{tmp_path}/job.toml:2: batch.size: too small, got 8; write 16"
         assert str(made.error("run.steps", "odd")) == "--set run.steps=7: run.steps: odd, got 7"
     assert str(Job().error("batch.size", "odd")) == "batch.size: odd, got 32"

@@ -142,13 +142,13 @@ def test_among_the_honest_a_guard_changes_no_bit(mixing: Any) -> None:
 def test_what_a_mean_may_be_called() -> None:
     for good in ("centred-clipping", "centred-clipping/0.5", "trimmed-mean/0.25", "guarded"):
         assert gossip.Options(mean=good).mean == good
-    for wrong, mend in (
+    for wrong, hint in (
         ("trimed-mean", "trimmed-mean"),
         ("trimmed-mean/0.5", "below a half"),
         ("guarded/2", "no number"),
         ("centred-clipping/-1", "a length"),
     ):
-        with pytest.raises((WrongValueError, ValueError), match=mend):
+        with pytest.raises((WrongValueError, ValueError), match=hint):
             gossip.Options(mean=wrong)
     with pytest.raises(ValueError, match="trimming leaves nothing"):
         sparse_loco.Options(mean="trimmed-mean")

@@ -173,7 +173,7 @@ def test_building_a_model_to_plan_it_is_announced_or_refused(tmp_path: Path, mon
     saved(tmp_path)
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
 
-    def first_value(seen: loading.Ingredients) -> float:
+    def first_value(seen: loading.LoadedJob) -> float:
         return next(seen.model.parameters()).sum().item()
 
     with pytest.warns(UserWarning, match="shapes alone.*all of it is built"):

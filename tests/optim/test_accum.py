@@ -229,7 +229,7 @@ def test_a_state_of_another_window_is_refused(ours: Any) -> None:
     other = ours([nn.Parameter(torch.zeros(5))], window=8)
     with pytest.raises(UserError, match="windows of 4 steps") as caught:
         other.load_state_dict(saved)
-    assert caught.value.key == "optimizer.window" and "window = 4" in caught.value.mend
+    assert caught.value.key == "optimizer.window" and "window = 4" in caught.value.hint
     assert not other.state and other.param_groups[0]["window"] == 8
 
 

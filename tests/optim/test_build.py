@@ -122,7 +122,7 @@ def test_optimizers_that_are_wrong_on_flat_vectors_are_refused_with_the_reason(n
 
 
 @pytest.mark.parametrize(
-    ("name", "options", "key", "mend"),
+    ("name", "options", "key", "hint"),
     [
         ("adamw", {"beta": 1}, "optimizer.beta", "did you mean 'betas'?"),
         ("accum-adam", {"windows": 8}, "optimizer.windows", "did you mean 'window'?"),
@@ -130,11 +130,11 @@ def test_optimizers_that_are_wrong_on_flat_vectors_are_refused_with_the_reason(n
         ("torch.optim:RMSprop", {"alhpa": 0.9}, "optimizer.alhpa", "did you mean 'alpha'?"),
     ],
 )
-def test_an_unknown_option_is_refused_with_the_nearest(name: str, options: dict[str, Any], key: str, mend: str) -> None:
+def test_an_unknown_option_is_refused_with_the_nearest(name: str, options: dict[str, Any], key: str, hint: str) -> None:
     """Case B2: a misspelt key is never a default in silence."""
     with pytest.raises(UserError) as caught:
         make(name, **options)
-    assert caught.value.key == key and mend in caught.value.mend
+    assert caught.value.key == key and hint in caught.value.hint
 
 
 @pytest.mark.parametrize(

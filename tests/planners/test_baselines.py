@@ -79,7 +79,7 @@ def test_equal_compute_is_the_best_of_all_contiguous_cuts(seed: int) -> None:
 def test_what_does_not_fit_is_refused(planner: Any) -> None:
     with pytest.raises(UserError, match=r"device 'd01' would hold 1\.\d+ kB|device 'd01' would hold") as caught:
         planned(planner, chain([1.0] * 4, parameters=50), cluster([1.0] * 2, memory=[10_000.0, 1000.0]))
-    assert "fewer layers" in caught.value.mend
+    assert "fewer layers" in caught.value.hint
 
 
 def test_manual_does_what_it_is_told() -> None:
@@ -89,7 +89,7 @@ def test_manual_does_what_it_is_told() -> None:
 
 
 @pytest.mark.parametrize(
-    ("devices", "cuts", "problem", "mend"),
+    ("devices", "cuts", "problem", "hint"),
     [
         (("d00", "d01"), ("layer9",), "no such layer", "did you mean 'layer"),
         (("d00", "d1"), ("layer01",), "no such device", "did you mean 'd01'"),
@@ -98,10 +98,10 @@ def test_manual_does_what_it_is_told() -> None:
         (("d00", "d01", "d00"), ("layer03", "layer02"), "it is not after 'layer03'", "in the order of the layers"),
     ],
 )
-def test_what_cannot_be_meant(devices: tuple[str, ...], cuts: tuple[str, ...], problem: str, mend: str) -> None:
+def test_what_cannot_be_meant(devices: tuple[str, ...], cuts: tuple[str, ...], problem: str, hint: str) -> None:
     with pytest.raises(UserError) as caught:
         planned(manual, chain([1.0] * 5), cluster([1.0] * 2), Options(devices=devices, cuts=cuts))
-    assert problem in caught.value.problem and mend in caught.value.mend
+    assert problem in caught.value.problem and hint in caught.value.hint
     assert caught.value.key in ("plan.cuts", "plan.devices")
 
 

@@ -34,7 +34,7 @@ def test_good_drafts_pass() -> None:
 
 
 @pytest.mark.parametrize(
-    ("routes", "problem", "mend"),
+    ("routes", "problem", "hint"),
     [
         ([], "without routes", "at least one"),
         ([(7, GOOD)], "7 samples of a batch of 8", "sum to 8"),
@@ -49,10 +49,10 @@ def test_good_drafts_pass() -> None:
         ([(8, (Stage("d00", (0, 2)), Stage("d01", (1, 3))))], "'op1'", "order of the layers"),
     ],
 )
-def test_what_cannot_be_run(routes: list[tuple[int, Sequence[Stage]]], problem: str, mend: str) -> None:
+def test_what_cannot_be_run(routes: list[tuple[int, Sequence[Stage]]], problem: str, hint: str) -> None:
     with pytest.raises(UserError) as caught:
         checked(*routes)
-    assert problem in caught.value.problem and mend in caught.value.mend
+    assert problem in caught.value.problem and hint in caught.value.hint
 
 
 def test_an_empty_micro_batch() -> None:
@@ -64,7 +64,7 @@ def test_the_device_that_lacks_most_is_named() -> None:
     small = cluster([1.0] * 4, memory=1000.0)
     with pytest.raises(UserError, match="'d01' would hold") as caught:
         checked((8, GOOD), where=small, memory={"d00": 1001.0, "d01": 5000.0})
-    assert "recompute" in caught.value.mend
+    assert "recompute" in caught.value.hint
 
 
 def one_host(kind: str, *, memory: float) -> Cluster:
@@ -92,4 +92,4 @@ def test_a_gradient_needs_a_way_back() -> None:
     where = replace(where, links=replace(links, within_island={}, between=None))
     with pytest.raises(UserError, match="goes from 'd01' to 'd00', and there is no link") as caught:
         checked((8, GOOD), where=where)
-    assert "[[link]]" in caught.value.mend
+    assert "[[link]]" in caught.value.hint

@@ -35,7 +35,7 @@ class Refuses(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.made = nn.Linear(4, 4)
-        raise UserError("no such size", key="model.args", mend="write another")
+        raise UserError("no such size", key="model.args", hint="write another")
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from shoal import job as jobs
 from shoal.analysis.predict.step import step_time
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
+from shoal.core.state import checkpoint
 from shoal.core.state.layout import block_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import Job
@@ -101,12 +102,12 @@ def test_a_refusal_gives_the_total_and_only_fixes_that_can_help(folder: Path) ->
     settings = (*SMALL, "plan.name=op-fence", "memory.name=resident")
     with pytest.raises(UserError, match=r"all 2 devices together lack \d+.?\d* MB") as caught:
         planning.plan(job_of(folder, *settings, "batch.micro=1", "plan.recompute=true"), cluster_of("4 MB", "4 MB"))
-    assert caught.value.mend == 'allow offloading with memory.name = "auto", or add devices'
+    assert caught.value.hint == 'allow offloading with memory.name = "auto", or add devices'
     with pytest.raises(UserError, match=r"smaller micro-batches.*plan\.recompute"):
         planning.plan(job_of(folder, *settings), cluster_of("16 MB", "16 MB"))
     with pytest.raises(UserError) as caught:  # the state alone is too much
         planning.plan(job_of(folder, *settings), cluster_of("4 MB", "4 MB"))
-    assert not re.search("micro|recompute", caught.value.mend)
+    assert not re.search("micro|recompute", caught.value.hint)
 
 
 @pytest.mark.parametrize("planner", ["data-parallel", pytest.param("op-fence", marks=pytest.mark.system)])
@@ -154,6 +155,8 @@ def test_a_run_records_what_was_chosen_and_resumes_with_it(folder: Path) -> None
         first = prepared()
     assert jobs.load(first.folder.job).batch.micro == first.plan.micro < 8
     assert all(segment.memory == "resident" for segment in first.plan.routes[0].segments)
+    saved = first.folder.checkpoints  # a run without a checkpoint starts over
+    checkpoint.commit(saved, 1, [checkpoint.write_shard(saved, 1, peer, {}, {}, {}) for peer in first.plan.peers], {})
     file.write_text(devices("1 GB", "1 GB", kind="cpu"))
     again = prepared(resume=True)
     assert again.job.batch.micro == first.plan.micro

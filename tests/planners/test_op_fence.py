@@ -156,7 +156,7 @@ def test_more_routes_than_devices_are_refused() -> None:
     made = Problem(graph=chain([1.0] * 4), cluster=cluster([1.0] * 3), batch=4, micro=1)
     with pytest.raises(UserError, match="so many routes") as caught:
         planned(made, replicas=4)
-    assert caught.value.mend == "write 3 or less"
+    assert caught.value.hint == "write 3 or less"
 
 
 def test_one_device_and_one_layer() -> None:

@@ -156,7 +156,7 @@ def test_a_file_that_is_no_profile(tmp_path: Path, text: str, said: str) -> None
     with pytest.raises(UserError) as caught:
         read(tmp_path / "p.json")
     assert str(caught.value).replace(f"{tmp_path}/", "").startswith(said)
-    assert "run `shoal plan --measure` again" in caught.value.mend
+    assert "run `shoal plan --measure` again" in caught.value.hint
 
 
 @pytest.mark.parametrize(

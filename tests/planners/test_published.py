@@ -84,7 +84,7 @@ def test_a_stage_that_checkpoints_holds_one_block_and_does_not_repeat_the_head(l
     ("settings", "how"), [((LORA,), {}), ((LORA,), {"recompute": True}), ((), {}), ((), {"saved_below": True})]
 )
 def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...], how: dict[str, bool]) -> None:
-    def both(loaded: loading.Ingredients) -> list[costs.Profile]:
+    def both(loaded: loading.LoadedJob) -> list[costs.Profile]:
         assert fake_tensors.is_weightless(loaded.model)
         calls = list[int]()
         last = next(m for name, m in loaded.model.named_modules() if name.endswith(f"layers.{LAYERS - 1}"))
@@ -101,7 +101,7 @@ def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...]
 
 @pytest.mark.parametrize("settings", [(LORA,), ()])
 def test_three_blocks_tell_the_graph_of_all(load: Load, settings: tuple[str, ...]) -> None:
-    def both(loaded: loading.Ingredients) -> list[OpGraph]:
+    def both(loaded: loading.LoadedJob) -> list[OpGraph]:
         lengths = list[int]()
 
         def trace() -> boundaries.Traced:

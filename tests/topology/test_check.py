@@ -61,7 +61,7 @@ def refused(topology: Any) -> str:
         check(topology, PEERS, ISLAND)
     assert caught.value.key == "mixing.topology"
     assert type(topology).__qualname__ in caught.value.problem
-    assert caught.value.mend
+    assert caught.value.hint
     return str(caught.value)
 
 

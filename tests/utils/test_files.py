@@ -147,7 +147,7 @@ def test_all_mistakes_are_told_at_once_in_the_order_of_the_file(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "quoted", "mend"),
+    ("text", "line", "quoted", "hint"),
     [
         ("[run]\nwait = 15 s\n", 2, "`wait = 15 s`", "quotes"),
         ("[run\nsteps = 1\n", 1, "`[run`", "bracket"),
@@ -156,11 +156,11 @@ def test_all_mistakes_are_told_at_once_in_the_order_of_the_file(tmp_path: Path) 
         ("[run]\nnames = [1,\n", 2, "`names = [1,`", "quotes"),
     ],
 )
-def test_syntax_errors_quote_the_line(tmp_path: Path, text: str, line: int, quoted: str, mend: str) -> None:
+def test_syntax_errors_quote_the_line(tmp_path: Path, text: str, line: int, quoted: str, hint: str) -> None:
     """Case B3: a file with a bad second line."""
     [said] = refused(tmp_path, text)
     assert said.startswith(f"f.toml:{line}: not TOML: ")
-    assert quoted in said and mend in said.rpartition(";")[2]
+    assert quoted in said and hint in said.rpartition(";")[2]
 
 
 @pytest.mark.parametrize("text", ["", "\n\n", "# only a comment\n"])
@@ -227,7 +227,7 @@ def test_mistakes_in_overrides_name_the_flag(tmp_path: Path, override: str, said
 
 def test_later_complaints_still_find_the_line() -> None:
     source = Source.parse("[run]\nsteps = 3\n", file="f.toml", overrides=["run.quiet=true"])
-    assert str(source.error("run.steps", "odd", mend="even")) == "f.toml:2: run.steps: odd, got 3; even"
+    assert str(source.error("run.steps", "odd", hint="even")) == "f.toml:2: run.steps: odd, got 3; even"
     assert str(source.error("run.kind", "odd")) == "f.toml:1: run.kind: odd"
     assert str(source.error("run.quiet", "odd")) == "--set run.quiet=true: run.quiet: odd, got True"
     assert str(source.error("run", "odd")) == "f.toml:1: run: odd"

@@ -46,8 +46,8 @@ def test_a_bare_number_is_refused_with_both_spellings(bare: object) -> None:
     """Case B1: a bandwidth of 100 says neither bits nor bytes."""
     with pytest.raises(WrongValueError, match="needs a unit") as caught:
         units.bandwidth(bare)
-    assert "Mbps" in caught.value.mend and "megabits" in caught.value.mend
-    assert "MB/s" in caught.value.mend and "megabytes" in caught.value.mend
+    assert "Mbps" in caught.value.hint and "megabits" in caught.value.hint
+    assert "MB/s" in caught.value.hint and "megabytes" in caught.value.hint
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_wrong_case_is_never_guessed(text: str, spellings: list[str]) -> None:
     """Case B1: only case tells bits from bytes, so both proper spellings are offered."""
     with pytest.raises(WrongValueError, match="ambiguous") as caught:
         units.bandwidth(text)
-    assert all(spelling in caught.value.mend for spelling in spellings)
+    assert all(spelling in caught.value.hint for spelling in spellings)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_wrong_case_is_never_guessed(text: str, spellings: list[str]) -> None:
 def test_a_wrong_unit_is_refused_with_a_right_one(read, text: object, offered: str) -> None:
     with pytest.raises(WrongValueError) as caught:
         read(text)
-    assert offered in caught.value.mend
+    assert offered in caught.value.hint
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_a_wrong_unit_is_refused_with_a_right_one(read, text: object, offered: s
 def test_nonsense_is_refused_with_an_example(raw: object) -> None:
     with pytest.raises(WrongValueError) as caught:
         units.bandwidth(raw)
-    assert "Mbps" in caught.value.mend
+    assert "Mbps" in caught.value.hint
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_shares(raw: object, value: float) -> None:
 def test_a_share_over_one_is_refused_with_what_it_may_mean() -> None:
     with pytest.raises(WrongValueError) as caught:
         units.share(5)
-    assert caught.value.mend == 'write "5 %" or 0.05'
+    assert caught.value.hint == 'write "5 %" or 0.05'
 
 
 @pytest.mark.parametrize("raw", ["0.05", -0.1, "101 %", "-1 %", True, None, "5 percent", math.nan])

@@ -103,5 +103,5 @@ class Shoal(Group):
             if type(error).__name__ != "MissingParameter" or getattr(error.param, "name", None) != "job":
                 raise
             words = error.ctx.command_path if error.ctx else "shoal train"
-        mend = f"`shoal init my-job` writes one; then: {words} my-job/job.toml"
-        raise UserError("no job file is named", key="JOB", mend=mend)
+        hint = f"`shoal init my-job` writes one; then: {words} my-job/job.toml"
+        raise UserError("no job file is named", key="JOB", hint=hint)

@@ -84,14 +84,14 @@ def _check_options(
 ) -> None:
     """An option that would have no effect is a mistake."""
     if peer is not None and listen is not None:
-        raise UserError("one machine listens, the other one tests", key="--listen", mend="leave out --peer")
+        raise UserError("one machine listens, the other one tests", key="--listen", hint="leave out --peer")
     if lasting is not None and listen is None:
-        raise UserError("nothing listens", key="--for", value=lasting, mend="add --listen PORT, or leave it out")
+        raise UserError("nothing listens", key="--for", value=lasting, hint="add --listen PORT, or leave it out")
     instead = "--peer" if peer is not None else "--listen"
     for key, value in (("JOB", job), ("--master", master), ("--runs", runs)):
         if value is not None and (peer is not None or listen is not None):
             problem = f"{instead} looks at a path, not at this machine"
-            raise UserError(problem, key=key, value=str(value), mend=f"leave out one of {key} and {instead}")
+            raise UserError(problem, key=key, value=str(value), hint=f"leave out one of {key} and {instead}")
 
 
 def _printer(as_json: bool) -> Callable[[Finding], None]:
@@ -146,8 +146,8 @@ def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Findi
 
     read = None if job is None else jobs.load(job)
     started = os.environ.get("WORLD_SIZE", "")
-    seats = on_this_machine(int(started)) if started.isdigit() and int(started) else None
-    cluster = None if read is None else cluster_of(read, seats=seats)
+    slots = on_this_machine(int(started)) if started.isdigit() and int(started) else None
+    cluster = None if read is None else cluster_of(read, slots=slots)
     said = master or os.environ.get("MASTER_ADDR") or None
     key = "--master" if master else "MASTER_ADDR"
     coordinator = doctors.parse_endpoint(said, key=key).host if said else None

@@ -71,8 +71,8 @@ def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json:
     from shoal.utils.text import to_json
 
     if what_if:
-        mend = "leave it out: only runs of Shoal can be run again"
-        raise UserError("a trace says what was, not what would be", key="--what-if", value=what_if[0], mend=mend)
+        hint = "leave it out: only runs of Shoal can be run again"
+        raise UserError("a trace says what was, not what would be", key="--what-if", value=what_if[0], hint=hint)
     ranks = []
     with waiting("reading traces", silent=as_json) as tell:
         for done, path in enumerate(traces):

@@ -42,13 +42,13 @@ def init(
     texts = {folder / "job.toml": job.template(), folder / "cluster.toml": cluster.template(here)}
     there = [str(path) for path in texts if path.exists()]
     if there and not force:
-        raise UserError(f"{' and '.join(there)} exist already", mend="name another folder, or overwrite with --force")
+        raise UserError(f"{' and '.join(there)} exist already", hint="name another folder, or overwrite with --force")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for path, text in texts.items():
             path.write_text(text, encoding="utf-8")
     except OSError as error:
-        raise UserError(f"cannot write here: {error.strerror}", file=str(folder), mend="name another folder") from error
+        raise UserError(f"cannot write here: {error.strerror}", file=str(folder), hint="name another folder") from error
     for path in texts:
         typer.echo(f"wrote {path}")
     typer.echo(f"next: shoal train {shlex.quote(str(folder / 'job.toml'))}")

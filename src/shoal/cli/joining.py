@@ -243,7 +243,7 @@ def _use_only(device: str | None) -> None:
     if device is None or device == "cuda":
         return
     if not (found := re.fullmatch(r"cpu|cuda:(\d{1,3})", device)):
-        raise UserError("no such device", key="--device", value=device, mend='write "cpu", "cuda" or "cuda:1"')
+        raise UserError("no such device", key="--device", value=device, hint='write "cpu", "cuda" or "cuda:1"')
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     if found[1] is None or visible is None:
         os.environ["CUDA_VISIBLE_DEVICES"] = found[1] or ""
@@ -256,9 +256,9 @@ def _resources(memory_bytes: float | None, threads: int | None, device: str | No
     from shoal.runtime.launch.resources import Resources
 
     if device not in (None, "cpu") and not gpus():
-        raise UserError("this machine has no such GPU", key="--device", value=device, mend='write "cpu"')
+        raise UserError("this machine has no such GPU", key="--device", value=device, hint='write "cpu"')
     if memory_bytes is not None and memory_bytes <= 0:
-        raise UserError("a worker needs memory", key="--memory", value=memory_bytes, mend='write "4 GB"')
+        raise UserError("a worker needs memory", key="--memory", value=memory_bytes, hint='write "4 GB"')
     return Resources(memory_bytes=memory_bytes, threads=threads)
 
 
@@ -350,7 +350,7 @@ def expel(
     others = {seen.peer: seen for view in views for seen in view.others}
     name = peer_called(peer, others)
     if name in {view.me for view in views}:
-        raise UserError("this is a worker of this machine", key="PEER", value=name, mend="to leave, type: shoal leave")
+        raise UserError("this is a worker of this machine", key="PEER", value=name, hint="to leave, type: shoal leave")
     network.expel({key_part(name): because})
     ended = others[name].came_with if name in others else ""
     if ended:
@@ -421,7 +421,7 @@ def _name_of(word: str) -> str:
     if MARKER in word.lower():
         return Invitation.find(word).admits.name
     if not re.fullmatch("[a-z2-7]{8}", word):
-        raise UserError("no such invitation", key="--revoke", value=word, mend="`shoal invite --list` has their names")
+        raise UserError("no such invitation", key="--revoke", value=word, hint="`shoal invite --list` has their names")
     return word
 
 

@@ -221,8 +221,8 @@ def play(
     found = find(which)
     changes = load_script(script, found.hosts)
     if any(change.do == "join" for change in changes) and not joining:
-        mend = f"add what they run: shoal lab play {script} -- COMMAND"
-        raise UserError("hosts join in it", file=str(script), mend=mend)
+        hint = f"add what they run: shoal lab play {script} -- COMMAND"
+        raise UserError("hosts join in it", file=str(script), hint=hint)
     typer.echo(f"{len(changes)} changes, the last in {changes[-1].at:g} s")
     found.play(changes, joining=joining or ())
 
@@ -245,15 +245,15 @@ def _change(change: Any, which: str | None) -> None:
     from shoal.simulation.lab import find
 
     if found := change.problem():
-        key, problem, mend = found
-        raise UserError(problem, key=key, mend=mend)
+        key, problem, hint = found
+        raise UserError(problem, key=key, hint=hint)
     find(which).change(change)
 
 
 def _sysctl(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals:
-        raise UserError("no value", key="--sysctl", value=text, mend=f"write {text}=VALUE")
+        raise UserError("no value", key="--sysctl", value=text, hint=f"write {text}=VALUE")
     return name, value
 
 

@@ -45,7 +45,7 @@ def list_strategies(
         list_recipes(as_json)
         return
     if seam is not None and seam not in SEAMS:
-        raise UserError("no such seam", value=seam, mend=f"write one of {', '.join(sorted([*SEAMS, RECIPES]))}")
+        raise UserError("no such seam", value=seam, hint=f"write one of {', '.join(sorted([*SEAMS, RECIPES]))}")
     for name in [seam] if seam else list(SEAMS):
         found = entries(name)
         if as_json:

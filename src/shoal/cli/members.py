@@ -34,10 +34,10 @@ def peer_called(word: str, there: Collection[str]) -> str:
     found = [word] if word in there else [peer for peer in sorted(there) if peer.rpartition("-")[0] == word]
     if len(found) > 1:
         raise UserError(
-            f"several are called so: {', '.join(found)}", key="PEER", value=word, mend="write the whole name"
+            f"several are called so: {', '.join(found)}", key="PEER", value=word, hint="write the whole name"
         )
     if not found and not re.fullmatch("[a-z0-9-]+-[a-z2-7]{8}", word):
-        raise UserError("nobody here is called so", key="PEER", value=word, mend="`shoal peers` has their names")
+        raise UserError("nobody here is called so", key="PEER", value=word, hint="`shoal peers` has their names")
     return found[0] if found else word
 
 

@@ -127,11 +127,11 @@ def named_device(said: str | None) -> torch.device:
 
     kind, colon, number = (said or "").partition(":")
     if colon and not number.isdecimal():
-        raise UserError("no such device", key="--device", value=said, mend='write "cpu", "cuda" or "cuda:1"')
+        raise UserError("no such device", key="--device", value=said, hint='write "cpu", "cuda" or "cuda:1"')
     try:
         return find_device(kind or None, int(number or 0))
     except UserError as error:
-        raise UserError(error.problem, key="--device", value=said, mend='write "cpu", "cuda" or "cuda:1"') from None
+        raise UserError(error.problem, key="--device", value=said, hint='write "cpu", "cuda" or "cuda:1"') from None
 
 
 def _table(timings: Sequence[Timing]) -> list[str]:

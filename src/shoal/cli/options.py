@@ -63,7 +63,7 @@ def read(flag: str, text: str, parse: Callable[[str], T]) -> T:
     try:
         return parse(text)
     except WrongValueError as error:
-        raise UserError(error.problem, key=flag, value=text, mend=error.mend) from None
+        raise UserError(error.problem, key=flag, value=text, hint=error.hint) from None
 
 
 def check_target(target: Path) -> None:
@@ -71,4 +71,4 @@ def check_target(target: Path) -> None:
     UserError: no file can be written at `target`, which ``--out`` names.
     """
     if target.is_dir() or not target.parent.is_dir():
-        raise UserError("cannot write here", file=str(target), key="--out", mend="name a file in a folder that exists")
+        raise UserError("cannot write here", file=str(target), key="--out", hint="name a file in a folder that exists")

@@ -64,12 +64,12 @@ def _check_names(
             try:
                 registry.strategy(seam, name)
             except UserError as error:
-                raise UserError(error.problem, key=flag, value=name, mend=error.mend) from error
+                raise UserError(error.problem, key=flag, value=name, hint=error.hint) from error
     for name in codecs:
         try:
             compress.parse(name)
         except ValueError as error:
-            raise UserError(str(error), key="--codec", mend="see `shoal list compress`") from error
+            raise UserError(str(error), key="--codec", hint="see `shoal list compress`") from error
 
 
 def add_to(app: typer.Typer) -> None:
@@ -148,8 +148,8 @@ def predict(
     least = objective.value if objective else asked.plan.objective
     if planners or asked.plan.name != "data-parallel":
         if mixings or topologies or codecs or chart or rows or everything:
-            mend = "leave out what chooses mixings; or --planner, with --set plan.name=data-parallel"
-            raise asked.error("plan.name", "only data-parallel jobs are predicted by mixing", mend=mend)
+            hint = "leave out what chooses mixings; or --planner, with --set plan.name=data-parallel"
+            raise asked.error("plan.name", "only data-parallel jobs are predicted by mixing", hint=hint)
         _by_planner(asked, there, planners or (), least, rehearse=rehearse, as_json=as_json)
         return
     with waiting("predicting", silent=as_json) as tell:

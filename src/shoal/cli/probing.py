@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from shoal.analysis.probe import Change, Progress, Settings, Survey
     from shoal.cluster import Cluster
     from shoal.runtime.launch.forkserver import ForkServer
-    from shoal.runtime.launch.ranks import Place
+    from shoal.runtime.launch.ranks import RankInfo
 
 EXAMPLES = """\
 \b
@@ -80,10 +80,10 @@ def probe(
     here = place()
     server = ForkServer.start() if here is None else None
     if lab and (cluster is None or here is not None):
-        problem, mend = ("there is no cluster to build it of", "add --cluster FILE")
+        problem, hint = ("there is no cluster to build it of", "add --cluster FILE")
         if here is not None:
-            problem, mend = "RANK and WORLD_SIZE are set: the machines are there already", "leave it out"
-        raise UserError(problem, key="--lab", mend=mend)
+            problem, hint = "RANK and WORLD_SIZE are set: the machines are there already", "leave it out"
+        raise UserError(problem, key="--lab", hint=hint)
     from shoal.analysis.probe import Settings
     from shoal.utils.units import byte_count
 
@@ -103,7 +103,7 @@ def _check(
     update: Path | None,
     cluster: Path | None,
     workers: int | None,
-    here: Place | None,
+    here: RankInfo | None,
     *,
     precision: str,
     force: bool,
@@ -114,17 +114,17 @@ def _check(
     from shoal.analysis.probe.figures import PRECISIONS
 
     if precision not in PRECISIONS:
-        raise UserError("no such precision", key="--precision", value=precision, mend="write float32 or bfloat16")
+        raise UserError("no such precision", key="--precision", value=precision, hint="write float32 or bfloat16")
     if workers is not None and (here or cluster):
         who = "torchrun" if here else f"the cluster {cluster}"
         problem = f"{who} says how many processes there are"
-        raise UserError(problem, key="--workers", value=workers, mend="leave it out")
+        raise UserError(problem, key="--workers", value=workers, hint="leave it out")
     leads = here is None or here.leads  # the only one that needs the files
     target = out or update or DEFAULT_OUT
     if leads:
         if target.exists() and not (force or target == update):
-            mend = "name another with --out, overwrite it with --force, or renew it with --update"
-            raise UserError("exists already", file=str(target), mend=mend)
+            hint = "name another with --out, overwrite it with --force, or renew it with --update"
+            raise UserError("exists already", file=str(target), hint=hint)
         check_target(target)
     names = clusters.load(cluster) if cluster and (leads or cluster.exists()) else None
     if names and here and here.size != len(names.peers):
@@ -132,7 +132,7 @@ def _check(
             f"{here.size} processes were started for a cluster of {len(names.peers)} devices",
             key="WORLD_SIZE",
             value=here.size,
-            mend=f"start {len(names.peers)}, or leave out --cluster",
+            hint=f"start {len(names.peers)}, or leave out --cluster",
         )
     old = clusters.load(update) if update and leads else None
     return target, old, names
@@ -142,7 +142,7 @@ def _check(
 
 
 def _measure(
-    here: Place | None,
+    here: RankInfo | None,
     settings: Settings,
     named: Cluster | None,
     workers: int | None,
@@ -161,7 +161,7 @@ def _measure(
     from shoal.analysis.probe.one_peer import take_part
     from shoal.cluster import local
     from shoal.runtime.launch.gather import gathered
-    from shoal.runtime.launch.slots import Seat, threads_each
+    from shoal.runtime.launch.slots import Slot, threads_each
     from shoal.runtime.worlds.slurm import as_torchrun
 
     # A later `shoal train` under the same launcher gives rank n the n-th device in the order of names: so the devices
@@ -169,7 +169,7 @@ def _measure(
     peers = list((named if named and not here else local(here.size if here else workers or gpus() or 1)).peers)
     kinds, numbers = _devices(peers, named)
     together = int(as_torchrun(os.environ).get("LOCAL_WORLD_SIZE", "1")) if here else len(peers)
-    threads, names = threads_each([Seat.here(n) for n in range(together)]), _names(peers, named)
+    threads, names = threads_each([Slot.here(n) for n in range(together)]), _names(peers, named)
     if here is None:
         return measure(
             peers,
@@ -275,7 +275,7 @@ def _finish(survey: Survey, out: Path, old: Cluster | None, precision: str, as_j
     try:
         write_whole(out, text)
     except OSError as error:
-        raise UserError(f"cannot write: {error.strerror}", file=str(out), mend="name another --out") from error
+        raise UserError(f"cannot write: {error.strerror}", file=str(out), hint="name another --out") from error
     islands = {name: [h.name for h in cluster.hosts.values() if h.island == name] for name in cluster.islands}
     if as_json:
         told: dict[str, Any] = {"kind": "survey", "out": str(out), "islands": islands}

@@ -27,13 +27,13 @@ def check_model_is_kept(job: Path, recipe: Recipe, overrides: Sequence[str]) -> 
         return
     problem = f"--recipe {recipe.name} trains its own architecture from scratch ({combined.factory})"
     if own.pretrained is not None:
-        mend = "choose another recipe for a pretrained model, such as fusionllm, or remove this key"
-        raise source.error("model.pretrained", problem, mend=mend)
+        hint = "choose another recipe for a pretrained model, such as fusionllm, or remove this key"
+        raise source.error("model.pretrained", problem, hint=hint)
     default = Model()
     replaced = [key for key, value in own if value not in (getattr(default, key), getattr(combined, key))]
     for key in replaced:
         if key != "args":
-            raise source.error(f"model.{key}", problem, mend="choose another recipe, or remove this key")
+            raise source.error(f"model.{key}", problem, hint="choose another recipe, or remove this key")
     if replaced:
         warnings.warn(f"{problem} and ignores model.args; set its sizes with --set model.args=…", Notice, stacklevel=2)
 

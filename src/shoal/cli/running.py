@@ -26,7 +26,7 @@ from shoal.runtime.launch.logs import EventLog, last_session, read_events, write
 from shoal.runtime.launch.messages import Failure, failure
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.processes import Ending, child_command, launch
-from shoal.runtime.launch.ranks import Place
+from shoal.runtime.launch.ranks import RankInfo
 from shoal.runtime.launch.signals import StopSignals
 from shoal.runtime.launch.torchrun import Make, assemble
 from shoal.runtime.worker import Outcome, Report
@@ -224,7 +224,7 @@ def in_virtual_time(prepared: Prepared, shown: Shown, *, script: Sequence[Change
     return status
 
 
-def as_rank(here: Place, make: Make, home: Path, shown: Shown) -> int:
+def as_rank(here: RankInfo, make: Make, home: Path, shown: Shown) -> int:
     """Be one of the processes that torchrun, srun or the like has started. The first one prepares and reports; if
     the others finish without it, the first of them shows the run afterwards.
 

@@ -142,12 +142,12 @@ def export(
     from shoal.runtime.worker.export import export as write
 
     if layout is not None and layout not in LAYOUTS:
-        raise UserError("no such layout", key="--layout", value=layout, mend=f"write {' or '.join(LAYOUTS)}")
+        raise UserError("no such layout", key="--layout", value=layout, hint=f"write {' or '.join(LAYOUTS)}")
     folder = run_folder(run)
     prepared = read(folder)
     target = out or folder.root / "export"
     if (there := [name for name in (FILE, ADAPTER) if (target / name).exists()]) and not force:
-        raise UserError("a model is there", file=str(target / there[0]), mend="write --force, or another --out")
+        raise UserError("a model is there", file=str(target / there[0]), hint="write --force, or another --out")
     model = prepared.job.model
     layout = layout or ("plain" if model.pretrained is None and model.adapt.name == "none" else "huggingface")
     done = write(prepared.job, newest(folder.checkpoints, step), target, peer=peer, layout=layout, merge_adapter=merge)
@@ -201,7 +201,7 @@ def report(
 
     if out is not None and (out.is_dir() or not out.parent.is_dir()):
         problem = "is a folder" if out.is_dir() else "its folder does not exist"
-        raise UserError(problem, key="--out", value=str(out), mend="name a file in a folder that there is")
+        raise UserError(problem, key="--out", value=str(out), hint="name a file in a folder that there is")
     folder = run_folder(run)
     with waiting("reading the logs", silent=as_json):
         page = write_page(folder, out)

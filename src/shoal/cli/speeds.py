@@ -67,15 +67,15 @@ def operators(
     from shoal.planners._profile import Profile, read
 
     if precision not in PRECISIONS:
-        raise UserError("no such precision", key="--precision", value=precision, mend="write float32 or bfloat16")
+        raise UserError("no such precision", key="--precision", value=precision, hint="write float32 or bfloat16")
     check_installed()
     check_target(out)
     if out.exists():
         read(out)  # nothing is measured in vain: what is there can be added to
     if traces is not None:
         if not (files := find(traces)):
-            mend = "name a file, or a folder of them, that torch.profiler has exported"
-            raise UserError("no trace there", key="--traces", value=str(traces), mend=mend)
+            hint = "name a file, or a folder of them, that torch.profiler has exported"
+            raise UserError("no trace there", key="--traces", value=str(traces), hint=hint)
         with waiting("reading traces", silent=as_json):
             learned = learn(files, dtype=precision)
     else:
@@ -132,7 +132,7 @@ def attained(
     folder = run_folder(run)
     check_target(out)
     if out.exists() and not force:
-        raise UserError("exists already", file=str(out), mend="name another with --out, or overwrite it with --force")
+        raise UserError("exists already", file=str(out), hint="name another with --out, or overwrite it with --force")
     with waiting("reading the run", silent=as_json):
         found, before = speeds_of(folder), read(folder).cluster
     write_whole(out, clusters.dump(found))

@@ -134,7 +134,7 @@ def _refuse(options: Mapping[str, Any], what: str) -> None:
     for name, value in options.items():
         if value != usual[name]:
             flag = {"options": "--set", "size": "--bytes"}.get(name, f"--{name}")
-            raise UserError(f"{what} has no such option", key=flag, mend="leave it out")
+            raise UserError(f"{what} has no such option", key=flag, hint="leave it out")
 
 
 def _workers(cluster: Path | None, workers: int | None, islands: int) -> Cluster:
@@ -144,7 +144,7 @@ def _workers(cluster: Path | None, workers: int | None, islands: int) -> Cluster
         return clusters.local(workers or WORKERS, islands=islands)
     if workers is not None or islands > 1:
         given = "--workers" if workers is not None else "--islands"
-        raise UserError("the cluster says who the workers are", key=given, mend="leave it out")
+        raise UserError("the cluster says who the workers are", key=given, hint="leave it out")
     return clusters.load(cluster)
 
 

@@ -109,10 +109,10 @@ def train(
     Ctrl-C saves a checkpoint and stops; a second one stops at once.
     """
     if script is not None and world is World.processes:
-        mend = "add --world lab, or --world virtual"
-        raise UserError("nothing happens to real machines by a file", key="--faults", value=str(script), mend=mend)
+        hint = "add --world lab, or --world virtual"
+        raise UserError("nothing happens to real machines by a file", key="--faults", value=str(script), hint=hint)
     if lab is not None and world is not World.lab:
-        raise UserError("only a lab can be up already", key="--lab", value=lab, mend="add --world lab")
+        raise UserError("only a lab can be up already", key="--lab", value=lab, hint="add --world lab")
     from shoal.runtime.launch.forkserver import ForkServer, modules_for
     from shoal.runtime.launch.ranks import as_started, place
 
@@ -130,7 +130,7 @@ def train(
     shown = running.Shown(world=world.value, command=command, steps=steps, as_json=as_json)
     make = partial(asked.prepare, world.value)
     if here is not None:
-        status = running.as_rank(here, lambda seats, used: make(seats=seats, used=used), job.parent, shown)
+        status = running.as_rank(here, lambda slots, used: make(slots=slots, used=used), job.parent, shown)
     elif world is World.processes:
         status = running.in_processes(make(), shown, server=server)
     elif world is World.lab:
@@ -170,7 +170,7 @@ def simulate(
     """
     if timing and resume:
         raise UserError(
-            "nothing to resume: timing mode computes no values", key="--resume", mend="leave out one of the two"
+            "nothing to resume: timing mode computes no values", key="--resume", hint="leave out one of the two"
         )
     silence = Silence()
     with starting(silent=as_json, silence=silence):
@@ -189,8 +189,8 @@ def _script(path: Path | None, prepared: Prepared, open: bool = False) -> Sequen
 
     changes = [] if path is None else load_script(path, list(prepared.cluster.hosts))
     if not open and (found := next((change for change in changes if change.do in ("join", "leave")), None)):
-        problem, mend = f"nobody can {found.do} a closed run", "rehearse an open one: shoal simulate --open"
-        raise UserError(problem, file=str(path), key="event.do", value=found.do, mend=mend)
+        problem, hint = f"nobody can {found.do} a closed run", "rehearse an open one: shoal simulate --open"
+        raise UserError(problem, file=str(path), key="event.do", value=found.do, hint=hint)
     return changes
 
 
@@ -242,8 +242,8 @@ class _Asked:
             typer.echo(f"nothing to resume in {runs}: beginning with the first step", err=True)
         for before in new.newest_first(runs.parent, runs.name)[1:2]:
             if steps := cut_off(before):
-                mend = "to go on with it instead, press Ctrl-C twice and add --resume"
-                typer.echo(f"{before.root} was cut off, and has saved {steps:,} steps; {mend}", err=True)
+                hint = "to go on with it instead, press Ctrl-C twice and add --resume"
+                typer.echo(f"{before.root} was cut off, and has saved {steps:,} steps; {hint}", err=True)
 
     def command(self, name: str, words: list[str]) -> str:
         """What was typed, without what a person would change when going on."""

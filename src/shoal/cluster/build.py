@@ -106,12 +106,12 @@ class _Places:
         used = {device.host for device in self.made}
         for n, table in enumerate(self.spec.host):
             for host in [host for host in expand(table.name, table.count) if host not in used][:1]:
-                mend = f'write a [[device]] with host = "{table.name}"'
-                self._problem(("host", n), f"no device is on host {host!r}", mend)
+                hint = f'write a [[device]] with host = "{table.name}"'
+                self._problem(("host", n), f"no device is on host {host!r}", hint)
         for n, table in enumerate(self.spec.island):
             if table.name not in self.island.values():
-                mend = f'write a [[device]] or [[host]] with island = "{table.name}"'
-                self._problem(("island", n), f"no host is on island {table.name!r}", mend)
+                hint = f'write a [[device]] or [[host]] with island = "{table.name}"'
+                self._problem(("island", n), f"no host is on island {table.name!r}", hint)
 
     def _on_hosts(self, table: DeviceTable, n: int) -> list[tuple[str, str]]:
         """(device, host) for a ``[[device]]`` that names its host or group of hosts."""
@@ -119,13 +119,13 @@ class _Places:
             self._problem(("device", n, "island"), "a device with a host is on its host's island", "leave it out")
         hosts = self.members.get(table.host or "")
         if hosts is None:
-            mend = schema.nearest(table.host, list(self.members)) or "write a [[host]], or leave it out"
-            self._problem(("device", n, "host"), "no such host", mend)
+            hint = schema.nearest(table.host, list(self.members)) or "write a [[host]], or leave it out"
+            self._problem(("device", n, "host"), "no such host", hint)
             return []
         per_host = table.per_host or max(1, (table.count or 0) // len(hosts))
         if table.count is not None and table.count != per_host * len(hosts):
-            mend = f"write {per_host * len(hosts)} ({per_host} on each of {len(hosts)} hosts), or leave it out"
-            self._problem(("device", n, "count"), "does not fit the hosts", mend)
+            hint = f"write {per_host * len(hosts)} ({per_host} on each of {len(hosts)} hosts), or leave it out"
+            self._problem(("device", n, "count"), "does not fit the hosts", hint)
         names = expand(table.name, per_host * len(hosts))
         return [(device, hosts[k // per_host]) for k, device in enumerate(names)]
 
@@ -148,11 +148,11 @@ class _Places:
     def _island(self, said: str | None, path: KeyPath) -> str:
         """The island that a table names, or the only one there is."""
         if said is None and len(self.islands) > 1:
-            mend = f"write island = {schema.one_of([repr(name) for name in self.islands])}"
-            self._problem((*path, "island"), "the island is missing", mend)
+            hint = f"write island = {schema.one_of([repr(name) for name in self.islands])}"
+            self._problem((*path, "island"), "the island is missing", hint)
         elif said is not None and said not in self.islands:
-            mend = schema.nearest(said, self.islands) if self.spec.island else f'add [[island]] with name = "{said}"'
-            self._problem((*path, "island"), "no such island", mend)
+            hint = schema.nearest(said, self.islands) if self.spec.island else f'add [[island]] with name = "{said}"'
+            self._problem((*path, "island"), "no such island", hint)
         return said or self.islands[0]
 
     def _add_host(self, host: str, island: str, path: KeyPath) -> None:
@@ -171,8 +171,8 @@ class _Places:
         self._problem(path, f"{name!r} is already the name of {where}", "every name must be unique")
         return False
 
-    def _problem(self, path: KeyPath, problem: str, mend: str) -> None:
-        told = self.source.error(path, problem, mend=mend)
+    def _problem(self, path: KeyPath, problem: str, hint: str) -> None:
+        told = self.source.error(path, problem, hint=hint)
         if str(told) not in map(str, self.problems):  # a device that is its own host has one name for both
             self.problems.append(told)
 

@@ -199,7 +199,7 @@ class Cluster:
             UserError: there is none.
         """
         if peer not in self._by_name:
-            raise UserError("no such device", value=peer, mend=schema.nearest(peer, self.peers))
+            raise UserError("no such device", value=peer, hint=schema.nearest(peer, self.peers))
         return self._by_name[peer]
 
     def host_of(self, peer: str) -> Host:

@@ -106,20 +106,20 @@ class _Reader:
             )
         elif latency is not None or bandwidth is not None:
             missing = "latency" if latency is None else "bandwidth"
-            mend = f"write its {missing}, or [defaults.within_island]"
-            self._problem(("island", n), f"the {missing} is missing", mend)
+            hint = f"write its {missing}, or [defaults.within_island]"
+            self._problem(("island", n), f"the {missing} is missing", hint)
 
     def _read_link(self, table: LinkTable, n: int) -> None:
         path: KeyPath = ("link", n)
         if table.one_way and (table.back_latency is not None or table.back_bandwidth is not None):
-            mend = "leave out one_way, or the keys of the way back"
-            self._problem((*path, "one_way"), "a one-way link says nothing about the way back", mend)
+            hint = "leave out one_way, or the keys of the way back"
+            self._problem((*path, "one_way"), "a one-way link says nothing about the way back", hint)
         self._check_jitter(path, table.latency, table.jitter)
         if table.from_ == table.to:
-            mend = (
+            hint = (
                 "inside an island, write latency and bandwidth in its [[island]]; inside a host, [defaults.within_host]"
             )
-            self._problem((*path, "to"), "a link to itself", mend)
+            self._problem((*path, "to"), "a link to itself", hint)
             return
         forth = _rule(table, table.latency, table.bandwidth)
         back_latency = table.latency if table.back_latency is None else table.back_latency
@@ -141,8 +141,8 @@ class _Reader:
         if name in self.islands:
             return [name]
         if name not in self.members:
-            mend = schema.nearest(name, [*self.islands, *self.members])
-            self._problem(path, "no such island or host", mend)
+            hint = schema.nearest(name, [*self.islands, *self.members])
+            self._problem(path, "no such island or host", hint)
         return self.members.get(name, [])
 
     def _add(self, pair: Pair, rule: Rule, n: int) -> tuple[str, str] | None:
@@ -164,15 +164,15 @@ class _Reader:
             meet = self.island[a] == island_a and self.island[b] == island_b and a != b
             if meet and (a, b) not in self.rules:
                 other = self._where((a, island_b))
-                mend = f'write a [[link]] with from = "{a}" and to = "{b}"'
+                hint = f'write a [[link]] with from = "{a}" and to = "{b}"'
                 path: KeyPath = ("link", self._said[island_a, b])
-                self._problem(path, f"the way from {a!r} to {b!r} has two links, this and that {other}", mend)
+                self._problem(path, f"the way from {a!r} to {b!r} has two links, this and that {other}", hint)
 
     def _where(self, pair: Pair) -> str:
         return f"on line {self.source.line(('link', self._said[pair]))}"
 
-    def _problem(self, path: KeyPath, problem: str, mend: str) -> None:
-        self.problems.append(self.source.error(path, problem, mend=mend))
+    def _problem(self, path: KeyPath, problem: str, hint: str) -> None:
+        self.problems.append(self.source.error(path, problem, hint=hint))
 
 
 def _rule(table: LinkTable | BetweenIslands, latency: float, bandwidth: float) -> Rule:
@@ -194,15 +194,15 @@ def _gaps(source: Source, links: Links) -> list[UserError]:
     if len(pieces) > 1:
         problem = f"the cluster is in {len(pieces)} pieces without a link between them: {' | '.join(pieces)}"
         default = "[defaults.between_islands]" if len(hosts) > 1 else "[defaults.within_island]"
-        mend = f"write a [[link]] between them, or {default}"
-        return [source.error("link", problem, mend=mend, shown=False)]
+        hint = f"write a [[link]] between them, or {default}"
+        return [source.error("link", problem, hint=hint, shown=False)]
     problems = []
     for a, b in missing:
         if links.island[a] == links.island[b]:
-            mend = f'write latency and bandwidth in [[island]] "{links.island[a]}", or [defaults.within_island]'
+            hint = f'write latency and bandwidth in [[island]] "{links.island[a]}", or [defaults.within_island]'
         else:
-            mend = "write a [[link]] (without one_way, if only the way back is missing), or [defaults.between_islands]"
-        problems.append(source.error("link", f"no link from {a!r} to {b!r}", mend=mend, shown=False))
+            hint = "write a [[link]] (without one_way, if only the way back is missing), or [defaults.between_islands]"
+        problems.append(source.error("link", f"no link from {a!r} to {b!r}", hint=hint, shown=False))
     return problems
 
 

@@ -29,9 +29,9 @@ def local(count: int, *, islands: int = 1) -> Cluster:
         UserError: `count` or `islands` is less than one, or there are more islands than workers.
     """
     if count < 1:
-        raise UserError("a cluster needs at least one worker", value=count, mend="write 1 or more")
+        raise UserError("a cluster needs at least one worker", value=count, hint="write 1 or more")
     if not 1 <= islands <= count:
-        raise UserError("no such number of islands", value=islands, mend=f"write 1 to {count}, the number of workers")
+        raise UserError("no such number of islands", value=islands, hint=f"write 1 to {count}, the number of workers")
     sizes = [count // islands + (n < count % islands) for n in range(islands)]
     places = [n for n, size in enumerate(sizes) for _ in range(size)]
     return _cluster(places, [None] * count, expand("island", islands), LOOPBACK if islands > 1 else None)

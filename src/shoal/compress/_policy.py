@@ -92,7 +92,7 @@ def _slower_way(seconds: Mapping[Link, float]) -> dict[Link, float]:
 def _ratios(dense_s: Mapping[Link, float], factor: float) -> dict[Link, float]:
     """Link → factor · R_e / max R. Errors as for `adaptive_top_k`."""
     if not (math.isfinite(factor) and factor >= 1):
-        raise UserError("not a compression ratio", key="compress.factor", value=factor, mend="write a number from 1 up")
+        raise UserError("not a compression ratio", key="compress.factor", value=factor, hint="write a number from 1 up")
     for link, seconds in dense_s.items():
         if not (math.isfinite(seconds) and seconds >= 0):
             raise UserError(f"link {'>'.join(link)} cannot take this many seconds", value=seconds)

@@ -81,7 +81,7 @@ class Stream:
             raise UserError(
                 f"error feedback with {self.codec.name} would not converge",
                 key="compress",
-                mend='for random-k write scale = "plain"; else choose a codec that shrinks the error',
+                hint='for random-k write scale = "plain"; else choose a codec that shrinks the error',
             )
         if old is not None and self._on_reset is not None:
             self._on_reset(self.name, tuple(old.shape), tuple(x.shape))

@@ -113,7 +113,7 @@ def _pass(
 ) -> Profile:
     trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     if not trainable:
-        raise UserError("the model has no trainable parameter", key="model.factory", mend="leave requires_grad on")
+        raise UserError("the model has no trainable parameter", key="model.factory", hint="leave requires_grad on")
     order: list[str] = []
     hooks = [p.register_post_accumulate_grad_hook(_note(order, name)) for name, p in trainable]
     for _, p in trainable:
@@ -135,9 +135,9 @@ def _pass(
         raise
     except Exception as error:
         said = str(error).partition("\n")[0]
-        mend = "make model, loss and data fit each other; with `shoal --debug` it says where this happens"
+        hint = "make model, loss and data fit each other; with `shoal --debug` it says where this happens"
         raise UserError(
-            f"a pass on the job's data fails: {type(error).__name__}: {said}", key="model", mend=mend
+            f"a pass on the job's data fails: {type(error).__name__}: {said}", key="model", hint=hint
         ) from error
     finally:
         for hook in hooks:
@@ -234,8 +234,8 @@ def check_tables(rows: Mapping[str, int], largest: int) -> None:
     for name, count in rows.items():
         if count <= largest:
             problem = f"the data has token ids up to {largest}, and the model's {name} has {count} rows"
-            mend = "make it larger; a factory's parameter called vocab is filled in where the job does not set it"
-            raise UserError(problem, key="model.args", mend=mend)
+            hint = "make it larger; a factory's parameter called vocab is filled in where the job does not set it"
+            raise UserError(problem, key="model.args", hint=hint)
 
 
 @contextmanager

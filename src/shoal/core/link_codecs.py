@@ -51,8 +51,8 @@ def gradient_codec(job: Job) -> Codec | None:
     try:
         return compress.parse(job.compress.gradients)
     except ValueError as error:
-        mend = 'write one of `shoal list compress`, with its options: "int4/64/random"'
-        raise job.error("compress.gradients", str(error), mend=mend) from error
+        hint = 'write one of `shoal list compress`, with its options: "int4/64/random"'
+        raise job.error("compress.gradients", str(error), hint=hint) from error
 
 
 def codecs(

@@ -46,7 +46,7 @@ DTYPES = {"float32": torch.float32, "bfloat16": torch.float32, "float64": torch.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ingredients:
+class LoadedJob:
     """Args:
     frozen: the files of the weights beside which an adapter is trained, by their names, with their digests.
     most_flops: of a pass to see what the model costs; one of more need not be tried, and raises `TooLarge`.
@@ -61,7 +61,7 @@ class Ingredients:
 
 def load(
     job: Job, *, device: torch.device | None = None, within: AbstractContextManager[object] | None = None
-) -> Ingredients:
+) -> LoadedJob:
     """Load what `job` names. Weights depend on ``run.seed`` alone.
 
     Args:
@@ -75,7 +75,7 @@ def load(
     return made if device is None else replace(made, model=made.model.to(device))
 
 
-def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None, weights: bool = True) -> Ingredients:
+def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None, weights: bool = True) -> LoadedJob:
     """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.utils.placeholders`.
 
     Args:
@@ -84,13 +84,13 @@ def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None, 
     return _with_model(published.pinned(job, weights=weights), load_corpus(job), within)
 
 
-def unloaded(job: Job, *, weights: bool = True) -> Ingredients:
+def unloaded(job: Job, *, weights: bool = True) -> LoadedJob:
     """For whoever needs only some tensors at a time: a `skeleton`, or a model built in files if it is large."""
     within = None if _has_placeholders(job) else memory.spilling(cache_folder(), fake_tensors.LARGE_BYTES)
     return skeleton(job, within=within, weights=weights)
 
 
-def look(job: Job, find: Callable[[Ingredients], T]) -> T:
+def look(job: Job, find: Callable[[LoadedJob], T]) -> T:
     """What `find` finds in the ingredients, where values do not matter.
 
     A large model has no memory then. If its code needs values, it is built after a notice, provided that it fits.
@@ -137,11 +137,11 @@ def _announce_building(job: Job, nbytes: int, cause: BaseException) -> None:
     why = f"{type(cause).__name__}: {str(cause).strip().partition(chr(10))[0][:160]}"
     problem = f"the model cannot be planned from its shapes alone ({why})"
     if _has_placeholders(job) and not _has_weights(job):
-        mend = "download its weights first: `shoal train` does, for a name on the Hub"
-        raise UserError(problem, key="model.pretrained", value=job.model.pretrained, mend=mend) from cause
+        hint = "download its weights first: `shoal train` does, for a name on the Hub"
+        raise UserError(problem, key="model.pretrained", value=job.model.pretrained, hint=hint) from cause
     if nbytes > cgroups.memory_bytes() / 2:
-        mend = "plan on a machine with more memory, or remove what reads tensor values in Python"
-        raise UserError(f"{problem}, and its {nbytes / 1e9:.3g} GB do not fit here", key="model", mend=mend) from cause
+        hint = "plan on a machine with more memory, or remove what reads tensor values in Python"
+        raise UserError(f"{problem}, and its {nbytes / 1e9:.3g} GB do not fit here", key="model", hint=hint) from cause
     if not 0 < nbytes <= fake_tensors.LARGE_BYTES:
         size = f" ({nbytes / 1e9:.3g} GB)" if nbytes else ""
         warnings.warn(f"{problem}, so all of it is built{size}", Notice, stacklevel=3)
@@ -159,7 +159,7 @@ def _has_weights(job: Job) -> bool:
     return hub.has_weights(published.model_folder(job))
 
 
-def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> Ingredients:
+def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> LoadedJob:
     context: dict[str, Any] = {"vocab": corpus.vocab, "sequence": job.data.sequence}
     args, begun = dict(job.model.args), job.base / job.model.weights if job.model.weights else None
     if job.model.pretrained is not None:
@@ -187,11 +187,11 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
     loss = models.load_loss(job.model.loss, base=job.base)
     if loss is masked_token and isinstance(corpus.train, Packed):
         problem = "masked tokens are of windows full of text, and records do not fill theirs"
-        mend = 'write loss = "shoal.models.losses:next_token", or source = "files" for plain texts'
-        raise UserError(problem, key="model.loss", mend=mend)
+        hint = 'write loss = "shoal.models.losses:next_token", or source = "files" for plain texts'
+        raise UserError(problem, key="model.loss", hint=hint)
     frozen = digests(begun) if begun and job.model.adapt.name != "none" else {}
     loss = local.LocalLoss(loss) if job.model.local.wanted else loss
-    return Ingredients(model=model, loss=loss, corpus=corpus, frozen=frozen)
+    return LoadedJob(model=model, loss=loss, corpus=corpus, frozen=frozen)
 
 
 def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> nn.Module:
@@ -250,7 +250,7 @@ def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     own = load_tokenizer(str(folder), job.base)
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args:
         problem = f"text comes in {corpus.vocab} tokens, and the pretrained model has learnt {own.vocab} others"
-        raise UserError(problem, key="data.tokenizer", value=named, mend="leave it out, to use the model's own")
+        raise UserError(problem, key="data.tokenizer", value=named, hint="leave it out, to use the model's own")
 
 
 def _first_cause(error: BaseException) -> BaseException:
@@ -262,7 +262,7 @@ def _first_cause(error: BaseException) -> BaseException:
 _captured: dict[str, Any] = {}  # of the last job: a simulation's workers share it
 
 
-def capture(job: Job, loaded: Ingredients) -> Graph:
+def capture(job: Job, loaded: LoadedJob) -> Graph:
     """The graph of the job's model and loss that its planner cuts. Made once in a process for equal models.
 
     Raises:
@@ -279,7 +279,7 @@ def capture(job: Job, loaded: Ingredients) -> Graph:
     return _captured[key]
 
 
-def capture_operators(job: Job, loaded: Ingredients) -> Captured:
+def capture_operators(job: Job, loaded: LoadedJob) -> Captured:
     """The operator graph, for stages that were planned on it and do not run the model's own modules."""
     from shoal.core.graph import capture as capturing
 
@@ -304,13 +304,13 @@ def _preference(job: Job) -> Preference:
     return "any" if job.model.pretrained is None else "modules"
 
 
-def _graph_key(job: Job, loaded: Ingredients, purpose: str) -> str:
+def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:
     told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
     described = job.model_dump(mode="json", include=told)
     return json.dumps([fake_tensors.is_weightless(loaded.model), _may_slice(job), purpose, described], sort_keys=True)
 
 
-def _trial_batch(job: Job, loaded: Ingredients) -> tuple[Tensor, ...]:
+def _trial_batch(job: Job, loaded: LoadedJob) -> tuple[Tensor, ...]:
     samples = loaded.corpus.train
     batch = samples.batch([k % len(samples) for k in range(max(2, min(3, len(samples))))])
     return tuple(t.to(DTYPES[job.run.precision]) if t.is_floating_point() else t for t in batch)
@@ -326,7 +326,7 @@ def load_corpus(job: Job) -> data.Corpus:
     with explained(job.data.source, key="data.source"):
         corpus = data.load(**settings, base=job.base)
     if len(corpus.train) == 0:
-        raise UserError("no training samples", key="data", mend="give more data or a shorter data.sequence")
+        raise UserError("no training samples", key="data", hint="give more data or a shorter data.sequence")
     return corpus
 
 

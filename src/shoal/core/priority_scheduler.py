@@ -25,7 +25,7 @@ class _Waiting:
     room: Room | None
 
 
-class Turns:
+class PriorityScheduler:
     """One computation at a time. Which of those that wait comes first hangs on what has arrived by then, so the world
     logs it, and a replay waits for the one that came first then: gradients add up in the same order."""
 

@@ -33,7 +33,7 @@ def refusal(job: Job, chosen: Chosen, kind: str) -> UserError | None:
     """What a worker on a device of this kind says to `chosen`, if it cannot keep tensors so. Planners ask, too."""
     if kind == "cuda" and job.run.collective == "engine" and memory.make(chosen).updates_below:
         problem = "an engine sums on GPUs, and blocks are in their host's memory"
-        return job.error("run.collective", problem, mend='write "ring", or memory.name = "offload"')
+        return job.error("run.collective", problem, hint='write "ring", or memory.name = "offload"')
     return None
 
 

@@ -95,9 +95,9 @@ class Own:
         try:
             from transformers import PreTrainedTokenizerFast
         except ImportError as error:
-            mend = "pip install 'shoal[hf]', or write template = \"plain\""
+            hint = "pip install 'shoal[hf]', or write template = \"plain\""
             problem = "the tokenizer's chat template needs the transformers library"
-            raise UserError(problem, key="data.template", mend=mend) from error
+            raise UserError(problem, key="data.template", hint=hint) from error
         return PreTrainedTokenizerFast.from_pretrained(self._folder)
 
 

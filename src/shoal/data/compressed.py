@@ -69,20 +69,20 @@ class _Growing(io.RawIOBase):
         self._so_far += len(data)
         if self._so_far > self._most:
             problem = f"{self._path.name} unpacks to more than {MOST_GROWTH} times its size, as no text does"
-            raise UserError(problem, key="data.files", mend="unpack it yourself, if it is right")
+            raise UserError(problem, key="data.files", hint="unpack it yourself, if it is right")
         return len(data)
 
 
 def _damaged(path: Path) -> UserError:
-    return UserError(f"{path.name} is damaged, or cut off", key="data.files", mend="is the file whole?")
+    return UserError(f"{path.name} is damaged, or cut off", key="data.files", hint="is the file whole?")
 
 
 def _zstd(file: BinaryIO) -> Any:
     try:
         import pyarrow
     except ImportError as error:
-        mend = "pip install 'shoal[parquet]', or unpack it: unzstd FILE"
-        raise UserError(f"{file.name} needs the pyarrow library", key="data.files", mend=mend) from error
+        hint = "pip install 'shoal[parquet]', or unpack it: unzstd FILE"
+        raise UserError(f"{file.name} needs the pyarrow library", key="data.files", hint=hint) from error
     return pyarrow.CompressedInputStream(file, "zstd")
 
 

@@ -105,8 +105,8 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
             found.setdefault(document.digest, document)
     if no_text and not found:
         several = f" and {len(no_text) - 1} more files are" if len(no_text) > 1 else " is"
-        mend = f'name text files, or write encoding = "{BYTES}" to train on them as they are'
-        raise UserError(f"{files[no_text[0]].name}{several} no text", key=_KEY, mend=mend)
+        hint = f'name text files, or write encoding = "{BYTES}" to train on them as they are'
+        raise UserError(f"{files[no_text[0]].name}{several} no text", key=_KEY, hint=hint)
     return Found(documents=list(found.values()), no_text=no_text, damaged=damaged)
 
 
@@ -143,11 +143,11 @@ def _checked(encoding: str | None) -> str | None:
         name = codecs.lookup(encoding).name
         sample = "ü日я".encode(name, "ignore")
     except (LookupError, ValueError):
-        mend = f'write one that Python knows, such as "cp1252" or "shift_jis", or "{BYTES}"'
-        raise UserError("no such encoding", key=_KEY, value=encoding, mend=mend) from None
+        hint = f'write one that Python knows, such as "cp1252" or "shift_jis", or "{BYTES}"'
+        raise UserError("no such encoding", key=_KEY, value=encoding, hint=hint) from None
     if sample and sample.isascii():
-        mend = f"convert the files: iconv -f {encoding} -t utf-8"
-        raise UserError("its texts cannot be told from UTF-8", key=_KEY, value=encoding, mend=mend)
+        hint = f"convert the files: iconv -f {encoding} -t utf-8"
+        raise UserError("its texts cannot be told from UTF-8", key=_KEY, value=encoding, hint=hint)
     return name
 
 
@@ -214,10 +214,10 @@ def _unknown(path: Path, encoding: str | None, error: UnicodeError) -> UserError
         around = error.object[max(0, error.start - 30) : error.start + 30].decode("cp1252", "replace")
         words = " ".join(around.split()[1:-1] or around.split())
     neither = "no UTF-8" if encoding is None else f"neither UTF-8 nor {encoding}"
-    mend = "save it as UTF-8, or write the encoding that it is in"
+    hint = "save it as UTF-8, or write the encoding that it is in"
     if encoding is None and words and "\ufffd" not in words:
-        mend = f'write encoding = "cp1252" if this reads right: "{words}"; else the one that it was saved in'
-    return UserError(f"{path.name} is {neither}, and does not say what it is", key=_KEY, mend=mend)
+        hint = f'write encoding = "cp1252" if this reads right: "{words}"; else the one that it was saved in'
+    return UserError(f"{path.name} is {neither}, and does not say what it is", key=_KEY, hint=hint)
 
 
 def _document(path: Path, codec: str, skip: int = 0, *, damaged: bool = False) -> Document:

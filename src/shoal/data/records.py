@@ -109,8 +109,8 @@ def find(
     textual = [path for path in there if path not in binary]
     if not textual and not binary:
         known = ", ".join([*formats.TEXTUAL, *formats.BINARY])
-        mend = f'known are {known}; for texts write source = "files"'
-        raise UserError(f"{files[0].name} is no file of records", key="data.files", mend=mend)
+        hint = f'known are {known}; for texts write source = "files"'
+        raise UserError(f"{files[0].name} is no file of records", key="data.files", hint=hint)
     found = documents.find(textual, encoding) if textual else documents.Found(documents=[], no_text=[], damaged=[])
     whole = [*found.documents, *(documents.find(binary, documents.BYTES).documents if binary else ())]
     made: list[File] = []

@@ -110,7 +110,7 @@ class Stream:
         self._left = iter(self._source)
         for sample in self._left:
             return sample
-        raise UserError("the dataset has no samples", key="data.source", mend="can it be iterated more than once?")
+        raise UserError("the dataset has no samples", key="data.source", hint="can it be iterated more than once?")
 
 
 class _Part:
@@ -146,8 +146,8 @@ def _tensors(batch: Any) -> tuple[Tensor, ...]:
     )
     for part in parts:
         if not isinstance(part, Tensor):
-            mend = 'write collate = "module:function", which makes a tuple of tensors of a list of samples'
-            raise UserError(f"a batch of the dataset holds a {type(part).__name__}", key="data.collate", mend=mend)
+            hint = 'write collate = "module:function", which makes a tuple of tensors of a list of samples'
+            raise UserError(f"a batch of the dataset holds a {type(part).__name__}", key="data.collate", hint=hint)
     return parts
 
 

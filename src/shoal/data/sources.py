@@ -57,7 +57,7 @@ def load(
     """
     for key, value in (("fields", fields), ("template", template)):
         if value is not None and source != "records":
-            raise UserError("only records have it", key=f"data.{key}", value=value, mend='write source = "records"')
+            raise UserError("only records have it", key=f"data.{key}", value=value, hint='write source = "records"')
     if source not in ("stdlib", "files", "records", "tokens"):
         given = {"files": files, "tokenizer": tokenizer, "sequence": sequence, "held_out": held_out, "base": base}
         corpus = _own(source, args, given | ({} if encoding is None else {"encoding": encoding}), base)
@@ -67,22 +67,22 @@ def load(
         if collate is None:
             return _checked(corpus, source)
     if collate is not None:
-        mend = "leave it out, or let data.source return a torch.utils.data.Dataset"
-        raise UserError("there is no dataset whose samples it could join", key="data.collate", value=collate, mend=mend)
+        hint = "leave it out, or let data.source return a torch.utils.data.Dataset"
+        raise UserError("there is no dataset whose samples it could join", key="data.collate", value=collate, hint=hint)
     if args:
         raise UserError(
-            f"source {source!r} takes no arguments", key="data.args", value=dict(args), mend="leave them out"
+            f"source {source!r} takes no arguments", key="data.args", value=dict(args), hint="leave them out"
         )
     if source == "stdlib" and files:
         raise UserError(
-            'source "stdlib" takes no files', key="data.files", value=list(files), mend='write source = "files"'
+            'source "stdlib" takes no files', key="data.files", value=list(files), hint='write source = "files"'
         )
     if source not in ("files", "records") and encoding is not None:
         whose = "the standard library's is known" if source == "stdlib" else "tokens have none"
-        raise UserError(whose, key="data.encoding", value=encoding, mend="leave it out")
+        raise UserError(whose, key="data.encoding", value=encoding, hint="leave it out")
     if source == "tokens":
         if len(files) != 1:
-            raise UserError("tokens are in one file", key="data.files", value=list(files), mend="name one")
+            raise UserError("tokens are in one file", key="data.files", value=list(files), hint="name one")
         reader = load_tokenizer(tokenizer, base)
         return text.load_tokens(base / files[0], tokenizer=reader, sequence=sequence, pack=pack)
     paths = stdlib.sources() if source == "stdlib" else text.find_files(files, base)
@@ -92,9 +92,9 @@ def load(
         corpus = load_records(paths, **how, encoding=encoding, template=turned, fields=fields, pack=pack)
     else:
         if all(formats.reader(path) for path in paths):
-            mend = '; source = "records" reads what they say'
+            hint = '; source = "records" reads what they say'
             warnings.warn(
-                _named(paths, "read as plain text, names of fields and all", base) + mend, Notice, stacklevel=2
+                _named(paths, "read as plain text, names of fields and all", base) + hint, Notice, stacklevel=2
             )
         corpus = text.load_text(paths, **how, encoding=encoding)
     none = "no records and left out" if source == "records" else "no text and left out"
@@ -104,8 +104,8 @@ def load(
     if isinstance(corpus.train, Packed) and corpus.train.cut:
         problem = f"{corpus.train.cut} of {corpus.train.samples} conversations are longer than {sequence} tokens"
         left_out = f", {corpus.train.unlearned} of them before an answer begins" if corpus.train.unlearned else ""
-        mend = "raise it if there is memory for more"
-        warnings.warn(f"data.sequence: {problem} and cut{left_out}; {mend}", Notice, stacklevel=2)
+        hint = "raise it if there is memory for more"
+        warnings.warn(f"data.sequence: {problem} and cut{left_out}; {hint}", Notice, stacklevel=2)
     return corpus
 
 
@@ -126,7 +126,7 @@ def _own(source: str, args: Mapping[str, Any], given: Mapping[str, Any], base: P
             "no such source",
             key="data.source",
             value=source,
-            mend='write "stdlib", "files", "records", "tokens" or package.module:callable',
+            hint='write "stdlib", "files", "records", "tokens" or package.module:callable',
         )
     return call(resolve(source, key="data.source", base=base), args, key="data.args", context=given)
 
@@ -152,6 +152,6 @@ def _checked(corpus: Any, source: str) -> Corpus:
             f"it returned a {type(corpus).__name__} without {', '.join(missing)}",
             key="data.source",
             value=source,
-            mend="return a shoal.data.Corpus, or a torch.utils.data.Dataset",
+            hint="return a shoal.data.Corpus, or a torch.utils.data.Dataset",
         )
     return corpus

@@ -40,6 +40,6 @@ def sources(root: Path | None = None) -> list[Path]:
             f"no Python source in {root}",
             key="data.source",
             value="stdlib",
-            mend='write source = "files" and files = […]',
+            hint='write source = "files" and files = […]',
         )
     return sorted(found)

@@ -164,10 +164,10 @@ def load_tokens(path: Path, *, tokenizer: Tokenizer, sequence: int, pack: bool =
     found = tokens.read(path)
     if found is None:
         problem = "not a token file of Shoal" if path.exists() else "no such file"
-        raise UserError(problem, key="data.files", value=str(path), mend='write source = "files" for files of text')
+        raise UserError(problem, key="data.files", value=str(path), hint='write source = "files" for files of text')
     if found.largest >= tokenizer.vocab:
         problem = f"it has token {found.largest}, and the tokenizer only {tokenizer.vocab}"
-        raise UserError(problem, key="data.tokenizer", mend="name the one that the file was made with")
+        raise UserError(problem, key="data.tokenizer", hint="name the one that the file was made with")
     return checked(TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack), 0.0)
 
 
@@ -182,7 +182,7 @@ def find_files(patterns: Sequence[str], base: Path) -> list[Path]:
         UserError: no patterns, or one that matches no file.
     """
     if not patterns:
-        raise UserError("no files are named", key="data.files", mend='write e.g. files = ["texts/**/*.txt"]')
+        raise UserError("no files are named", key="data.files", hint='write e.g. files = ["texts/**/*.txt"]')
     found: dict[str, None] = {}
     place, left_behind = lru_cache(os.path.realpath), lru_cache(_is_in_run)  # asked of folders, not of every file
     for pattern in patterns:
@@ -192,8 +192,8 @@ def find_files(patterns: Sequence[str], base: Path) -> list[Path]:
         names = glob.glob(wanted, root_dir=base, recursive=True)
         paths = [path for path in (os.path.join(base, name) for name in names) if os.path.isfile(path)]
         if not paths:
-            mend = f"paths are relative to {base}"
-            raise UserError("no file matches", key="data.files", value=pattern, mend=mend)
+            hint = f"paths are relative to {base}"
+            raise UserError("no file matches", key="data.files", value=pattern, hint=hint)
         data = [path for path in paths if not left_behind(os.path.dirname(path))] or paths
         for path in sorted(data, key=lambda path: path.split(os.sep)):
             folder, name = os.path.split(path)
@@ -250,8 +250,8 @@ def checked(corpus: TextCorpus, held_out: float) -> TextCorpus:
         for key, part in {"files": corpus.train, "held_out": corpus.held_out if held_out else corpus.train}.items():
             if not len(part):
                 whose = "training" if part is corpus.train else "held-out"
-                mend = "are their texts or answers empty, or behind data.sequence tokens?"
-                raise UserError(f"no {whose} record has something to learn", key=f"data.{key}", mend=mend)
+                hint = "are their texts or answers empty, or behind data.sequence tokens?"
+                raise UserError(f"no {whose} record has something to learn", key=f"data.{key}", hint=hint)
         return corpus
     needed = f"tokens do not fill one window of {corpus.tokens_per_sample + 1}"
     if not len(corpus.train):
@@ -259,13 +259,13 @@ def checked(corpus: TextCorpus, held_out: float) -> TextCorpus:
             f"{len(corpus.rows.train)} training {needed}",
             key="data.sequence",
             value=corpus.tokens_per_sample,
-            mend="give more text or write a shorter sequence",
+            hint="give more text or write a shorter sequence",
         )
     if held_out and not len(corpus.held_out):
         raise UserError(
             f"{len(corpus.rows.held_out)} held-out {needed}",
             key="data.held_out",
             value=float(held_out),
-            mend="write a larger share (0 holds out nothing), a shorter sequence, or give more text",
+            hint="write a larger share (0 holds out nothing), a shorter sequence, or give more text",
         )
     return corpus

@@ -80,7 +80,7 @@ class HuggingFace:
                 "a tokenizer file needs the tokenizers library",
                 key="data.tokenizer",
                 value=str(path),
-                mend="pip install 'shoal[hf]', or write tokenizer = \"bytes\"",
+                hint="pip install 'shoal[hf]', or write tokenizer = \"bytes\"",
             ) from error
         path, told = file_of(path), _end_in(path)
         try:
@@ -91,7 +91,7 @@ class HuggingFace:
                 "cannot be read",
                 key="data.tokenizer",
                 value=str(path),
-                mend='write "bytes" or the path of a tokenizer.json',
+                hint='write "bytes" or the path of a tokenizer.json',
             ) from error
         except Exception as error:  # the library raises Exception itself
             raise UserError(f"not a tokenizer.json ({error})", key="data.tokenizer", value=str(path)) from error

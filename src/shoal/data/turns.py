@@ -54,7 +54,7 @@ def fields_of(records: Sequence[Mapping[str, Any]], name: str, given: Sequence[s
         for field in given:
             if field not in there:
                 raise UserError(
-                    f"{name} has none of this name", key="data.fields", value=field, mend=f"it has {listed}"
+                    f"{name} has none of this name", key="data.fields", value=field, hint=f"it has {listed}"
                 )
         return tuple(given)
     plain = {key.strip().casefold(): key for key in there}
@@ -65,9 +65,9 @@ def fields_of(records: Sequence[Mapping[str, Any]], name: str, given: Sequence[s
         fits = [(key,) for key in texts]
     if len(fits) == 1:
         return fits[0]
-    mend = 'write fields = ["…"] with that of the text or the messages, or fields = ["…", "…"] with question and answer'
+    hint = 'write fields = ["…"] with that of the text or the messages, or fields = ["…", "…"] with question and answer'
     raise UserError(
-        f"{name} has {listed or 'no fields'}, and it is not clear which to train on", key="data.fields", mend=mend
+        f"{name} has {listed or 'no fields'}, and it is not clear which to train on", key="data.fields", hint=hint
     )
 
 

@@ -91,7 +91,7 @@ def choose(
     not_in_a_loop: Mapping[str, str] = getattr(checked, "not_in_a_loop", {})
     for option, why in not_in_a_loop.items():
         value = getattr(checked, option)
-        raise UserError(why, key=f"options.{option}", value=value, mend="leave it out, or use it in a job")
+        raise UserError(why, key=f"options.{option}", value=value, hint="leave it out, or use it in a job")
     return Choice(name, traits, _topology(topology, peers), checked)
 
 
@@ -109,7 +109,7 @@ def _refuse_unfit(name: str, traits: Traits, to: Setting, **given: object) -> No
     """
     for reason in unfit(name, traits, to):
         key = KEYS.get(reason.key, reason.key)
-        raise UserError(reason.why, key=key, value={"mixing": name, **given}.get(key), mend=reason.mend)
+        raise UserError(reason.why, key=key, value={"mixing": name, **given}.get(key), hint=reason.mend)
 
 
 def _topology(asked: Chosen | Topology | None, peers: Sequence[Peer]) -> Topology | None:

@@ -119,24 +119,24 @@ def island_of(module: nn.Module, places: ProcessGroup | DeviceMesh | None) -> Is
         if not is_ddp and not sharded:
             return Island(module)
         how = "wrapped in DistributedDataParallel" if is_ddp else "sharded by fully_shard"
-        mend = "for islands of several processes give a mesh of two dimensions, (islands, processes of an island)"
-        raise UserError(f"the model is already {how}", key="process_group", mend=f"give the plain model, or {mend}")
+        hint = "for islands of several processes give a mesh of two dimensions, (islands, processes of an island)"
+        raise UserError(f"the model is already {how}", key="process_group", hint=f"give the plain model, or {hint}")
     group = mesh.get_group(1)
     inside = sorted(distributed.get_process_group_ranks(group))
     if is_ddp:
         _check_inside(inside, distributed.get_process_group_ranks(module.process_group), "DistributedDataParallel")
         return Replicas(module, group)
     if not sharded:
-        mend = (
+        hint = (
             "wrap it in DistributedDataParallel or fully_shard over the second dimension first, or give the first one"
         )
-        raise UserError("a device mesh of two dimensions for a plain model", key="process_group", mend=mend)
+        raise UserError("a device mesh of two dimensions for a plain model", key="process_group", hint=hint)
     for p in sharded.values():
         _check_inside(inside, p.device_mesh.mesh.flatten().tolist(), "fully_shard")  # type: ignore[attr-defined]
     whole = [name for name, p in module.named_parameters() if name not in sharded and p.requires_grad]
     if whole:
         raise UserError(
-            f"parameter {whole[0]!r} is not sharded, others are", mend="call fully_shard on the whole model"
+            f"parameter {whole[0]!r} is not sharded, others are", hint="call fully_shard on the whole model"
         )
     return Shards(module, group)
 
@@ -144,4 +144,4 @@ def island_of(module: nn.Module, places: ProcessGroup | DeviceMesh | None) -> Is
 def _check_inside(inside: list[int], found: Sequence[int], who: str) -> None:
     if sorted(found) != inside:
         problem = f"{who} spans ranks {sorted(found)}, an island of the mesh {inside}"
-        raise UserError(problem, key="process_group", mend=f"give {who} the mesh's second dimension")
+        raise UserError(problem, key="process_group", hint=f"give {who} the mesh's second dimension")

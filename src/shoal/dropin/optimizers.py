@@ -17,30 +17,30 @@ def places_of(module: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) ->
     """Parameter → (which of the optimizers steps it, which of its groups it is in)."""
     for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
         if is_lazy(tensor):
-            mend = "run one forward pass of the model before wrapping it"
-            raise UserError(f"{name!r} has no shape yet: its layer takes it from the first input", mend=mend)
+            hint = "run one forward pass of the model before wrapping it"
+            raise UserError(f"{name!r} has no shape yet: its layer takes it from the first input", hint=hint)
     names = {id(p): name for name, p in module.named_parameters()}
     found: dict[str, tuple[int, int]] = {}
     if not optimizers:
-        raise UserError("no optimizer", mend="give the one whose step() the loop calls")
+        raise UserError("no optimizer", hint="give the one whose step() the loop calls")
     for n, optimizer in enumerate(optimizers):
         for k, p in ((k, p) for k, group in enumerate(optimizer.param_groups) for p in group["params"]):
             name = names.get(id(p))
             if name is None:
                 raise UserError(
                     f"{type(optimizer).__name__} holds a parameter of shape {tuple(p.shape)} that the model has not",
-                    mend="make the optimizer from this model's parameters, after model.to(...)",
+                    hint="make the optimizer from this model's parameters, after model.to(...)",
                 )
             if name in found:
-                raise UserError(f"two optimizers hold parameter {name!r}", mend="give each parameter to one of them")
+                raise UserError(f"two optimizers hold parameter {name!r}", hint="give each parameter to one of them")
             if p in lent:
-                mend = "leave it to one of the optimizers, or close() the other wrapper first"
-                raise UserError(f"parameter {name!r} is trained by another DecentralizedDataParallel", mend=mend)
+                hint = "leave it to one of the optimizers, or close() the other wrapper first"
+                raise UserError(f"parameter {name!r} is trained by another DecentralizedDataParallel", hint=hint)
             if p.is_complex() and p.requires_grad:
-                raise UserError(f"parameter {name!r} is complex", mend="train its real and imaginary parts")
+                raise UserError(f"parameter {name!r} is complex", hint="train its real and imaginary parts")
             found[name] = (n, k)
     if not any(p.requires_grad for optimizer in optimizers for p in parameters_of(optimizer)):
-        raise UserError("no parameter to train: all that the optimizer holds are frozen", mend="unfreeze some first")
+        raise UserError("no parameter to train: all that the optimizer holds are frozen", hint="unfreeze some first")
     refuse_shared(module, {name for name in found if module.get_parameter(name).requires_grad})
     return found
 

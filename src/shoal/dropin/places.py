@@ -75,7 +75,7 @@ def _ranks(group: Any) -> tuple[int, ...]:
             raise UserError(
                 f"a device mesh of {group.ndim} dimensions",
                 key="process_group",
-                mend='give the dimension along which models are mixed, mesh["replicate"], or it and the one inside',
+                hint='give the dimension along which models are mixed, mesh["replicate"], or it and the one inside',
             )
         group = group.get_group(0)
     return tuple(sorted(distributed.get_process_group_ranks(group)))

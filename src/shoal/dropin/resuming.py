@@ -58,7 +58,7 @@ class Resuming:
         if len(state["steps"]) != len(self.steppings):
             raise UserError(
                 f"this training state is of {len(state['steps'])} optimizers, here are {len(self.steppings)}",
-                mend="wrap the model with the optimizers that were saved",
+                hint="wrap the model with the optimizers that were saved",
             )
         for stepping in self.steppings:
             stepping.halt()
@@ -88,7 +88,7 @@ class Resuming:
         if not found["steps"]:
             raise UserError(
                 f"processes would go on from different steps, this one from {max(state['steps'])}",
-                mend="load checkpoints of one step everywhere, or the mean model's",
+                hint="load checkpoints of one step everywhere, or the mean model's",
             )
         count = torch.tensor([float(found["others"])], device=device)
         self.island.add(count)

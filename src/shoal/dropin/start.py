@@ -22,8 +22,8 @@ def refuse_graphs(model: nn.Module) -> None:
     """
     for name, module in model.named_modules():
         if is_graphed(module):
-            mend = "wrap the model first, and then call make_graphed_callables"
-            raise UserError(f"captured graphs are in {name or 'the model'}", mend=mend)
+            hint = "wrap the model first, and then call make_graphed_callables"
+            raise UserError(f"captured graphs are in {name or 'the model'}", hint=hint)
 
 
 async def compare(world: World, model: nn.Module, about: Sequence[tuple[str, str]]) -> None:
@@ -37,8 +37,8 @@ async def compare(world: World, model: nn.Module, about: Sequence[tuple[str, str
     try:
         await agree(world, hello)
     except UserError as error:
-        mend = "build the same model, optimizers and wrapper in every process, with the same versions"
-        raise UserError(error.problem, mend=mend) from None
+        hint = "build the same model, optimizers and wrapper in every process, with the same versions"
+        raise UserError(error.problem, hint=hint) from None
 
 
 async def islands(world: World, machine: str) -> Mapping[Peer, int]:

@@ -279,13 +279,13 @@ class Stepping:
 
         A closure is evaluated here, at the parameters that no mix has reached yet; the optimizer gets its loss."""
         if self.paused:
-            raise UserError("optimizer.step() while the model holds the mean", mend="leave averaged() first")
+            raise UserError("optimizer.step() while the model holds the mean", hint="leave averaged() first")
         if kwargs.get("closure") is not None:
             kwargs = {**kwargs, "closure": self._evaluated(kwargs["closure"])}
         args = tuple(self._evaluated(argument) if callable(argument) else argument for argument in args)
         self._check()
         if self._traits.owns_optimizer and getattr(optimizer, "grad_scale", None) is not None:
-            raise UserError("a mixing that is an AdamW itself and a GradScaler", mend="use bfloat16, which needs none")
+            raise UserError("a mixing that is an AdamW itself and a GradScaler", hint="use bfloat16, which needs none")
         self._exchange()
         self._heed_scaler(optimizer)
         self._begun = self._writes()
@@ -336,13 +336,13 @@ class Stepping:
             if p.grad is not None and p not in self._lent:
                 raise UserError(
                     f"{type(self._optimizer).__name__} has gained a parameter of shape {tuple(p.shape)}",
-                    mend="unfreeze and add parameters before wrapping the model",
+                    hint="unfreeze and add parameters before wrapping the model",
                 )
         for p, (name, memory) in self._lent.items():
             if _memory(p) != memory:
                 raise UserError(
                     f"parameter {name!r} has left its block: the model was moved or cast after it was wrapped",
-                    mend="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
+                    hint="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
                 )
         self.check_written()
 
@@ -353,7 +353,7 @@ class Stepping:
         if not self._traits.gradients and self._writes() != self._written:
             raise UserError(
                 f"parameters were changed between steps, while their mix of step {self.t} travelled",
-                mend="change them in a step post-hook that is registered before wrapping, or by load_state_dict of the "
+                hint="change them in a step post-hook that is registered before wrapping, or by load_state_dict of the "
                 "wrapper, on all processes",
             )
 
@@ -367,11 +367,11 @@ class Stepping:
             losses = [closure()]
 
         def once() -> Any:
-            mend = "use an optimizer that evaluates it once per step, before it changes anything"
+            hint = "use an optimizer that evaluates it once per step, before it changes anything"
             if not losses:
-                raise UserError("the optimizer evaluates its closure twice, each time at other parameters", mend=mend)
+                raise UserError("the optimizer evaluates its closure twice, each time at other parameters", hint=hint)
             if self._writes() != self._begun:
-                raise UserError("the optimizer evaluates its closure at parameters that it has changed", mend=mend)
+                raise UserError("the optimizer evaluates its closure at parameters that it has changed", hint=hint)
             return losses.pop()
 
         return once

@@ -102,8 +102,8 @@ class DecentralizedDataParallel(nn.Module):
     ) -> None:
         super().__init__()
         if isinstance(module, DecentralizedDataParallel):
-            mend = "give the plain model, which is its .module after close()"
-            raise UserError("the model is already wrapped in DecentralizedDataParallel", mend=mend)
+            hint = "give the plain model, which is its .module after close()"
+            raise UserError("the model is already wrapped in DecentralizedDataParallel", hint=hint)
         self.module = module
         optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
         self._island = within = island_of(module, process_group)
@@ -214,7 +214,7 @@ class DecentralizedDataParallel(nn.Module):
             UserError: `assign` is set.
         """
         if assign:
-            raise UserError("load_state_dict(assign=True)", mend="load into the module before wrapping it, or copy")
+            raise UserError("load_state_dict(assign=True)", hint="load into the module before wrapping it, or copy")
         for stepping in self._steppings:
             stepping.halt()
         found = self._island.model.load_state_dict(state_dict, strict)
@@ -258,7 +258,7 @@ class DecentralizedDataParallel(nn.Module):
     @batch_weight.setter
     def batch_weight(self, weight: float | Tensor) -> None:
         if not 0.0 <= float(weight) < math.inf:
-            raise UserError("not a weight", key="batch_weight", value=float(weight), mend="give a number from 0 on")
+            raise UserError("not a weight", key="batch_weight", value=float(weight), hint="give a number from 0 on")
         self._batch_weight = float(weight)
 
     @property
@@ -307,8 +307,8 @@ class DecentralizedDataParallel(nn.Module):
         """
         mean = self._fresh_mean()
         if mean.model is None:
-            mend = "load mean_state_dict() into another model that is sharded alike"
-            raise UserError("a sharded model cannot be copied", mend=mend)
+            hint = "load mean_state_dict() into another model that is sharded alike"
+            raise UserError("a sharded model cannot be copied", hint=hint)
         return mean.model
 
     def mean_state_dict(self) -> dict[str, Any]:
@@ -330,7 +330,7 @@ class DecentralizedDataParallel(nn.Module):
             return
         if self._traits.asynchronous:
             problem = "others average with this process's parameters at any time"
-            raise UserError(problem, key="averaged()", mend="use mean_model() or mean_state_dict()")
+            raise UserError(problem, key="averaged()", hint="use mean_model() or mean_state_dict()")
         mean = self._fresh_mean()
         for stepping in self._steppings:
             stepping.settle()
@@ -403,10 +403,10 @@ class DecentralizedDataParallel(nn.Module):
             self._background.leave(error)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DecentralizedDataParallel:
-        raise UserError("DecentralizedDataParallel cannot be copied: it is a process's place among others", mend=_PLAIN)
+        raise UserError("DecentralizedDataParallel cannot be copied: it is a process's place among others", hint=_PLAIN)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        raise UserError("DecentralizedDataParallel cannot be saved: it is a process's place among others", mend=_PLAIN)
+        raise UserError("DecentralizedDataParallel cannot be saved: it is a process's place among others", hint=_PLAIN)
 
 
 _PLAIN = "copy or save the plain model, its .module, or state_dict()"
@@ -416,5 +416,5 @@ def _device_of(module: nn.Module) -> torch.device:
     devices = {p.device for p in module.parameters()}
     if len(devices) != 1:
         listed = ", ".join(sorted(map(str, devices)))
-        raise UserError(f"the model's parameters are on {listed or 'no device'}", mend="put the model on one device")
+        raise UserError(f"the model's parameters are on {listed or 'no device'}", hint="put the model on one device")
     return devices.pop()

@@ -26,7 +26,7 @@ try:
     import transformers
     from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 except ModuleNotFoundError as missing:
-    raise UserError(f"{missing.name} is not installed", mend="pip install 'shoal[hf]'") from None
+    raise UserError(f"{missing.name} is not installed", hint="pip install 'shoal[hf]'") from None
 
 if TYPE_CHECKING:
     _Base = transformers.Trainer
@@ -97,9 +97,9 @@ class _Decentralized(_Base):
             ("auto_find_batch_size", self.args.auto_find_batch_size),
         ):
             if found:
-                raise UserError("does not work with a decentralized Trainer", key=f"args.{option}", mend="leave it out")
+                raise UserError("does not work with a decentralized Trainer", key=f"args.{option}", hint="leave it out")
         if self.args.n_gpu > 1:
-            raise UserError(f"one process has {self.args.n_gpu} GPUs", mend="start one process per GPU with torchrun")
+            raise UserError(f"one process has {self.args.n_gpu} GPUs", hint="start one process per GPU with torchrun")
         self.add_callback(_Moments(self))
 
     def create_accelerator_and_postprocess(self) -> None:
@@ -152,7 +152,7 @@ class _Decentralized(_Base):
         assert model is not None
         if hasattr(optimizer, "eval"):
             problem = "it changes the parameters whenever an evaluation begins or ends"
-            raise UserError(problem, key="args.optim", value=type(optimizer).__name__, mend="take another optimizer")
+            raise UserError(problem, key="args.optim", value=type(optimizer).__name__, hint="take another optimizer")
         self.shoal = wrapped = DecentralizedDataParallel(model, optimizer, **self.shoal_settings)
         if self._resumed is not None:
             step, everywhere = self.state.global_step, self._everywhere

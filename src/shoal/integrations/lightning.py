@@ -21,7 +21,7 @@ from shoal.integrations import wrapping
 try:
     from lightning.pytorch.strategies import DDPStrategy
 except ModuleNotFoundError as missing:
-    raise UserError(f"{missing.name} is not installed", mend="pip install 'shoal[lightning]'") from None
+    raise UserError(f"{missing.name} is not installed", hint="pip install 'shoal[lightning]'") from None
 
 _OF_DDP = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
 _OF_LIGHTNING = ("accelerator", "parallel_devices", "cluster_environment", "checkpoint_io", "precision_plugin")
@@ -50,7 +50,7 @@ class ShoalStrategy(DDPStrategy):
     def __init__(self, **settings: Any) -> None:
         for option in _OF_DDP:
             if option in settings:
-                raise UserError("is for torch's DDP", key=option, mend="leave it out")
+                raise UserError("is for torch's DDP", key=option, hint="leave it out")
         wrapping.check(settings)
         own = {name: settings.pop(name) for name in (*_OF_LIGHTNING, *_ITS_PROCESSES) if name in settings}
         super().__init__(**own)

@@ -27,7 +27,7 @@ def check(settings: Mapping[str, Any]) -> None:
     mixing = settings.get("mixing", "gossip")
     if traits_of(mixing, None).asynchronous:
         problem = "others average with this process at any time, also while the framework evaluates the mean"
-        raise UserError(problem, key="mixing", value=mixing, mend="use it in a loop of your own, or a synchronous one")
+        raise UserError(problem, key="mixing", value=mixing, hint="use it in a loop of your own, or a synchronous one")
 
 
 def apart(wrapped: DecentralizedDataParallel) -> dict[str, float]:

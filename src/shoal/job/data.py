@@ -84,6 +84,6 @@ class Data(Table):
                 f'only used with source = "files", but source is "{self.source}"', 'write source = "files"', key="files"
             )
         if self.source not in ("stdlib", *of_files) and ":" not in self.source:
-            mend = schema.nearest(self.source, ["stdlib", *of_files, "package.module:callable"])
-            raise WrongValueError("no such source", mend, key="source")
+            hint = schema.nearest(self.source, ["stdlib", *of_files, "package.module:callable"])
+            raise WrongValueError("no such source", hint, key="source")
         return self

@@ -102,8 +102,8 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
                 )
             return self
         if self.plan.name != "data-parallel":
-            mend = 'write one of `shoal list mixing`, or plan.name = "data-parallel"'
-            raise WrongValueError(f"{self.plan.name} does not choose one", mend, key="mixing.name")
+            hint = 'write one of `shoal list mixing`, or plan.name = "data-parallel"'
+            raise WrongValueError(f"{self.plan.name} does not choose one", hint, key="mixing.name")
         for key in self.mixing.extra:
             raise WrongValueError("an option of which mixing?", "name the mixing", key=f"mixing.{key}")
         return self
@@ -153,10 +153,10 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         """Where each key stands in the file."""
         return self._source or Source(raw=self.model_dump(context=FILE))
 
-    def error(self, key: str, problem: str, *, mend: str = "", shown: bool = True) -> UserError:
-        """A complaint about `key` (``"run.steps"``) that names its file, line and value."""
+    def error(self, key: str, problem: str, *, hint: str = "", shown: bool = True, mend: str = "") -> UserError:
+        """An error about `key` (``"run.steps"``) with its file, line and value. `mend` is another name of `hint`."""
         at = self.place(tuple(key.split("."))) if key.startswith("mixing.") else key
-        return self.source.error(at, problem, mend=mend, shown=shown)
+        return self.source.error(at, problem, hint=hint or mend, shown=shown)
 
     def place(self, path: KeyPath) -> KeyPath:
         """Where the key at `path` stands in the file: what is said of a group's mixing is in the group's table."""
@@ -170,7 +170,7 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         """
         straggler = self.simulate.straggler
         if straggler is not None and straggler not in peers:
-            raise self.error("simulate.straggler", "no such device", mend=schema.nearest(straggler, list(peers)))
+            raise self.error("simulate.straggler", "no such device", hint=schema.nearest(straggler, list(peers)))
 
 
 def load(path: str | Path, overrides: Sequence[str] = ()) -> Job:
@@ -245,9 +245,9 @@ def _name_problems(job: Job, seam: str, key: str, name: str) -> list[UserError]:
     if name in known:
         return []
     if ":" not in name:
-        return [job.error(key, f"no such {seam}", mend=schema.nearest(name, known))]
+        return [job.error(key, f"no such {seam}", hint=schema.nearest(name, known))]
     try:
         registry.strategy(seam, name)
     except UserError as error:
-        return [job.error(key, error.problem, mend=error.mend or "write package.module:name")]
+        return [job.error(key, error.problem, hint=error.hint or "write package.module:name")]
     return []

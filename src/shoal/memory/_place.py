@@ -144,7 +144,7 @@ def in_file(folder: Path, nbytes: int) -> Tensor:
             f"no room for {nbytes / 1e6:.3g} MB of the model: {why}",
             key="memory.folder",
             value=str(folder),
-            mend="name a folder on a disk with more room",
+            hint="name a folder on a disk with more room",
         ) from error
 
 

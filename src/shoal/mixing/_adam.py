@@ -89,5 +89,5 @@ def _options(block: Block) -> Mapping[str, Any]:
         UserError: it is no AdamW.
     """
     if not {"betas", "eps", "weight_decay"} <= block.optimizer_options.keys():
-        raise UserError("this mixing is an AdamW", key="optimizer.name", mend='write optimizer.name = "adamw"')
+        raise UserError("this mixing is an AdamW", key="optimizer.name", hint='write optimizer.name = "adamw"')
     return block.optimizer_options

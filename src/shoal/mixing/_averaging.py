@@ -71,11 +71,11 @@ class Averaging(Base):
             return None
         if self.guard.robust:
             problem = "a mean that judges what each worker sends cannot be of sums, and in a codec sums travel"
-            raise UserError(problem, key="mixing.codec", value=codec.name, mend='write mixing.name = "sparse-loco"')
+            raise UserError(problem, key="mixing.codec", value=codec.name, hint='write mixing.name = "sparse-loco"')
         if self.topology is not None:
             problem = "what workers moved can only be averaged over all: neighbours begin a round at different places"
-            mend = 'leave mixing.topology out, or write mixing.name = "choco"'
-            raise UserError(problem, key="mixing.codec", value=codec.name, mend=mend)
+            hint = 'leave mixing.topology out, or write mixing.name = "choco"'
+            raise UserError(problem, key="mixing.codec", value=codec.name, hint=hint)
         return CodedSum(self.world, codec, feedback=True, number=rounds_met)
 
     def row(self, owners: Owners, t: int) -> Row:

@@ -118,7 +118,7 @@ def topology_of(context: Context) -> Topology:
         UserError: there is none, and this mixing needs one.
     """
     if context.topology is None:
-        raise UserError("this mixing needs a topology", key="mixing.topology", mend='write for example "ring"')
+        raise UserError("this mixing needs a topology", key="mixing.topology", hint='write for example "ring"')
     return context.topology
 
 

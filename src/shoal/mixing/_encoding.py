@@ -55,7 +55,7 @@ class FeedbackOptions(CodecOptions):
         return self
 
 
-def refuse_coarse(codec: str, *, below: float, why: str, mend: str) -> None:
+def refuse_coarse(codec: str, *, below: float, why: str, hint: str) -> None:
     """Refuse a codec whose `Codec.contraction` is below `below`.
 
     Raises:
@@ -64,15 +64,15 @@ def refuse_coarse(codec: str, *, below: float, why: str, mend: str) -> None:
     delta = parse(codec).contraction(LARGE)
     if delta < below:
         raise WrongValueError(
-            f"{why}, and {codec} promises to keep {delta:.2g} of a vector's square", mend, key="codec"
+            f"{why}, and {codec} promises to keep {delta:.2g} of a vector's square", hint, key="codec"
         )
 
 
 class Coded:
-    """Vectors of blocks as messages and back, for one peer. `mend`: what helps if there is nothing finite to send."""
+    """Vectors of blocks as messages and back, for one peer. `hint`: what helps if there is nothing finite to send."""
 
-    def __init__(self, world: World, codec: Codec, *, mend: str = "lower optimizer.lr") -> None:
-        self.world, self.codec, self._mend = world, codec, mend
+    def __init__(self, world: World, codec: Codec, *, hint: str = "lower optimizer.lr") -> None:
+        self.world, self.codec, self._hint = world, codec, hint
 
     def pack(self, block: Block, x: Tensor, t: int) -> Payload:
         """`x`, a vector of `block`, encoded; call it inside a computation.
@@ -83,7 +83,7 @@ class Coded:
         body = self.pack_any(block, x, t)
         if not finite(x):  # asked last: on a GPU the answer takes until all of this is done
             me, name = self.world.me, block.spec.name
-            raise Diverged(f"peer {me!r} at step {t}: what is to be sent of {name} is not finite; {self._mend}")
+            raise Diverged(f"peer {me!r} at step {t}: what is to be sent of {name} is not finite; {self._hint}")
         return body
 
     def pack_any(self, block: Block, x: Tensor, t: int, *part: int) -> Payload:

@@ -77,14 +77,14 @@ class Estimates(Base):
     label: str
     exact_start = True
     """The first message holds the parameters as they are; else estimates begin at zero."""
-    mend = "lower optimizer.lr"
+    hint = "lower optimizer.lr"
     """What helps if parameters grow beyond all bounds."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.topology = topology_of(context)
-        self.coded = Coded(self.world, parse(chosen(context, CodecOptions).codec), mend=self.mend)
-        self._first = Coded(self.world, DENSE, mend=self.mend) if self.exact_start else self.coded
+        self.coded = Coded(self.world, parse(chosen(context, CodecOptions).codec), hint=self.hint)
+        self._first = Coded(self.world, DENSE, hint=self.hint) if self.exact_start else self.coded
         """Of a run's very first message."""
         self._under_way: dict[Key, _Flight | None] = {}  # None: everything is in the estimates
         self._circles: dict[tuple[Peer, ...], Circle] = {}

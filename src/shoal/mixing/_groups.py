@@ -26,7 +26,7 @@ class Groups:
     def __init__(self, parts: Sequence[tuple[str, Mixing, Sequence[Block]]]) -> None:
         for name, mixing, _ in parts:
             for reason in unfit(name, mixing.traits, Setting(grouped=True)):
-                raise UserError(reason.why, key=reason.key, value=name, mend=reason.mend)
+                raise UserError(reason.why, key=reason.key, value=name, hint=reason.mend)
         self.mixings = [mixing for _, mixing, _ in parts]
         self._of = {block.key: mixing for _, mixing, blocks in parts for block in blocks}
         every = [mixing.traits for mixing in self.mixings]

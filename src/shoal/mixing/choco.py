@@ -48,7 +48,7 @@ class Choco(Estimates):
 
     label = "choco"
     exact_start = False
-    mend = "lower mixing.gamma or optimizer.lr"
+    hint = "lower mixing.gamma or optimizer.lr"
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

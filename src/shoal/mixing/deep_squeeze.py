@@ -51,7 +51,7 @@ class DeepSqueeze(Base):
         super().__init__(context)
         options = chosen(context, Options)
         self.topology, self.eta = topology_of(context), options.eta
-        self.coded = Coded(self.world, parse(options.codec), mend="lower mixing.eta or optimizer.lr")
+        self.coded = Coded(self.world, parse(options.codec), hint="lower mixing.eta or optimizer.lr")
 
     async def update(self, block: Block, t: int) -> None:
         where = (block.owners.peers, block.owners.island, t, self.world.me)

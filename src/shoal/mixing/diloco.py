@@ -143,10 +143,10 @@ class DiLoCo(Averaging):
             return {block.key: 0 for block in self.blocks}
         if n < wanted:
             problem = f"{n} blocks cannot make so many fragments"
-            raise UserError(problem, key="mixing.fragments", value=wanted, mend="lower mixing.bucket")
+            raise UserError(problem, key="mixing.fragments", value=wanted, hint="lower mixing.bucket")
         if len({block.owners.peers for block in self.blocks}) > 1:
             problem = "the routes are cut differently, so workers would not agree on what a fragment is"
-            raise UserError(problem, key="mixing.fragments", value=wanted, mend="write 1")
+            raise UserError(problem, key="mixing.fragments", value=wanted, hint="write 1")
         if options.pattern == "even":
             return _packed({block.key: block.nbytes for block in self.blocks}, wanted)
         strided = options.pattern == "strided"

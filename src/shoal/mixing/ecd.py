@@ -30,7 +30,7 @@ class Options(CodecOptions):
     @model_validator(mode="after")
     def _fine(self) -> Options:
         why = "what is lost of an extrapolation grows from step to step"
-        refuse_coarse(self.codec, below=KEEPS, why=why, mend='write "int8" or "fp16", or mixing.name = "choco"')
+        refuse_coarse(self.codec, below=KEEPS, why=why, hint='write "int8" or "fp16", or mixing.name = "choco"')
         return self
 
 

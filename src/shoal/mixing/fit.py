@@ -82,8 +82,8 @@ def unfit(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
         why = "micro-batches go through any peer of a pool, so all of them must hold the same weights"
         yield Reason("mixing.name", why, 'write "all-reduce"')
     if to.grouped and traits.rests:
-        mend = "write one of these for the whole model, or another mixing"
-        yield Reason("mixing.name", "in it workers rest in some steps, which they cannot for some blocks alone", mend)
+        hint = "write one of these for the whole model, or another mixing"
+        yield Reason("mixing.name", "in it workers rest in some steps, which they cannot for some blocks alone", hint)
     if to.islands:
         yield from _of_islands(traits)
     if to.open and not traits.reforms:
@@ -152,8 +152,8 @@ def _with_optimizers(name: str, traits: Traits, to: Setting) -> Iterator[Reason]
         if traits.owns_optimizer:
             if kind != "adamw":
                 write = "give torch.optim.AdamW" if to.loop else 'write optimizer.name = "adamw"'
-                mend = f"{write}: lr, weight_decay, betas and eps are taken from it"
-                yield Reason(key, f"{name} is an Adam of its own", mend)
+                hint = f"{write}: lr, weight_decay, betas and eps are taken from it"
+                yield Reason(key, f"{name} is an Adam of its own", hint)
             for option in sorted(set(options) - {"betas", "eps"}):
                 yield Reason(f"optimizer.{option}", f"{name} knows no such option", "leave it out")
 
@@ -161,11 +161,11 @@ def _with_optimizers(name: str, traits: Traits, to: Setting) -> Iterator[Reason]
 def _of_stages(traits: Traits) -> Iterator[Reason]:
     """A device that holds a part of the model computes in every step, and no island sums some of a model's gradients
     and averages the rest: its devices would clip by different norms."""
-    mend = 'write plan.name = "data-parallel", or another mixing'
+    hint = 'write plan.name = "data-parallel", or another mixing'
     if traits.rests:
-        yield Reason("mixing.name", "in it devices rest in some steps, which stages of a pipeline cannot", mend)
+        yield Reason("mixing.name", "in it devices rest in some steps, which stages of a pipeline cannot", hint)
     if traits.islands:
-        yield Reason("mixing.name", "in it an island's devices hold equal models, not stages of one", mend)
+        yield Reason("mixing.name", "in it an island's devices hold equal models, not stages of one", hint)
 
 
 def _of_islands(traits: Traits) -> Iterator[Reason]:
@@ -176,8 +176,8 @@ def _of_islands(traits: Traits) -> Iterator[Reason]:
         "its workers do not take every step together": traits.asynchronous or traits.servers or traits.rests,
         "it has islands of its own": traits.islands,
     }
-    mend = 'write "gossip", "local-sgd", "oldsgd" or "diloco"'
-    yield from (Reason("mixing.between", why, mend) for why, true in reasons.items() if true)
+    hint = 'write "gossip", "local-sgd", "oldsgd" or "diloco"'
+    yield from (Reason("mixing.between", why, hint) for why, true in reasons.items() if true)
 
 
 def _in_a_loop(traits: Traits, to: Setting) -> Iterator[Reason]:
@@ -193,8 +193,8 @@ def _in_a_loop(traits: Traits, to: Setting) -> Iterator[Reason]:
             why = f"islands of a loop are torch's: {inside}"
         yield Reason(key, why, "use it in a job")
     if to.averaged_inside and (traits.gradients or traits.owns_optimizer):
-        mend = "give DistributedDataParallel all processes, or fully_shard a mesh of two dimensions"
-        yield Reason(key, "this mixing averages gradients, and inside an island torch does", mend)
+        hint = "give DistributedDataParallel all processes, or fully_shard a mesh of two dimensions"
+        yield Reason(key, "this mixing averages gradients, and inside an island torch does", hint)
     if to.averaged_inside and traits.asynchronous:
-        mend = "give islands a mixing in which nobody is ahead"
-        yield Reason(key, "an island's processes would average at different times", mend)
+        hint = "give islands a mixing in which nobody is ahead"
+        yield Reason(key, "an island's processes would average at different times", hint)

@@ -58,7 +58,7 @@ class Options(GuardOptions, CodecOptions):
     @model_validator(mode="after")
     def _fits(self) -> Options:
         why = "gossip sends the parameters themselves, not what changed"
-        refuse_coarse(self.codec, below=KEEPS, why=why, mend='write "fp16" or "int8", or mixing.name = "choco"')
+        refuse_coarse(self.codec, below=KEEPS, why=why, hint='write "fp16" or "int8", or mixing.name = "choco"')
         return self
 
 

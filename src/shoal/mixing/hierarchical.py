@@ -52,7 +52,7 @@ class Options(registry.Options):
         try:
             reasons = unfit(name, traits_of(name, None), Setting(islands=True))
         except UserError as error:
-            raise WrongValueError(error.problem, error.mend or "", key="between") from error
+            raise WrongValueError(error.problem, error.hint or "", key="between") from error
         for reason in reasons:
             raise WrongValueError(f"{name} cannot mix islands: {reason.why}", reason.mend, key="between")
         try:

@@ -175,7 +175,7 @@ class Hop(Averaging):
         self._neighbours = sorted({*self._takes, *self._gives})
         if options.backup and options.backup >= len(self._takes):
             problem = f"{me!r} takes from {len(self._takes)} others and would wait for nobody"
-            raise UserError(problem, key="mixing.backup", value=options.backup, mend="write less, or add neighbours")
+            raise UserError(problem, key="mixing.backup", value=options.backup, hint="write less, or add neighbours")
         self.queue = UpdateQueue(self._takes, backup=options.backup, staleness=options.staleness)
         self._sends: list[Task[None]] = []
         self._reduced: Task[tuple[Weights, Updates]] | None = None  # what this step takes, for all blocks

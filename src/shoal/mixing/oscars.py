@@ -101,7 +101,7 @@ class Oscars(LocalSGD):
                 f"a positive speed is needed for each of {', '.join(peers)}",
                 key="mixing.speeds",
                 value=speeds,
-                mend="write them all, or leave the key out to have them measured",
+                hint="write them all, or leave the key out to have them measured",
             )
         return {peer: 1.0 / speeds[peer] for peer in peers}
 

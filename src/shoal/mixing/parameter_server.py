@@ -69,7 +69,7 @@ class ParameterServer(Base):
         peers = self.world.peers
         if len(peers) <= options.servers:
             problem = f"{len(peers)} peers would leave nobody to compute"
-            raise UserError(problem, key="mixing.servers", value=options.servers, mend="write fewer")
+            raise UserError(problem, key="mixing.servers", value=options.servers, hint="write fewer")
         self._servers, self.workers = peers[: options.servers], peers[options.servers :]
         self.others = [server for server in self._servers if server != self.world.me]
         self.slack = None if options.staleness == "unbounded" else options.staleness

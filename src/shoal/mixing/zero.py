@@ -43,7 +43,7 @@ class Zero(Base):
             if mine and not block.stepped_here:
                 problem = "workers have changed, and each kept optimizer state that no other has"
                 raise UserError(
-                    problem, key="mixing.name", value="zero", mend='go on with --resume, or write "all-reduce"'
+                    problem, key="mixing.name", value="zero", hint='go on with --resume, or write "all-reduce"'
                 )
             block.stepped_here = mine
 

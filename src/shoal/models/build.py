@@ -54,7 +54,7 @@ def build(
             f"the factory returned a {type(model).__name__}",
             key="model.factory",
             value=factory,
-            mend="return a torch.nn.Module",
+            hint="return a torch.nn.Module",
         )
     for name, parameter in model.named_parameters():
         if nn.parameter.is_lazy(parameter):
@@ -62,7 +62,7 @@ def build(
                 f"parameter {name!r} has no shape before the first batch",
                 key="model.factory",
                 value=factory,
-                mend="use layers with explicit sizes instead of lazy ones",
+                hint="use layers with explicit sizes instead of lazy ones",
             )
     return model
 

@@ -87,12 +87,12 @@ def pretrained(
     if not (folder / "config.json").is_file():
         there = (folder / "adapter_config.json").is_file()
         problem = "it holds an adapter, not a model" if there else "no folder with a config.json"
-        mend = (
+        hint = (
             "write it with shoal export --merge"
             if there
             else "name one that save_pretrained has written, or owner/name on the Hub"
         )
-        raise UserError(problem, **where, mend=mend)
+        raise UserError(problem, **where, hint=hint)
     try:
         known = library.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError, KeyError) as error:
@@ -136,7 +136,7 @@ def sources_in(folder: Path) -> dict[str, weight_files.Source]:
 def no_weights(folder: Path) -> UserError:
     """For a folder with a configuration alone, which is enough only to plan."""
     problem = f"its weights cannot be used: there is no {' or '.join(hub.WEIGHT_FILES)}, whole or in shards"
-    return UserError(problem, key="model.pretrained", value=str(folder), mend="copy the weights into the folder")
+    return UserError(problem, key="model.pretrained", value=str(folder), hint="copy the weights into the folder")
 
 
 def _with_placeholders(
@@ -234,8 +234,8 @@ def _class_of(library: Any, config: Any) -> Any:
     try:
         return library.AutoModelForCausalLM._model_mapping[type(config)]
     except KeyError:
-        mend = "write a factory of your own that returns the model"
-        raise UserError(f"{config.model_type} has no language model", key="model.pretrained", mend=mend) from None
+        hint = "write a factory of your own that returns the model"
+        raise UserError(f"{config.model_type} has no language model", key="model.pretrained", hint=hint) from None
 
 
 def _check_room(config: Any, vocab: int | None, sequence: int | None) -> None:
@@ -243,10 +243,10 @@ def _check_room(config: Any, vocab: int | None, sequence: int | None) -> None:
     ids, longest = getattr(config, "vocab_size", None), getattr(config, "max_position_embeddings", None)
     if vocab is not None and ids is not None and vocab > ids:
         problem = f"it has {vocab} tokens, and the pretrained model knows {ids}"
-        raise UserError(problem, key="data.tokenizer", mend="leave it out, to use the model's own")
+        raise UserError(problem, key="data.tokenizer", hint="leave it out, to use the model's own")
     if sequence is not None and longest is not None and sequence > longest:
         problem = f"the pretrained model reads {longest} tokens at once"
-        raise UserError(problem, key="data.sequence", value=sequence, mend=f"write {longest} or less")
+        raise UserError(problem, key="data.sequence", value=sequence, hint=f"write {longest} or less")
 
 
 def _refuse_unknown(plain: Any, kind: str, config: dict[str, Any]) -> None:
@@ -254,7 +254,7 @@ def _refuse_unknown(plain: Any, kind: str, config: dict[str, Any]) -> None:
     for key in config:
         if key not in known:
             raise UserError(
-                f"{kind} has no such key", key=f"model.args.{key}", mend=f"known: {', '.join(sorted(known))}"
+                f"{kind} has no such key", key=f"model.args.{key}", hint=f"known: {', '.join(sorted(known))}"
             )
 
 
@@ -267,8 +267,8 @@ def _library() -> Any:
     try:
         import transformers as library
     except ImportError as error:
-        mend = "pip install 'shoal[hf]'"
-        raise UserError("Hugging Face models need transformers", key="model.factory", mend=mend) from error
+        hint = "pip install 'shoal[hf]'"
+        raise UserError("Hugging Face models need transformers", key="model.factory", hint=hint) from error
     return library
 
 
@@ -277,8 +277,8 @@ def _build(auto: str, kind: str, vocab: int, sequence: int, config: dict[str, An
     try:
         plain = library.AutoConfig.for_model(kind)
     except ValueError:
-        mend = 'write the library\'s model_type, such as "gpt2", "llama" or "bert"'
-        raise UserError("no such architecture", key="model.args.kind", value=kind, mend=mend) from None
+        hint = 'write the library\'s model_type, such as "gpt2", "llama" or "bert"'
+        raise UserError("no such architecture", key="model.args.kind", value=kind, hint=hint) from None
     _refuse_unknown(plain, kind, config)
     known = {*plain.to_dict(), *plain.attribute_map}
     longest = {key: sequence for key in ("max_position_embeddings", "n_positions") if key in known}

@@ -81,7 +81,7 @@ def head(value: Tensor, output: Tensor) -> nn.Module:
         dim = 1 if value.ndim > 3 else -1  # pictures have their channels before the places
         return Head(value.shape[dim], output.shape[-1], dim=dim, mean=True)
     problem = f"no head is known that makes {tuple(output.shape[1:])} of {tuple(value.shape[1:])}"
-    raise UserError(problem, key=f"{KEY}.head", mend="name a factory of your own: head(value, output) gives a module")
+    raise UserError(problem, key=f"{KEY}.head", hint="name a factory of your own: head(value, output) gives a module")
 
 
 def ends(layers: Sequence[str], parts: int) -> tuple[str, ...]:
@@ -94,7 +94,7 @@ def ends(layers: Sequence[str], parts: int) -> tuple[str, ...]:
     if len(repeated) < parts:
         problem = f"the model has {len(repeated)} layers that could be shared out"
         raise UserError(
-            problem, key=f"{KEY}.parts", value=parts, mend="write less, or name modules in model.local.after"
+            problem, key=f"{KEY}.parts", value=parts, hint="write less, or name modules in model.local.after"
         )
     return tuple(repeated[(k + 1) * len(repeated) // parts - 1] for k in range(parts - 1))
 
@@ -113,7 +113,7 @@ def attach(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], after: Seque
     for path in after:
         if path not in known:
             raise UserError(
-                "no such module", key=f"{KEY}.after", value=path, mend="`shoal plan --layers` lists the model's"
+                "no such module", key=f"{KEY}.after", value=path, hint="`shoal plan --layers` lists the model's"
             )
     _untie(model, after)
     seen: dict[str, Any] = {}
@@ -206,8 +206,8 @@ def _main(given: Any, path: str) -> Tensor:
     for value in given if isinstance(given, tuple | list) else (given,):
         if isinstance(value, Tensor) and value.is_floating_point():
             return value
-    mend = "name modules that give a tensor, or a tuple that begins with one"
-    raise UserError(f"{path} gives {type(given).__name__}", key=f"{KEY}.after", mend=mend)
+    hint = "name modules that give a tensor, or a tuple that begins with one"
+    raise UserError(f"{path} gives {type(given).__name__}", key=f"{KEY}.after", hint=hint)
 
 
 def _without_history(given: Any) -> Any:

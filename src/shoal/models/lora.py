@@ -44,8 +44,8 @@ def adapt(
     try:
         import peft
     except ImportError as error:
-        mend = "pip install 'shoal[hf]'"
-        raise UserError("adapters need peft", key="model.adapt.name", value="lora", mend=mend) from error
+        hint = "pip install 'shoal[hf]'"
+        raise UserError("adapters need peft", key="model.adapt.name", value="lora", hint=hint) from error
     for parameter in model.parameters():
         give(parameter)
     wanted: Any = "all-linear" if targets is None else list(targets)
@@ -56,9 +56,9 @@ def adapt(
             adapted: Any = peft.get_peft_model(model, config)  # type: ignore[arg-type]
     except ValueError as error:
         leaves = sorted({name.rpartition(".")[2] for name, m in model.named_modules() if isinstance(m, nn.Linear)})
-        mend = f"linear ones end with {', '.join(leaves[:12])}" if leaves else "name some of its modules"
+        hint = f"linear ones end with {', '.join(leaves[:12])}" if leaves else "name some of its modules"
         why = str(error).strip().partition("\n")[0]
-        raise UserError(why, key="model.adapt.targets", value=targets, mend=mend) from error
+        raise UserError(why, key="model.adapt.targets", value=targets, hint=hint) from error
     torch.backends.mha.set_fastpath_enabled(False)  # in evaluations torch's own encoder would pass adapters by
     if freeze_a:
         for parameter in factors(adapted)["A"]:

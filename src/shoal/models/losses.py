@@ -41,7 +41,7 @@ def _apart(model: nn.Module, inputs: Tensor, positions: Tensor) -> Any:
         if "position_ids" not in str(error):
             raise
         problem = "the model takes no position_ids, and would mix the samples that share a window"
-        raise UserError(problem, key="data.pack", value=True, mend="write pack = false") from error
+        raise UserError(problem, key="data.pack", value=True, hint="write pack = false") from error
 
 
 def masked_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
@@ -74,8 +74,8 @@ def vocabulary(model: nn.Module) -> int:
     """
     size = getattr(getattr(model, "config", None), "vocab_size", None)
     if not isinstance(size, int):
-        mend = "use shoal.models.hugging_face:masked, or a loss of your own"
-        raise UserError("the model does not say which id is the mask", key="model.loss", mend=mend)
+        hint = "use shoal.models.hugging_face:masked, or a loss of your own"
+        raise UserError("the model does not say which id is the mask", key="model.loss", hint=hint)
     return size
 
 
@@ -112,7 +112,7 @@ def regression(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
             f"the model predicts {tuple(predictions.shape)} for targets {tuple(targets.shape)}",
             key="model.loss",
             value="shoal.models.losses:regression",
-            mend="give both the same shape",
+            hint="give both the same shape",
         )
     valid = ~targets.isnan()
     error = torch.where(valid, predictions - targets.where(valid, 0), 0)

@@ -18,7 +18,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from shoal.errors import UserError
 from shoal.utils import hub, pieces
-from shoal.utils.pieces import PIECE_BYTES, Parcel
+from shoal.utils.pieces import PIECE_BYTES, Artifact
 from shoal.utils.text import size
 
 MANIFEST = "shoal-manifest.json"
@@ -50,7 +50,7 @@ class Manifest(BaseModel):
 
     model_config = ConfigDict(strict=True, frozen=True)
     origin: Origin | None
-    files: dict[FileName, Parcel]
+    files: dict[FileName, Artifact]
     checkpoint: str
     digests: dict[str, str]
     equal: dict[str, bool]
@@ -67,7 +67,7 @@ def manifest_in(folder: Path) -> Manifest | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except ValueError as error:
-        raise UserError("damaged", file=str(folder / MANIFEST), mend="delete its folder and join again") from error
+        raise UserError("damaged", file=str(folder / MANIFEST), hint="delete its folder and join again") from error
 
 
 def if_partial(folder: Path) -> Manifest | None:
@@ -85,11 +85,11 @@ class Copy:
 
     @property
     def everything(self) -> list[Extent]:
-        return [(name, 0, parcel.size) for name, parcel in self.files.items()]
+        return [(name, 0, artifact.size) for name, artifact in self.files.items()]
 
     def missing(self, extents: Iterable[Extent]) -> Wanted:
         """The pieces of `extents` that are not here, in their order."""
-        absent = {name: pieces.absent(self.folder / name, parcel.size) for name, parcel in self.files.items()}
+        absent = {name: pieces.absent(self.folder / name, artifact.size) for name, artifact in self.files.items()}
         wanted: dict[str, dict[int, None]] = {}
         for name, start, stop in extents:
             if numbers := [number for number in pieces.covering(start, stop) if number in absent[name]]:
@@ -101,10 +101,10 @@ class Copy:
 
     def link_cached(self) -> None:
         """Use the files in this machine's Hugging Face cache that have the right hashes."""
-        for name, parcel in self.files.items() if self._origin else ():
+        for name, artifact in self.files.items() if self._origin else ():
             assert self._origin is not None
             path, cached = self.folder / name, hub.cached_file(self._origin.name, self._origin.commit, name)
-            if cached is not None and not path.is_file() and Parcel.of(cached) == parcel:
+            if cached is not None and not path.is_file() and Artifact.of(cached) == artifact:
                 with suppress(OSError):  # without links it is downloaded
                     path.unlink(missing_ok=True)  # a link to a file that has been deleted
                     path.symlink_to(cached)
@@ -123,11 +123,11 @@ class Copy:
         if self._origin is None:
             return "these files are not on the Hub"
         for name, numbers in wanted.items():
-            parcel = self.files[name]
-            hashes, writer = parcel.hashes, pieces.Writer(self.folder / name, parcel.size)
+            artifact = self.files[name]
+            hashes, writer = artifact.hashes, pieces.Writer(self.folder / name, artifact.size)
             try:
                 for run in _runs(numbers):
-                    span = run.start * PIECE_BYTES, min(parcel.size, run.stop * PIECE_BYTES)
+                    span = run.start * PIECE_BYTES, min(artifact.size, run.stop * PIECE_BYTES)
                     stream = hub.read_range(self._origin.name, self._origin.commit, name, *span, PIECE_BYTES)
                     for number, piece in zip(run, stream, strict=False):
                         if hashlib.sha256(piece).digest() != hashes[number]:
@@ -162,8 +162,8 @@ def complete(folder: Path, extents: Sequence[Extent]) -> None:
         why = f"they cannot be stored: {error.strerror}"
     if wanted := copy.missing(extents):
         problem = f"this machine lacks {size(copy.bytes_of(wanted))} of the base model's {', '.join(wanted)} ({why})"
-        mend = "copy the original files into this folder, or export on a member that has the whole model"
-        raise UserError(problem, file=str(folder), mend=mend)
+        hint = "copy the original files into this folder, or export on a member that has the whole model"
+        raise UserError(problem, file=str(folder), hint=hint)
 
 
 def _runs(numbers: Iterable[int]) -> list[range]:

@@ -61,18 +61,18 @@ def sources(file: Path) -> Mapping[str, Source]:
     try:
         held: Any = weight_files.index(file)
     except OSError as error:
-        mend = "the path is relative to the job's folder"
-        raise UserError("cannot be read", key="model.weights", value=str(file), mend=mend) from error
+        hint = "the path is relative to the job's folder"
+        raise UserError("cannot be read", key="model.weights", value=str(file), hint=hint) from error
     except (RuntimeError, ValueError, EOFError) as error:
         raise UserError("damaged, or no file of weights", key="model.weights", value=str(file)) from error
     except Exception as error:  # pickle's own, which torch imports under a name of its own
-        problem, mend = "it holds more than tensors", "save model.state_dict() alone, best as safetensors"
-        raise UserError(problem, key="model.weights", value=str(file), mend=mend) from error
+        problem, hint = "it holds more than tensors", "save model.state_dict() alone, best as safetensors"
+        raise UserError(problem, key="model.weights", value=str(file), hint=hint) from error
     for table in TABLES:
         held = held[table] if isinstance(held, dict) and isinstance(held.get(table), dict) else held
     if not isinstance(held, dict) or not held or not all(isinstance(t, Source) for t in held.values()):
-        mend = "save model.state_dict() alone"
-        raise UserError("it holds something else than a state_dict", key="model.weights", value=str(file), mend=mend)
+        hint = "save model.state_dict() alone"
+        raise UserError("it holds something else than a state_dict", key="model.weights", value=str(file), hint=hint)
     for prefix in WRAPPED:
         if all(name.startswith(prefix) for name in held):
             held = {name.removeprefix(prefix): tensor for name, tensor in held.items()}
@@ -122,8 +122,8 @@ def check(
         _told("have in another shape", [f"{n} ({(*a,)}, here {(*b,)})" for n, (a, b) in sorted(wrong.items())]),
     ]
     if any(said):
-        mend = "write the model.args that they were trained with, or name in model.fresh what is to begin anew"
-        raise UserError(f"these weights {'; they '.join(filter(None, said))}", key=key, value=value, mend=mend)
+        hint = "write the model.args that they were trained with, or name in model.fresh what is to begin anew"
+        raise UserError(f"these weights {'; they '.join(filter(None, said))}", key=key, value=value, hint=hint)
 
 
 def _told(what: str, names: Collection[str]) -> str:

@@ -105,12 +105,12 @@ class Stored:
                 for part in result.split(SLICE):
                     part.copy_(_fill(buffer[: len(part)], content))
         except pieces.Absent as error:
-            mend = "copy the original file to this path, or use a member that has the whole model"
+            hint = "copy the original file to this path, or use a member that has the whole model"
             problem = f"this machine holds only a part of the model: {error}"
-            raise UserError(problem, file=str(self.file), mend=mend) from error
+            raise UserError(problem, file=str(self.file), hint=hint) from error
         except (OSError, EOFError) as error:
-            mend = "do not move or overwrite it while a run uses it"
-            raise UserError(f"the weights can no longer be read: {error}", file=str(self.file), mend=mend) from error
+            hint = "do not move or overwrite it while a run uses it"
+            raise UserError(f"the weights can no longer be read: {error}", file=str(self.file), hint=hint) from error
         return result
 
 

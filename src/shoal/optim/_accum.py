@@ -188,7 +188,7 @@ def _examine(p: Tensor, window: int, state: Mapping[str, Any]) -> None:
             f"the saved optimizer averages over windows of {state['window']} steps",
             key="optimizer.window",
             value=window,
-            mend=f"resume with window = {state['window']}, or start a new run",
+            hint=f"resume with window = {state['window']}, or start a new run",
         )
     for name in VECTORS:
         if state[name].shape != p.shape:
@@ -205,4 +205,4 @@ def _examine(p: Tensor, window: int, state: Mapping[str, Any]) -> None:
 
 
 def _unusable(why: str) -> UserError:
-    return UserError(f"the saved optimizer state {why}", key="optimizer", mend="resume from another checkpoint")
+    return UserError(f"the saved optimizer state {why}", key="optimizer", hint="resume from another checkpoint")

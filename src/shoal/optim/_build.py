@@ -67,7 +67,7 @@ def _as_torch_does(
     if known is not None:
         if weight_decay and "weight_decay" not in known:
             raise UserError(
-                f"{name} has no weight decay", key="optimizer.weight_decay", value=weight_decay, mend="set 0"
+                f"{name} has no weight decay", key="optimizer.weight_decay", value=weight_decay, hint="set 0"
             )
         for key in sorted(options.keys() - known):
             raise _unknown(key, options[key], known - {"params", "lr", "weight_decay"})
@@ -86,7 +86,7 @@ def _refuse_shaped(name: str, make: Any) -> None:
                 f"{cls.__name__} is not elementwise ({reason}), but parameters are updated as flat vectors",
                 key="optimizer.name",
                 value=name,
-                mend="write 'muon'"
+                hint="write 'muon'"
                 if cls.__name__ == "Muon"
                 else "choose an elementwise optimizer such as 'adamw' or 'torch.optim:RMSprop'",
             )
@@ -114,4 +114,4 @@ def _validated(model: type[BaseModel], options: Mapping[str, Any]) -> BaseModel:
 
 
 def _unknown(key: str, value: Any, known: Iterable[str]) -> UserError:
-    return UserError("no such option", key=f"optimizer.{key}", value=value, mend=nearest(key, sorted(known)))
+    return UserError("no such option", key=f"optimizer.{key}", value=value, hint=nearest(key, sorted(known)))

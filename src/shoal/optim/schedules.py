@@ -36,7 +36,7 @@ def learning_rate(name: str, *, base: float, steps: int, warmup: int = 0, floor:
         UserError: unknown name, or a number out of range.
     """
     if name not in _SHAPES:
-        raise UserError("no such schedule", key="schedule.name", value=name, mend=f"write one of {', '.join(_SHAPES)}")
+        raise UserError("no such schedule", key="schedule.name", value=name, hint=f"write one of {', '.join(_SHAPES)}")
     if steps < 1:
         raise UserError("a run has at least one step", key="run.steps", value=steps)
     if warmup < 0:

@@ -24,8 +24,8 @@ class DoesNotFit(UserError):
         memory: of all devices, as in `Score`.
     """
 
-    def __init__(self, problem: str, *, mend: str, shortage: Shortage, memory: Mapping[str, float]) -> None:
-        super().__init__(problem, key=KEY, mend=mend)
+    def __init__(self, problem: str, *, hint: str, shortage: Shortage, memory: Mapping[str, float]) -> None:
+        super().__init__(problem, key=KEY, hint=hint)
         self.shortage, self.memory = shortage, memory
 
 
@@ -46,8 +46,8 @@ def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory:
     if draft.flows:
         _check_pools(draft)
     if graph.ends and (draft.flows or draft.shared):
-        problem, mend = "a micro-batch comes back the way that it went", "leave it out, or take another planner"
-        raise UserError(problem, key="model.local", mend=mend)
+        problem, hint = "a micro-batch comes back the way that it went", "leave it out, or take another planner"
+        raise UserError(problem, key="model.local", hint=hint)
     for n, (_, stages) in enumerate(draft.routes):
         _check_layers(graph, stages, n)
         _check_order(graph, stages, n)
@@ -74,23 +74,23 @@ def check_memory(limits: Memory, memory: Mapping[str, float], stays: Mapping[str
         problem = f"host {worst.name!r} would hold {held} with what is offloaded from {devices}, and has {has}"
     else:
         problem = f"host {worst.name!r} would hold {held} together, on its devices {devices}, and has {has}"
-    mend = "give it fewer layers, take smaller micro-batches, turn on recompute, or add devices"
-    raise DoesNotFit(problem, mend=mend, shortage=worst, memory=memory)
+    hint = "give it fewer layers, take smaller micro-batches, turn on recompute, or add devices"
+    raise DoesNotFit(problem, hint=hint, shortage=worst, memory=memory)
 
 
 def _check_shares(draft: Draft, batch: int, *, least: int) -> None:
     if not draft.routes:
-        raise UserError("a plan without routes", key=KEY, mend="give at least one route")
+        raise UserError("a plan without routes", key=KEY, hint="give at least one route")
     if draft.micro < 1:
-        raise UserError("a micro-batch has no samples", key=KEY, value=draft.micro, mend="write 1 or more")
+        raise UserError("a micro-batch has no samples", key=KEY, value=draft.micro, hint="write 1 or more")
     for n, (share, _) in enumerate(draft.routes):
         if share < least:
-            mend = "leave the route out, or give it at least one sample"
-            raise UserError(f"route {n} has no samples", key=KEY, value=share, mend=mend)
+            hint = "leave the route out, or give it at least one sample"
+            raise UserError(f"route {n} has no samples", key=KEY, value=share, hint=hint)
     total = sum(share for share, _ in draft.routes)
     if total != batch:
-        mend = f"the shares must sum to {batch}"
-        raise UserError(f"the routes take {total} samples of a batch of {batch}", key=KEY, mend=mend)
+        hint = f"the shares must sum to {batch}"
+        raise UserError(f"the routes take {total} samples of a batch of {batch}", key=KEY, hint=hint)
 
 
 def _check_devices(cluster: Cluster, draft: Draft) -> None:
@@ -99,11 +99,11 @@ def _check_devices(cluster: Cluster, draft: Draft) -> None:
         for stage in stages:
             for device in stage.devices:
                 if device not in known:
-                    mend = schema.nearest(device, cluster.peers)
-                    raise UserError("no such device in the cluster", key=KEY, value=device, mend=mend)
+                    hint = schema.nearest(device, cluster.peers)
+                    raise UserError("no such device in the cluster", key=KEY, value=device, hint=hint)
             if len(set(stage.devices)) < len(stage.devices):
                 problem = "a device is twice among those that compute a stage together"
-                raise UserError(problem, key=KEY, value=list(stage.devices), mend="name each once")
+                raise UserError(problem, key=KEY, value=list(stage.devices), hint="name each once")
 
 
 def _check_shared(graph: OpGraph, draft: Draft) -> None:
@@ -117,11 +117,11 @@ def _check_shared(graph: OpGraph, draft: Draft) -> None:
                 raise UserError(
                     f"device {device!r} is in route {first} and in route {n}, and not all routes are cut alike",
                     key=KEY,
-                    mend="take it out of one of them, or give all routes the same stages",
+                    hint="take it out of one of them, or give all routes the same stages",
                 )
             if first != n and any(stage.others for stage in stages):
-                mend = "take it out of one of them, or let every device compute by itself"
-                raise UserError(f"device {device!r} is in a team of route {first} and of route {n}", key=KEY, mend=mend)
+                hint = "take it out of one of them, or let every device compute by itself"
+                raise UserError(f"device {device!r} is in a team of route {first} and of route {n}", key=KEY, hint=hint)
 
 
 def _check_pools(draft: Draft) -> None:
@@ -130,15 +130,15 @@ def _check_pools(draft: Draft) -> None:
     holds: dict[str, set[int]] = {}
     for n, (_, stages) in enumerate(draft.routes):
         if [stage.layers for stage in stages] != [stage.layers for stage in first]:
-            mend = "give the stages of all routes the same layers"
+            hint = "give the stages of all routes the same layers"
             raise UserError(
-                f"routes 0 and {n} are cut differently, and micro-batches change between them", key=KEY, mend=mend
+                f"routes 0 and {n} are cut differently, and micro-batches change between them", key=KEY, hint=hint
             )
         for device in dict.fromkeys(stage.device for stage in stages):
             mine = {k for k, stage in enumerate(stages) if stage.device == device}
             if holds.setdefault(device, mine) != mine:
-                mend = "let a device hold the same stages in every route"
-                raise UserError(f"device {device!r} has other stages in route {n}", key=KEY, mend=mend)
+                hint = "let a device hold the same stages in every route"
+                raise UserError(f"device {device!r} has other stages in route {n}", key=KEY, hint=hint)
 
 
 def _check_layers(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
@@ -149,17 +149,17 @@ def _check_layers(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
             raise UserError(
                 f"route {n}, stage {at} on {stage.device!r} has no layers: {len(stages)} stages, {len(layers)} layers",
                 key=KEY,
-                mend="leave the device out, or cut the model into more layers",
+                hint="leave the device out, or cut the model into more layers",
             )
         for layer in stage.layers:
             if not 0 <= layer < len(layers):
-                mend = f"layers are numbered 0 to {len(layers) - 1}"
-                raise UserError(f"route {n}, stage {at}: no such layer", key=KEY, value=layer, mend=mend)
+                hint = f"layers are numbered 0 to {len(layers) - 1}"
+                raise UserError(f"route {n}, stage {at}: no such layer", key=KEY, value=layer, hint=hint)
             if layer in seen:
                 raise UserError(
                     f"route {n}: layer {layers[layer].name!r} is on {seen[layer]!r} and again on {stage.device!r}",
                     key=KEY,
-                    mend="a route computes each layer once; take it out of one of the stages",
+                    hint="a route computes each layer once; take it out of one of the stages",
                 )
             seen[layer] = stage.device
     missing = [layer.name for k, layer in enumerate(layers) if k not in seen]
@@ -168,7 +168,7 @@ def _check_layers(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
             f"route {n}: no stage computes {', '.join(repr(name) for name in missing[:6])}"
             + (f" and {len(missing) - 6} more" if len(missing) > 6 else ""),
             key=KEY,
-            mend="give every layer to a stage",
+            hint="give every layer to a stage",
         )
 
 
@@ -180,7 +180,7 @@ def _check_order(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
                 f"route {n}: stage {target} on {stages[target].device!r} reads {value!r}, which stage {source} on "
                 f"{stages[source].device!r} makes after it",
                 key=KEY,
-                mend="put the stages into the order of the layers",
+                hint="put the stages into the order of the layers",
             )
 
 
@@ -197,7 +197,7 @@ def _check_links(graph: OpGraph, cluster: Cluster, stages: Sequence[Stage]) -> N
             raise UserError(
                 f"{what} goes from {src!r} to {dst!r}, and there is no link",
                 key=KEY,
-                mend="write a [[link]] between their hosts, or put other devices next to each other",
+                hint="write a [[link]] between their hosts, or put other devices next to each other",
             )
 
 

@@ -45,8 +45,8 @@ def durations(job: Job, cluster: Cluster, captured: Graph) -> Durations:
     kinds = {device.kind for device in cluster.devices} & {curve.kind for curve in curves}
     if not kinds:
         there = ", ".join(sorted({f"{c.kind} in {c.dtype}" for c in profile.operators}))
-        mend = "run `shoal probe --operators` on such a device, or leave out the key"
-        raise UserError(f"operators were measured on {there} alone", file=str(path), key="operators", mend=mend)
+        hint = "run `shoal probe --operators` on such a device, or leave out the key"
+        raise UserError(f"operators were measured on {there} alone", file=str(path), key="operators", hint=hint)
     took = {}
     for kind in sorted(kinds):
         of_kind = {curve.operator: curve for curve in curves if curve.kind == kind}

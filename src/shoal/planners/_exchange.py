@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.network import ring_rounds
-from shoal.planners._links import Way, Wires
+from shoal.planners._links import LinkCost, Wires
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._tensor_parallel import Teams
 
@@ -53,7 +53,7 @@ def exchange(teams: Teams, draft: Draft) -> Score:
     return Score(step_s=step_s, compute_s={}, send_s=busy, sent_bytes=sent, memory=memory)
 
 
-def _loads(ways: Sequence[Way], share: float) -> dict[str, float]:
+def _loads(ways: Sequence[LinkCost], share: float) -> dict[str, float]:
     """Seconds for which everything is used that these cross, if so many bytes go by each."""
     loads: dict[str, float] = defaultdict(float)
     for way in ways:
@@ -62,7 +62,7 @@ def _loads(ways: Sequence[Way], share: float) -> dict[str, float]:
     return loads
 
 
-def around(wires: Wires, ring: Sequence[str]) -> list[Way]:
+def around(wires: Wires, ring: Sequence[str]) -> list[LinkCost]:
     """From each device to the next."""
     return [*map(wires.way, ring, (*ring[1:], ring[0]))] if len(ring) > 1 else []
 

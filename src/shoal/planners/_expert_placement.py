@@ -21,11 +21,11 @@ def spread(experts: Experts, model: nn.Module, cluster: Cluster) -> Experts:
         UserError: the model has none, or does not say where it needs them.
     """
     if not hasattr(model, "walk") or not any(_layers(model)):
-        mend = 'take "shoal.models.mixture_gpt:MixtureGPT", or leave plan.name out'
-        raise UserError("the model has no experts to share out", key="plan.name", value="experts", mend=mend)
+        hint = 'take "shoal.models.mixture_gpt:MixtureGPT", or leave plan.name out'
+        raise UserError("the model has no experts to share out", key="plan.name", value="experts", hint=hint)
     if not all(p.requires_grad for _, layer in _layers(model) for p in layer.experts.parameters()):
-        mend = "train all of them, or leave plan.name out"
-        raise UserError("experts that are frozen cannot be shared out", key="plan.name", value="experts", mend=mend)
+        hint = "train all of them, or leave plan.name out"
+        raise UserError("experts that are frozen cannot be shared out", key="plan.name", value="experts", hint=hint)
     held = dict.fromkeys(cluster.peers, 0)
 
     def home() -> str:

@@ -11,7 +11,7 @@ from shoal.core.network import ways
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class LinkCost:
     """From one device to another.
 
     Args:
@@ -34,6 +34,6 @@ class Wires:
         self.cluster = cluster
         self.way = cache(self._way)
 
-    def _way(self, src: str, dst: str) -> Way:
+    def _way(self, src: str, dst: str) -> LinkCost:
         crosses, latency = ways(self.cluster, src, dst), self.cluster.link(src, dst).latency_s
-        return Way(latency, min(crosses.values(), default=math.inf), tuple(crosses.items()))
+        return LinkCost(latency, min(crosses.values(), default=math.inf), tuple(crosses.items()))

@@ -125,14 +125,14 @@ def read(path: Path) -> Profile:
         return Profile.model_validate_json(path.read_bytes())
     except OSError as error:
         raise UserError(
-            f"cannot be read: {error.strerror}", file=str(path), mend="`shoal plan --measure` writes it"
+            f"cannot be read: {error.strerror}", file=str(path), hint="`shoal plan --measure` writes it"
         ) from None
     except ValidationError as failed:
         first = failed.errors(include_url=False)[0]
         key = ".".join(str(part) for part in first["loc"]) or None
         value = None if isinstance(first["input"], bytes | dict | list) else first["input"]
-        mend = f"delete the file and {AGAIN}"
-        raise UserError(f"not a profile: {first['msg']}", file=str(path), key=key, value=value, mend=mend) from None
+        hint = f"delete the file and {AGAIN}"
+        raise UserError(f"not a profile: {first['msg']}", file=str(path), key=key, value=value, hint=hint) from None
 
 
 def shapes_of(captured: Graph, layer: Layer) -> Shapes:
@@ -166,7 +166,7 @@ def choose(
             problem = f"layer {layer!r} was not measured on {kind} in {dtype}"
             if alike:
                 problem = f"layer {layer!r} reads {_text(wanted)} now, and was measured with {_text(alike[-1].inputs)}"
-            raise UserError(problem, file=file, key="entries", mend=AGAIN)
+            raise UserError(problem, file=file, key="entries", hint=AGAIN)
         found[layer] = nearest(fitting, samples)
     return found
 
@@ -182,7 +182,7 @@ def named(job: Job) -> tuple[Path, Profile] | None:
     path = job.base / job.plan.profile
     if not path.is_file():
         raise job.error(
-            "plan.profile", "no such file", mend="`shoal plan --measure` writes it, or `shoal probe --operators`"
+            "plan.profile", "no such file", hint="`shoal plan --measure` writes it, or `shoal probe --operators`"
         )
     return path, read(path)
 
@@ -203,7 +203,7 @@ def by_kind(job: Job, cluster: Cluster, captured: Graph) -> dict[str, dict[str, 
     if not there & measured:
         problem = f"measured on {_list(measured)}, but the cluster has only {_list(there)}"
         raise UserError(
-            problem, file=str(path), key="entries", mend="run `shoal plan --measure` there, or leave out the key"
+            problem, file=str(path), key="entries", hint="run `shoal plan --measure` there, or leave out the key"
         )
     shapes = {layer.name: shapes_of(captured, layer) for layer in captured.graph.layers}
     wanted = {"samples": job.batch.micro, "dtype": job.run.precision, "file": str(path)}

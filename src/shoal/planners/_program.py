@@ -56,8 +56,8 @@ class Program:
         try:
             from scipy import optimize, sparse
         except ImportError as error:
-            mend = "pip install 'shoal[exact]', or take another planner"
-            raise UserError("this planner needs scipy", key="plan.name", mend=mend) from error
+            hint = "pip install 'shoal[exact]', or take another planner"
+            raise UserError("this planner needs scipy", key="plan.name", hint=hint) from error
         entries = [(n, at, factor) for n, row in enumerate(self.rows) for at, factor in row.items()]
         lines, columns, factors = zip(*entries, strict=True)
         matrix = sparse.csr_array((factors, (lines, columns)), shape=(len(self.rows), len(self.cost)))

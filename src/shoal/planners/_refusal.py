@@ -23,8 +23,8 @@ def explained(error: DoesNotFit, job: Job, problem: Problem) -> DoesNotFit:
     elif worst.what != "device":
         told = f"weights, gradients and optimizer state take {size(state_bytes(problem))} in all; {told}"
     *first, last = _fixes(error, job, problem, short=lacking > 0.0)
-    mend = f"{', '.join(first)}, or {last}" if first else last
-    return DoesNotFit(told, mend=mend, shortage=worst, memory=error.memory)
+    hint = f"{', '.join(first)}, or {last}" if first else last
+    return DoesNotFit(told, hint=hint, shortage=worst, memory=error.memory)
 
 
 def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Iterator[str]:

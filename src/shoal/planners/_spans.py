@@ -31,7 +31,7 @@ def with_spans(graph: OpGraph, draft: Draft, routes: tuple[Route, ...]) -> tuple
         )
     if graph.of_modules:
         problem = "this model can only be cut into stages of consecutive layers"
-        raise UserError(problem, key="plan.name", mend='write "auto" or "op-fence"')
+        raise UserError(problem, key="plan.name", hint='write "auto" or "op-fence"')
     return routes
 
 
@@ -39,7 +39,7 @@ def _check_micro_batches(cuts: Cuts, draft: Draft) -> None:
     for share, _ in draft.routes if cuts.single_sample_error else ():
         if share and 1 in (draft.micro, share % draft.micro):
             problem = f"{share} samples in micro-batches of {draft.micro} leave one alone: {cuts.single_sample_error}"
-            raise UserError(problem, key="batch.micro", mend="change batch.size or batch.micro")
+            raise UserError(problem, key="batch.micro", hint="change batch.size or batch.micro")
 
 
 def _spans(graph: OpGraph, cuts: Cuts, route: Route) -> list[Span]:

@@ -28,7 +28,7 @@ import numpy as np
 from shoal.core.graph import OpGraph, Region
 from shoal.core.graph.opgraph import ITEM_BYTES, Passes
 from shoal.planners._chain import Chain, Take, running, trainable_bytes
-from shoal.planners._links import Way, Wires
+from shoal.planners._links import LinkCost, Wires
 from shoal.planners._partition import apportion
 from shoal.planners._stage_memory import Bytes, Kept
 
@@ -55,7 +55,7 @@ class Handed(NamedTuple):
     source: str
     nbytes: Any
     messages: Any
-    way: Way
+    way: LinkCost
     out: bool
 
     @property

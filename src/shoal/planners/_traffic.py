@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from shoal.planners._chain import Chain, Traveller
-from shoal.planners._links import Way, Wires
+from shoal.planners._links import LinkCost, Wires
 from shoal.planners._overhead import Overhead
 from shoal.planners._protocol import Coded, Link, Stage
 from shoal.schedule._stages import After
@@ -24,7 +24,7 @@ class Hop:
     source: int
     target: int
     nbytes: float
-    way: Way
+    way: LinkCost
     seconds: float
 
 

@@ -35,7 +35,7 @@ def shares(batch: int, peers: Sequence[str], servers: int) -> dict[str, int]:
         raise UserError(
             f"{len(workers)} devices cannot share a batch of {batch} samples",
             key="batch.size",
-            mend=f"write at least {len(workers)}",
+            hint=f"write at least {len(workers)}",
         )
     return dict.fromkeys(peers[:servers], 0) | split(batch, workers)
 

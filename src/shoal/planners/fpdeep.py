@@ -83,7 +83,7 @@ def _chain(problem: Problem, estimator: Estimator, options: Options) -> list[str
     peers = problem.cluster.peers
     for name in options.devices or ():
         if name not in peers:
-            raise UserError("no such device", key="plan.devices", value=name, mend=schema.nearest(name, peers))
+            raise UserError("no such device", key="plan.devices", value=name, hint=schema.nearest(name, peers))
     if options.devices:
         return list(dict.fromkeys(options.devices))
     there, _ = estimator.chain.cut_bytes(min(problem.micro, problem.batch))

@@ -83,7 +83,7 @@ def hexiscale(problem: Problem, options: Options, score: Callable[[Draft], Score
             f"{len(problem.cluster.devices)} devices and {problem.batch} samples cannot make so many pipelines",
             key="plan.pipelines",
             value=options.pipelines,
-            mend=f"write {most} or less",
+            hint=f"write {most} or less",
         )
     search = Search(Estimator(problem), keep_all=options.pipelines is not None)
     planner = _Planner(search, boxes(search.estimator), problem.batch, options.pipelines)

@@ -32,14 +32,14 @@ def manual(problem: Problem, options: Options, score: Callable[[Draft], Score]) 
     teams = [(own,) if isinstance(own, str) else own for own in options.devices]
     for device in (name for team in teams for name in team):
         if device not in peers:
-            raise UserError("no such device", key="plan.devices", value=device, mend=schema.nearest(device, peers))
+            raise UserError("no such device", key="plan.devices", value=device, hint=schema.nearest(device, peers))
     if not all(teams):
-        raise UserError("a stage without devices", key="plan.devices", mend="name one or more, or leave it out")
+        raise UserError("a stage without devices", key="plan.devices", hint="name one or more, or leave it out")
     if len(options.devices) != len(options.cuts) + 1:
         raise UserError(
             f"{len(options.cuts)} cuts make one stage more, and there are {len(options.devices)} devices",
             key="plan.cuts",
-            mend="name a device for every stage",
+            hint="name a device for every stage",
         )
     return checked(problem, one_route(problem, teams, _places(problem, options.cuts)), score)
 
@@ -50,11 +50,11 @@ def _places(problem: Problem, cuts: tuple[str, ...]) -> list[int]:
     places = [0]
     for cut in cuts:
         if cut not in names:
-            raise UserError("no such layer", key="plan.cuts", value=cut, mend=schema.nearest(cut, names))
+            raise UserError("no such layer", key="plan.cuts", value=cut, hint=schema.nearest(cut, names))
         if names.index(cut) <= places[-1]:
             before = "the model begins with it" if names.index(cut) == 0 else f"it is not after {names[places[-1]]!r}"
-            mend = "write the cuts in the order of the layers, without the first layer"
-            raise UserError(f"no stage can begin here, {before}", key="plan.cuts", value=cut, mend=mend)
+            hint = "write the cuts in the order of the layers, without the first layer"
+            raise UserError(f"no stage can begin here, {before}", key="plan.cuts", value=cut, hint=hint)
         places.append(names.index(cut))
     return [*places, len(names)]
 

@@ -57,7 +57,7 @@ def megatron(problem: Problem, options: Options, score: Callable[[Draft], Score]
             "the model and the devices cannot be divided so",
             key="plan",
             value=given,
-            mend="a team is on one host, its size divides the model's heads, and every stage has a repeated layer",
+            hint="a team is on one host, its size divides the model's heads, and every stage has a repeated layer",
         )
     costed = [(estimator(draft), draft) for draft in drafts]
     costed.sort(key=_by_time)

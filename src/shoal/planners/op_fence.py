@@ -65,7 +65,7 @@ def op_fence(problem: Problem, options: Options, score: Callable[[Draft], Score]
             f"{len(problem.cluster.devices)} devices and {problem.batch} samples cannot make so many routes",
             key="plan.replicas",
             value=options.replicas,
-            mend=f"write {most} or less",
+            hint=f"write {most} or less",
         )
     return checked(problem, _Planner(problem, options).best(score), score)
 

@@ -16,7 +16,7 @@ from shoal.core import costs, link_codecs, loading
 from shoal.core.graph import OpGraph, fake_tensors
 from shoal.core.graph.layers import repeated
 from shoal.core.graph.slicing import sliced
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Costs, Load, Plan, Prediction, Segment
 from shoal.core.streaming import refusal
 from shoal.data.text import TextCorpus
@@ -57,7 +57,7 @@ class Fitted:
     notes: tuple[str, ...] = ()
 
 
-def plan(job: Job, cluster: Cluster, *, loaded: Ingredients | None = None, judge: Judge | None = None) -> Plan:
+def plan(job: Job, cluster: Cluster, *, loaded: LoadedJob | None = None, judge: Judge | None = None) -> Plan:
     """The plan that the job's planner makes. Deterministic: every host that computes it gets the same one.
 
     Args:
@@ -90,7 +90,7 @@ def fit(
 class _Attempts:
     """Plans of one job with different memory settings; the model is built once."""
 
-    def __init__(self, job: Job, cluster: Cluster, loaded: Ingredients | None, judge: Judge | None) -> None:
+    def __init__(self, job: Job, cluster: Cluster, loaded: LoadedJob | None, judge: Judge | None) -> None:
         self.whole, self.spreads = _says(job, "whole"), _says(job, "spreads")
         sync.check(job, whole=self.whole)
         for kind in {device.kind for device in cluster.devices} if job.memory.name != AUTO else ():
@@ -226,7 +226,7 @@ class _Scoring:
         return self._known[draft]
 
 
-def pose(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | None = None) -> Problem:
+def pose(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None = None) -> Problem:
     """The job as a planner sees it.
 
     Args:
@@ -250,7 +250,7 @@ def pose(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | None
     )
 
 
-def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | None) -> Durations:
+def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None) -> Durations:
     from shoal.core.graph.capture import Captured  # torch.export takes a second to import
 
     if isinstance(captured, Captured):
@@ -259,7 +259,7 @@ def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: Ingredients | No
     return of_modules(job, cluster, captured, lambda: operators(loaded) if loaded else loading.look(job, operators))
 
 
-def _blocks(captured: Graph, loaded: Ingredients | None) -> frozenset[str] | None:
+def _blocks(captured: Graph, loaded: LoadedJob | None) -> frozenset[str] | None:
     """For `Problem.blocks`."""
     if loaded is None or not captured.graph.of_modules:
         return None
@@ -276,7 +276,7 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
     return loading.look(job, partial(_pose_cut, job, cluster))[1]
 
 
-def _pose_cut(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
+def _pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
     captured = loading.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
     problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded.model)
@@ -295,12 +295,12 @@ def _of_workers(job: Job, problem: Problem, model: nn.Module, mapped_share: floa
     )
 
 
-def _largest_id(loaded: Ingredients) -> int:
+def _largest_id(loaded: LoadedJob) -> int:
     """Of the data, where it is text."""
     return loaded.corpus.rows.largest if isinstance(loaded.corpus, TextCorpus) else 0
 
 
-def _pose_whole(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingredients, Problem]:
+def _pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
     """The same for a planner that does not cut the model. Its cost is found by one pass."""
     servers, kinds = sync.servers(job, cluster.peers), {device.kind for device in cluster.devices}
     seen, share, took = _profiled(job, cluster, loaded), 1.0, dict[tuple[str, str], Took]()
@@ -321,12 +321,12 @@ def _pose_whole(job: Job, cluster: Cluster, loaded: Ingredients) -> tuple[Ingred
     return loaded, _with_memory(job, cluster, loaded, problem, job.memory.chosen)
 
 
-def _forgotten(job: Job, cluster: Cluster, loaded: Ingredients, kept: float) -> float:
+def _forgotten(job: Job, cluster: Cluster, loaded: LoadedJob, kept: float) -> float:
     """Of the bytes that a pass keeps, those that it need not if repeated parts are computed a second time."""
     return max(0.0, kept - _profiled(job, cluster, loaded, recompute=True).pass_bytes)
 
 
-def _profiled(job: Job, cluster: Cluster, loaded: Ingredients, **how: bool) -> costs.Profile:
+def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> costs.Profile:
     dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
     free = fake_tensors.is_weightless(loaded.model)  # then a whole micro-batch: not all memory grows with its samples
     samples = [k % len(corpus) for k in range(_micro(job, cluster) if free else 2)]
@@ -350,7 +350,7 @@ def _micro(job: Job, cluster: Cluster) -> int:
     return min(job.batch.micro, -(-job.batch.size // workers))
 
 
-def _with_memory(job: Job, cluster: Cluster, loaded: Ingredients, problem: Problem, chosen: Chosen) -> Problem:
+def _with_memory(job: Job, cluster: Cluster, loaded: LoadedJob, problem: Problem, chosen: Chosen) -> Problem:
     """`problem` for devices below which something may be. Of a whole model that takes one more pass, which says what is
     there at a time if nothing that autograd saves is."""
     if not problem.graph.whole:

@@ -45,7 +45,7 @@ def topology_of(job: Job, cluster: Cluster, owner_sets: Collection[tuple[str, ..
     if any(other != settled[0] for other in settled):
         name = registry.split(chosen)[0]
         problem = f"{name} is designed for one set of owners, but this plan's blocks have {len(settled)} that differ"
-        raise job.error("mixing.topology", problem, mend="write another topology", shown=False)
+        raise job.error("mixing.topology", problem, hint="write another topology", shown=False)
     for owners in owner_sets:
         island = {peer: cluster.island_of(peer) for peer in owners}
         shape = topology.make(settled[0])
@@ -84,30 +84,30 @@ def check(job: Job, *, whole: bool, flows: bool = False, experts: bool = False, 
         _refuse_unfit(part, Setting(stages=not whole, pools=flows, grouped=part is not job))
         if not whole and getattr(part.options.get("mixing"), "late", None) == "auto":
             problem = "it is found for whole models, and stages wait for one another, too"
-            raise part.error("mixing.late", problem, mend="write a share, as 0.2", shown=False)
+            raise part.error("mixing.late", problem, hint="write a share, as 0.2", shown=False)
     if split and getattr(registry.load("optim", job.optimizer.name), "matrices", False):
-        problem, mend = "it needs whole matrices, and devices would hold parts of some", 'write "adamw"'
-        raise job.error("optimizer.name", problem, mend=mend)
+        problem, hint = "it needs whole matrices, and devices would hold parts of some", 'write "adamw"'
+        raise job.error("optimizer.name", problem, hint=hint)
     batch, compress = job.batch, job.compress
     if whole and (compress.name not in ("none", AUTO) or compress.policy != "uniform"):
         key = "compress.policy" if compress.name == "none" else "compress.name"
         problem = "nothing travels between stages in a data-parallel plan"
-        raise job.error(key, problem, mend='leave it out; for what workers exchange write mixing.codec = "int8"')
+        raise job.error(key, problem, hint='leave it out; for what workers exchange write mixing.codec = "int8"')
     if flows and compress.every:
-        mend = "leave it out; flows themselves avoid slow links"
+        hint = "leave it out; flows themselves avoid slow links"
         raise job.error(
-            "compress.every", "a micro-batch may take any link, and codecs are chosen for a route's", mend=mend
+            "compress.every", "a micro-batch may take any link, and codecs are chosen for a route's", hint=hint
         )
     if not whole and batch.adapt_every:
-        raise job.error("batch.adapt_every", "the stages of a pipeline compute the same samples", mend=WHOLE)
+        raise job.error("batch.adapt_every", "the stages of a pipeline compute the same samples", hint=WHOLE)
     if not whole and batch.drop_after is not None:
-        raise job.error("batch.drop_after", "in a pipeline other stages wait for every micro-batch", mend=WHOLE)
+        raise job.error("batch.drop_after", "in a pipeline other stages wait for every micro-batch", hint=WHOLE)
     if experts and job.memory.name not in (AUTO, "resident"):
-        mend = 'write "resident", or add devices: each then holds fewer experts'
-        raise job.error("memory.name", "an expert is asked at any time, and must be on the device", mend=mend)
+        hint = 'write "resident", or add devices: each then holds fewer experts'
+        raise job.error("memory.name", "an expert is asked at any time, and must be on the device", hint=hint)
     if experts and batch.drop_after is not None:
-        mend = "leave it out; plan.grace says for how long late experts are waited for"
-        raise job.error("batch.drop_after", "micro-batches are under way at the same time", mend=mend)
+        hint = "leave it out; plan.grace says for how long late experts are waited for"
+        raise job.error("batch.drop_after", "micro-batches are under way at the same time", hint=hint)
 
 
 def check_open(job: Job) -> None:
@@ -132,7 +132,7 @@ def _refuse_unfit(job: Job, to: Setting, *, shown: bool = True) -> None:
     UserError: the job's mixing does not go with it.
     """
     for reason in unfit(job.mixing.name, traits_of(job), to):
-        raise job.error(reason.key, reason.why, mend=reason.mend, shown=shown)
+        raise job.error(reason.key, reason.why, hint=reason.mend, shown=shown)
 
 
 def servers(job: Job, peers: Sequence[str]) -> int:
@@ -141,7 +141,7 @@ def servers(job: Job, peers: Sequence[str]) -> int:
         return 0
     count = int(getattr(job.options["mixing"], "servers", 0))
     if count >= len(peers):
-        raise job.error("mixing.servers", f"{len(peers)} devices would leave nobody to compute", mend="write fewer")
+        raise job.error("mixing.servers", f"{len(peers)} devices would leave nobody to compute", hint="write fewer")
     return count
 
 
@@ -150,7 +150,7 @@ def check_batch(job: Job, routes: Sequence[Route]) -> None:
     batch = job.batch
     if batch.drop_after is not None and all(route.share <= batch.micro for route in routes):
         problem = "no worker has more than one micro-batch in a step, so none can be left out"
-        raise job.error("batch.drop_after", problem, mend=f"write a batch.micro below {batch.micro}")
+        raise job.error("batch.drop_after", problem, hint=f"write a batch.micro below {batch.micro}")
     if batch.adapt_every or batch.drop_after == "auto":
         _refuse_unfit(job, Setting(times="batch.adapt_every" if batch.adapt_every else "batch.drop_after"))
 
@@ -171,11 +171,11 @@ def groups_of(job: Job, names: Iterable[str]) -> dict[str, int]:
         if k not in found.values():
             some = any(k in ks for ks in fits.values())
             problem = "earlier groups have all of these" if some else "no trainable parameter has such a name"
-            mend = "write this group before them" if some else schema.nearest(patterns[k], list(found))
-            raise part.error("mixing.parameters", problem, mend=mend)
+            hint = "write this group before them" if some else schema.nearest(patterns[k], list(found))
+            raise part.error("mixing.parameters", problem, hint=hint)
     if groups and len(groups) not in found.values():
         raise rest.error(
-            "mixing.name", "its groups leave no parameter to it", mend="write the last group's mixing here"
+            "mixing.name", "its groups leave no parameter to it", hint="write the last group's mixing here"
         )
     return found
 

@@ -59,7 +59,7 @@ def zorse(problem: Problem, options: Options, score: Callable[[Draft], Score]) -
             f"{len(problem.cluster.devices)} devices and {layers} layers cannot be divided so",
             key="plan",
             value=options.model_dump(exclude_none=True),
-            mend="write fewer: every group needs a device, and every ministage a layer",
+            hint="write fewer: every group needs a device, and every ministage a layer",
         )
     fixed = options.groups is not None or options.ministages is not None
     return checked(problem, pooling.best(beginnings, score, keep_all=fixed), score)

@@ -110,7 +110,7 @@ def _read(cell: str, line: int, left_out: Counter[str]) -> list[Action]:
             key="plan.schedule",
             value=cell,
             line=line,
-            mend="write stage, kind and micro-batch: '2F0'",
+            hint="write stage, kind and micro-batch: '2F0'",
         )
     stage, kind, microbatch, other, _ = match.groups()
     if other is not None:

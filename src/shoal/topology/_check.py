@@ -67,11 +67,11 @@ class _Checker:
     ) -> None:
         self.topology, self.peers, self.island, self.push_sum = topology, peers, island, push_sum
 
-    def error(self, problem: str, mend: str, *, t: int | None = None, row: Peer | None = None) -> UserError:
+    def error(self, problem: str, hint: str, *, t: int | None = None, row: Peer | None = None) -> UserError:
         where = "" if t is None else f"step {t}: " if row is None else f"step {t}, row {row!r}: "
         kind = type(self.topology)
         return UserError(
-            f"topology {kind.__module__}:{kind.__qualname__}: {where}{problem}", key="mixing.topology", mend=mend
+            f"topology {kind.__module__}:{kind.__qualname__}: {where}{problem}", key="mixing.topology", hint=hint
         )
 
     def rows(self, t: int) -> Rows:
@@ -94,8 +94,8 @@ class _Checker:
                     raise self.error(f"weight {weight!r} for {peer!r}", "leave out who has no weight", t=t, row=me)
             total = math.fsum(row.values())
             if not self.push_sum and not math.isclose(total, 1.0, abs_tol=TOLERANCE):
-                mend = "a row of W must sum to 1, unless mixing.name is stochastic-gradient-push"
-                raise self.error(f"the weights sum to {total!r}", mend, t=t, row=me)
+                hint = "a row of W must sum to 1, unless mixing.name is stochastic-gradient-push"
+                raise self.error(f"the weights sum to {total!r}", hint, t=t, row=me)
         return rows
 
     def doubly_stochastic(self, t: int, rows: Rows) -> None:

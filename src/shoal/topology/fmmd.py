@@ -114,7 +114,7 @@ def designs(
     n = len(peers)
     if links is not None and links < n - 1:
         problem = f"{n} workers are not linked by fewer than {n - 1} links"
-        raise UserError(problem, key="mixing.topology.links", value=links, mend=f"write {n - 1} or more")
+        raise UserError(problem, key="mixing.topology.links", value=links, hint=f"write {n - 1} or more")
     limit = min(n * (n - 1) // 2, 2 * n * math.ceil(math.log2(n)) if links is None else links)
     pairs = select(peers, underlay, limit)
     found: list[Design] = []

@@ -90,7 +90,7 @@ class Graph(OneRound):
                 has |= more
             if out := set(tree) - has:
                 what = f"nothing of {source!r} reaches {min(out)!r} through its relays"
-                raise UserError(what, key="mixing.topology.relays", mend="let each get it from one who does")
+                raise UserError(what, key="mixing.topology.relays", hint="let each get it from one who does")
         return found
 
     def made(self, peers: Sequence[Peer]) -> Round:
@@ -124,13 +124,13 @@ def _read(path: Path) -> list[Edge]:
     try:
         lines = path.read_text(encoding="utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        mend = "give a text file with an edge per line"
-        raise UserError(f"the edges cannot be read ({error})", file=str(path), mend=mend) from error
+        hint = "give a text file with an edge per line"
+        raise UserError(f"the edges cannot be read ({error})", file=str(path), hint=hint) from error
     words = [(number, line.partition("#")[0].split()) for number, line in enumerate(lines, 1)]
     edges = [_parsed(parts, str(path), number) for number, parts in words if parts]
     if not edges or len({len(edge) for edge in edges}) > 1:
         problem = "some edges have a weight and some have none" if edges else "there are no edges"
-        raise UserError(problem, file=str(path), mend="write an edge per line: a b, or a b 0.25 on all of them")
+        raise UserError(problem, file=str(path), hint="write an edge per line: a b, or a b 0.25 on all of them")
     return edges
 
 
@@ -140,7 +140,7 @@ def _parsed(words: list[str], file: str, line: int) -> Edge:
         return _edge([*(int(word) if word.isdecimal() else word for word in words[:2]), *weights], line)
     except ValueError:
         said = " ".join(words)
-        raise UserError("not an edge", file=file, line=line, value=said, mend="write a b, or a b 0.25") from None
+        raise UserError("not an edge", file=file, line=line, value=said, hint="write a b, or a b 0.25") from None
 
 
 def _edge(entry: Any, n: int) -> Edge:
@@ -156,17 +156,17 @@ def _place(end: int | str, peers: Sequence[Peer]) -> int:
     if isinstance(end, int):
         if 0 <= end < len(peers):
             return end
-        mend = f"numbers go from 0 to {len(peers) - 1}"
+        hint = f"numbers go from 0 to {len(peers) - 1}"
     else:
         try:
             return place(peers, end)
         except KeyError:
-            mend = f"write one of {', '.join(peers[:8])}{' …' if len(peers) > 8 else ''}"
-    raise UserError(f"an edge of the graph has the end {end!r}, which is no worker", key="mixing.topology", mend=mend)
+            hint = f"write one of {', '.join(peers[:8])}{' …' if len(peers) > 8 else ''}"
+    raise UserError(f"an edge of the graph has the end {end!r}, which is no worker", key="mixing.topology", hint=hint)
 
 
-def _wrong(edge: Edge, problem: str, mend: str) -> UserError:
-    return UserError(f"the edge {list(edge)} {problem}", key="mixing.topology", mend=mend)
+def _wrong(edge: Edge, problem: str, hint: str) -> UserError:
+    return UserError(f"the edge {list(edge)} {problem}", key="mixing.topology", hint=hint)
 
 
 strategy = Graph

@@ -59,7 +59,7 @@ class Matrices:
     def period(self, peers: Sequence[Peer], island: Mapping[Peer, int]) -> int:
         if len(self.steps[0]) != len(peers):
             problem = f"matrices of {len(self.steps[0])} rows, but there are {len(peers)} workers"
-            raise UserError(problem, key="mixing.topology.steps", mend="give each worker a row")
+            raise UserError(problem, key="mixing.topology.steps", hint="give each worker a row")
         return len(self.steps)
 
     def takes(self, peers: Sequence[Peer], island: Mapping[Peer, int], t: int, me: Peer) -> Mapping[Peer, float]:
@@ -86,13 +86,13 @@ def settle(options: Options, *, base: Path, peers: Sequence[Peer], underlay: Cal
 
 
 def _read(path: Path) -> Options:
-    mend = "write a list of matrices, each a list of rows of numbers"
+    hint = "write a list of matrices, each a list of rows of numbers"
     try:
         return Options.model_validate({"steps": json.loads(path.read_text(encoding="utf-8-sig"))})
     except OSError as error:
-        raise UserError(f"cannot be read: {error.strerror}", file=str(path), mend=mend) from error
+        raise UserError(f"cannot be read: {error.strerror}", file=str(path), hint=hint) from error
     except (ValidationError, ValueError) as error:
-        raise UserError("not a list of square matrices", file=str(path), mend=mend) from error
+        raise UserError("not a list of square matrices", file=str(path), hint=hint) from error
 
 
 strategy = Matrices

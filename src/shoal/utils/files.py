@@ -99,7 +99,7 @@ class Source:
         except tomllib.TOMLDecodeError as error:
             raise _syntax_error(str(error), text, file) from None
         if not raw:
-            raise UserError("the file is empty", file=file, mend="`shoal init` writes an example with every key")
+            raise UserError("the file is empty", file=file, hint="`shoal init` writes an example with every key")
         flags = {_override(raw, text): f"--set {text}" for text in overrides}
         return cls(file=file, raw=raw, lines=positions(text), flags=flags)
 
@@ -114,7 +114,7 @@ class Source:
         except ValidationError as failed:
             raise several(self.problems(failed, model), file=self.file) from None
 
-    def error(self, key: str | KeyPath, problem: str, *, mend: str = "", shown: bool = True) -> UserError:
+    def error(self, key: str | KeyPath, problem: str, *, hint: str = "", shown: bool = True) -> UserError:
         """A complaint about the value at `key` (``"run.steps"``, or its parts), with its file and line (or flag).
 
         Args:
@@ -127,7 +127,7 @@ class Source:
         flag = next((self.flags[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.flags), None)
         line = None if flag else self.line(path)
         file = flag or self.file or None
-        return UserError(problem, mend=mend, file=file, key=dotted(path), value=value, line=line)
+        return UserError(problem, hint=hint, file=file, key=dotted(path), value=value, line=line)
 
     def line(self, path: KeyPath) -> int | None:
         """The line of `path`, or of the nearest table around it that stands in the file."""
@@ -172,25 +172,25 @@ class Source:
         wrong = ctx.get("error")
         if isinstance(wrong, WrongValueError):
             inner = key_path(wrong.key) if wrong.key else ()
-            return self.error((*path, *inner), wrong.problem, mend=wrong.mend)
+            return self.error((*path, *inner), wrong.problem, hint=wrong.hint)
         if kind == "extra_forbidden":
             value = self.value(path)
             line = f"{path[-1]} = {_short(value)}"
             problem = "unknown table" if is_table(value) else f"unknown key in `{line}`"
-            return self.error(path, problem, mend=schema.suggest(model, path, options=options), shown=False)
+            return self.error(path, problem, hint=schema.suggest(model, path, options=options), shown=False)
         known = schema.field_at(options, path[len(at) :]) if options else schema.field_at(model, path)
         name = path[-1] if path else None
         example = f"write e.g. {schema.example_line(known, name)}" if known and isinstance(name, str) else ""
         if kind == "missing":
-            return self.error(path, "the key is missing", mend=example, shown=False)
+            return self.error(path, "the key is missing", hint=example, shown=False)
         if kind == "literal_error":
-            return self.error(path, "no such choice", mend=schema.nearest(self.value(path), schema.choices(known)))
+            return self.error(path, "no such choice", hint=schema.nearest(self.value(path), schema.choices(known)))
         if kind == "string_pattern_mismatch":
             meaning = f" ({known.description})" if known and known.description else ""
-            return self.error(path, "not of the right form", mend=f"{example}{meaning}")
+            return self.error(path, "not of the right form", hint=f"{example}{meaning}")
         if kind in _RANGES:
             return self.error(path, _RANGES[kind].format(**ctx))
-        return self.error(path, _TYPES.get(kind) or str(detail["msg"]).removeprefix("Value error, "), mend=example)
+        return self.error(path, _TYPES.get(kind) or str(detail["msg"]).removeprefix("Value error, "), hint=example)
 
 
 def _told_once(found: Sequence[tuple[str, UserError]]) -> Iterator[UserError]:
@@ -329,15 +329,15 @@ def _text(path: Path) -> str:
     except FileNotFoundError:
         beside = [p.name for p in path.parent.glob("*.toml")] if path.parent.is_dir() else []
         near = difflib.get_close_matches(path.name, beside, n=1, cutoff=0.5)
-        mend = f"did you mean {str(path.with_name(near[0]))!r}?" if near else "`shoal init` writes an example"
-        raise UserError("no such file", file=str(path), mend=mend) from None
+        hint = f"did you mean {str(path.with_name(near[0]))!r}?" if near else "`shoal init` writes an example"
+        raise UserError("no such file", file=str(path), hint=hint) from None
     except IsADirectoryError:
-        raise UserError("this is a folder", file=str(path), mend="give the path of a TOML file in it") from None
+        raise UserError("this is a folder", file=str(path), hint="give the path of a TOML file in it") from None
     except UnicodeDecodeError as error:
-        raise UserError(f"not UTF-8 text (byte {error.start})", file=str(path), mend="save it as UTF-8") from None
+        raise UserError(f"not UTF-8 text (byte {error.start})", file=str(path), hint="save it as UTF-8") from None
     except OSError as error:
         raise UserError(
-            f"cannot be read: {error.strerror}", file=str(path), mend="check the path and its permissions"
+            f"cannot be read: {error.strerror}", file=str(path), hint="check the path and its permissions"
         ) from None
 
 
@@ -347,12 +347,12 @@ def _syntax_error(message: str, text: str, file: str) -> UserError:
     found = _AT_LINE.search(message)
     line = int(found[1]) if found and found[1] else max(1, len(text.rstrip().split("\n")))
     reason = _AT_LINE.sub("", message)
-    mend = "look for an open bracket or quote here or above"
+    hint = "look for an open bracket or quote here or above"
     if "after a statement" in reason or "Invalid value" in reason:
-        mend = 'text and quantities stand in quotes, as in key = "20 ms"'
+        hint = 'text and quantities stand in quotes, as in key = "20 ms"'
     elif "overwrite" in reason or "twice" in reason:
-        mend = "it is written a second time here; delete one of the two"
-    return UserError(f"not TOML: {reason} in `{lines[line - 1].strip()}`", file=file, line=line, mend=mend)
+        hint = "it is written a second time here; delete one of the two"
+    return UserError(f"not TOML: {reason} in `{lines[line - 1].strip()}`", file=file, line=line, hint=hint)
 
 
 def _override(raw: dict[str, Any], text: str) -> KeyPath:
@@ -364,7 +364,7 @@ def _override(raw: dict[str, Any], text: str) -> KeyPath:
     except ValueError:
         path = ()
     if not path or not equals:
-        raise UserError("not KEY=VALUE", file=flag, mend="write e.g. --set run.steps=20")
+        raise UserError("not KEY=VALUE", file=flag, hint="write e.g. --set run.steps=20")
     table: Any = raw
     for n, part in enumerate(path[:-1], start=1):
         table = table.setdefault(part, {})
@@ -382,10 +382,10 @@ def _override_value(said: str, flag: str) -> Any:
         if said and said[0] not in "[{\"'":
             return said
         raise UserError(
-            f"not a TOML value: {_AT_LINE.sub('', str(error))}", file=flag, mend="check its brackets"
+            f"not a TOML value: {_AT_LINE.sub('', str(error))}", file=flag, hint="check its brackets"
         ) from None
     if set(parsed) != {"value"}:
-        raise UserError("more than one value", file=flag, mend="write one --set for each key")
+        raise UserError("more than one value", file=flag, hint="write one --set for each key")
     return parsed["value"]
 
 

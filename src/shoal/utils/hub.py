@@ -153,7 +153,7 @@ def read_range(name: str, commit: str, file: str, start: int, stop: int, chunk: 
         raise ConnectionError("its answer ends early")
     except (OSError, ValueError, hub.errors.HTTPError) as error:
         said = _Repository(name, commit, "").explain(error)
-        raise Unavailable(f"the Hub does not provide {name}: {said.problem}; {said.mend}") from error
+        raise Unavailable(f"the Hub does not provide {name}: {said.problem}; {said.hint}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,31 +197,31 @@ class _Repository:
 
     def _lacks(self, what: str, there: Collection[str]) -> UserError:
         adapter = "adapter_config.json" in there
-        mend = "it is an adapter: name its base model" if adapter else "name one in the format of transformers"
-        return UserError(f"this repository has no {what}", key=self.key, value=self.name, mend=mend)
+        hint = "it is an adapter: name its base model" if adapter else "name one in the format of transformers"
+        return UserError(f"this repository has no {what}", key=self.key, value=self.name, hint=hint)
 
     def explain(self, error: BaseException) -> UserError:
         hub, causes = _library(), _causes(error)
         said = f"{type(error).__name__}: {error}".partition("\n")[0][:160]
         if any(isinstance(cause, hub.errors.RevisionNotFoundError) for cause in causes):
-            problem, mend = f"{self.name} has no such revision", "write a branch, tag or commit of it, or leave it out"
-            return UserError(problem, key="model.revision", value=self.revision, mend=mend)
+            problem, hint = f"{self.name} has no such revision", "write a branch, tag or commit of it, or leave it out"
+            return UserError(problem, key="model.revision", value=self.revision, hint=hint)
         if any(isinstance(cause, hub.errors.GatedRepoError) for cause in causes):
             problem = "this model is gated"
-            mend = f"request access at {hub.constants.ENDPOINT}/{self.name}, then run `hf auth login` or set HF_TOKEN"
+            hint = f"request access at {hub.constants.ENDPOINT}/{self.name}, then run `hf auth login` or set HF_TOKEN"
         elif _status(error) is not None or isinstance(error, hub.errors.HFValidationError):
             problem = "no such folder here, and no such repository on the Hugging Face Hub"
-            mend = "check the spelling; for a private one run `hf auth login` or set HF_TOKEN"
+            hint = "check the spelling; for a private one run `hf auth login` or set HF_TOKEN"
         elif hub.constants.HF_HUB_OFFLINE:
-            problem, mend = "it is not in the cache, and offline mode is on", "unset HF_HUB_OFFLINE to download it"
+            problem, hint = "it is not in the cache, and offline mode is on", "unset HF_HUB_OFFLINE to download it"
         elif isinstance(error, OSError) and error.errno is not None and not isinstance(error, ConnectionError):
-            problem, mend = f"it cannot be stored ({said})", "set HF_HOME to a writable folder with enough room"
+            problem, hint = f"it cannot be stored ({said})", "set HF_HOME to a writable folder with enough room"
         elif type(error) is ValueError:
-            problem, mend = f"this repository cannot be used ({said})", "name one in the format of transformers"
+            problem, hint = f"this repository cannot be used ({said})", "name one in the format of transformers"
         else:
             problem = f"the Hugging Face Hub cannot be reached ({said})"
-            mend = "check the connection and try again, or name a local folder"
-        return UserError(problem, key=self.key, value=self.name, mend=mend)
+            hint = "check the connection and try again, or name a local folder"
+        return UserError(problem, key=self.key, value=self.name, hint=hint)
 
 
 class _Transfer:
@@ -290,5 +290,5 @@ def _library() -> Any:
         import huggingface_hub.errors
         import huggingface_hub.utils
     except ImportError as error:
-        raise UserError("names on the Hub need huggingface_hub", mend="pip install 'shoal[hf]'") from error
+        raise UserError("names on the Hub need huggingface_hub", hint="pip install 'shoal[hf]'") from error
     return huggingface_hub

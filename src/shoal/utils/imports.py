@@ -43,16 +43,16 @@ def resolve(name: str, *, key: str, base: Path | None = None) -> Callable[..., A
     """
     module_name, colon, attribute = name.rpartition(":")
     if not colon or not module_name or not attribute:
-        raise UserError("not the name of a callable", key=key, value=name, mend="write package.module:callable")
+        raise UserError("not the name of a callable", key=key, value=name, hint="write package.module:callable")
     found: Any = _module(module_name, name, key, base)
     for part in attribute.split("."):
         if not hasattr(found, part):
             raise UserError(
-                f"{module_name} has no {part!r}", key=key, value=name, mend=_nearest(part, _public(found), "write")
+                f"{module_name} has no {part!r}", key=key, value=name, hint=_nearest(part, _public(found), "write")
             )
         found = getattr(found, part)
     if not callable(found):
-        raise UserError(f"{attribute} in {module_name} cannot be called", key=key, value=name, mend="name a callable")
+        raise UserError(f"{attribute} in {module_name} cannot be called", key=key, value=name, hint="name a callable")
     return found
 
 
@@ -73,10 +73,10 @@ def call(function: Callable[..., Any], args: Mapping[str, Any], *, key: str, con
     if parameters and not takes_any:
         for arg in args:
             if arg not in named:
-                raise UserError(f"{name} takes no {arg!r}", key=f"{key}.{arg}", mend=_nearest(arg, named, "it takes"))
+                raise UserError(f"{name} takes no {arg!r}", key=f"{key}.{arg}", hint=_nearest(arg, named, "it takes"))
     missing = [n for n in named if parameters[n].default is inspect.Parameter.empty and n not in args]
     if missing:
-        raise UserError(f"{name} needs {', '.join(missing)}", key=key, mend=f"write {key}.{missing[0]} = …")
+        raise UserError(f"{name} needs {', '.join(missing)}", key=key, hint=f"write {key}.{missing[0]} = …")
     try:
         return function(**args)
     except UserError:
@@ -134,13 +134,13 @@ def _module(module_name: str, name: str, key: str, base: Path | None) -> ModuleT
         absent = error.name if isinstance(error, ModuleNotFoundError) else None
         if absent and f"{module_name}.".startswith(f"{absent}."):
             beside = [p.stem for p in base.glob("*.py")] if base else []
-            mend = _nearest(module_name, beside, "modules in the job's folder are") if beside else "is it installed?"
+            hint = _nearest(module_name, beside, "modules in the job's folder are") if beside else "is it installed?"
             if base is not None and (notebook := base / f"{module_name}.ipynb").is_file():
-                mend = f"{notebook.name} is a notebook: write %%writefile {module_name}.py above its cell, and run it"
-            raise UserError(f"no module named {absent!r}", key=key, value=name, mend=mend) from error
-        mend = f"install {absent!r}" if absent else "mend the module"
+                hint = f"{notebook.name} is a notebook: write %%writefile {module_name}.py above its cell, and run it"
+            raise UserError(f"no module named {absent!r}", key=key, value=name, hint=hint) from error
+        hint = f"install {absent!r}" if absent else "mend the module"
         raise UserError(
-            f"{module_name} cannot be imported: {_explain(error)}", key=key, value=name, mend=mend
+            f"{module_name} cannot be imported: {_explain(error)}", key=key, value=name, hint=hint
         ) from error
 
 

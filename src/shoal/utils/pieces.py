@@ -33,7 +33,7 @@ class Absent(OSError):
     """The requested bytes have not been downloaded."""
 
 
-class Parcel(BaseModel):
+class Artifact(BaseModel):
     """Args: pieces: their SHA-256s in a row, in base64."""
 
     model_config = ConfigDict(strict=True, frozen=True)
@@ -41,7 +41,7 @@ class Parcel(BaseModel):
     pieces: str
 
     @classmethod
-    def of(cls, content: bytes | Path) -> Parcel:
+    def of(cls, content: bytes | Path) -> Artifact:
         """The parcel of a file, or of some bytes."""
         hashes, size = bytearray(), 0
         for piece in pieces_of(content):
@@ -126,8 +126,8 @@ def check_room(folder: Path, nbytes: float) -> None:
     free, reserve = shutil.disk_usage(folder).free, min(RESERVE_BYTES, nbytes)
     if nbytes + reserve > free:
         need = f"{spoken(nbytes)} for this run's files and a reserve of {spoken(reserve)}"
-        mend = "free some space or set XDG_CACHE_HOME to a folder on another disk, then repeat `shoal join`"
-        raise UserError(f"the disk has {spoken(free)} free and needs {need}", file=str(folder), mend=mend)
+        hint = "free some space or set XDG_CACHE_HOME to a folder on another disk, then repeat `shoal join`"
+        raise UserError(f"the disk has {spoken(free)} free and needs {need}", file=str(folder), hint=hint)
 
 
 class Writer:

@@ -108,8 +108,8 @@ def load(seam: str, name: str) -> ModuleType:
             return importlib.import_module(name.partition(":")[0])
         except ImportError as error:
             raise UserError(f"cannot import this {seam} ({error})", key=seam, value=name) from error
-    mend = _near(name, known) or f"write one of {', '.join(known)}"
-    raise UserError(f"no such {seam}", key=f"{seam}", value=name, mend=mend)
+    hint = _near(name, known) or f"write one of {', '.join(known)}"
+    raise UserError(f"no such {seam}", key=f"{seam}", value=name, hint=hint)
 
 
 def strategy(seam: str, name: str) -> Any:
@@ -119,7 +119,7 @@ def strategy(seam: str, name: str) -> Any:
         attribute = name.partition(":")[2]
         if not hasattr(module, attribute):
             raise UserError(
-                f"no {attribute!r} in this module", key=seam, value=name, mend=_near(attribute, dir(module))
+                f"no {attribute!r} in this module", key=seam, value=name, hint=_near(attribute, dir(module))
             )
         return getattr(module, attribute)
     return module.strategy

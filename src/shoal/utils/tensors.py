@@ -117,8 +117,8 @@ def pieces(tensor: Tensor, name: str = "a tensor of the model") -> list[Tensor]:
         return [tensor.ccol_indices(), tensor.row_indices(), once(tensor.values())]
     if not is_dense(tensor):
         kind = "quantised" if tensor.is_quantized else "nested" if tensor.is_nested else str(tensor.layout)
-        mend = "keep it as a plain attribute of the module, or as a dense tensor"
-        raise UserError(f"{name} is {kind}, which cannot be given to other processes", mend=mend)
+        hint = "keep it as a plain attribute of the module, or as a dense tensor"
+        raise UserError(f"{name} is {kind}, which cannot be given to other processes", hint=hint)
     return [once(tensor)]
 
 

@@ -34,15 +34,15 @@ _BINARY["Pi"] = ("pebi", 2**50)
 
 
 class WrongValueError(ValueError):
-    """A value that cannot be used, for validators: what is wrong (`problem`) and what to write instead (`mend`).
+    """A value that cannot be used, for validators: what is wrong (`problem`) and what to write instead (`hint`).
 
     Args:
         key: dotted key of the value, relative to the table that is being validated; empty for the value itself.
     """
 
-    def __init__(self, problem: str, mend: str = "", *, key: str = "") -> None:
-        self.problem, self.mend, self.key = problem, mend, key
-        super().__init__(f"{problem}; {mend}" if mend else problem)
+    def __init__(self, problem: str, hint: str = "", *, key: str = "") -> None:
+        self.problem, self.hint, self.key = problem, hint, key
+        super().__init__(f"{problem}; {hint}" if hint else problem)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

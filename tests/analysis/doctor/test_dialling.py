@@ -25,7 +25,7 @@ def names(*addresses: str) -> Resolve:
 async def refusal(to: Endpoint, within: float = 5.0, resolve: Resolve | None = None) -> Trouble:
     with pytest.raises(Trouble) as caught:
         await dial(to, within, resolve=resolve)
-    assert caught.value.mend
+    assert caught.value.hint
     return caught.value
 
 

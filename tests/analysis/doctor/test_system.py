@@ -46,7 +46,7 @@ def test_what_is_not_known_is_not_said() -> None:
     ("program", "lab"),
     [
         ("print('{\"as_user\": true}')", Lab(as_user=True)),
-        ('print(\'{"problem": "no", "mend": "try"}\')', Lab("no", "try")),
+        ('print(\'{"problem": "no", "hint": "try"}\')', Lab("no", "try")),
         ("raise ImportError('no torch')", Lab("ImportError: no torch")),
         ("print(7)", Lab("its trial ended with 0")),
         ("import os; os.kill(os.getpid(), 9)", Lab("its trial ended with -9")),

@@ -98,7 +98,7 @@ def test_a_branch_on_a_value_names_its_line() -> None:
     """Case E15."""
     with pytest.raises(UserError, match=r"graph/models\.py:\d+, in branching: it branches on a value") as caught:
         capture(Branching(), losses.regression, (torch.randn(3, 6), torch.randn(3, 2)))
-    assert "data-parallel" in caught.value.mend
+    assert "data-parallel" in caught.value.hint
 
 
 def test_a_loop_over_the_batch_is_refused() -> None:

@@ -120,14 +120,16 @@ class Pool:
         self.use(name)
         lobby, folder = await self.run.peer(name), self.root / name / "run"
         folder.mkdir(parents=True)
-        taken = await manifest.take(lobby.porter, catalogue, "host", home=folder, **how)
-        manifest.keep(folder, taken.luggage, taken.held)
+        taken = await manifest.take(lobby.downloader, catalogue, "host", home=folder, **how)
+        manifest.keep(folder, taken.manifest, taken.held)
         return self.seated(lobby, taken.job, folder)
 
     def seated(self, lobby: Lobby, job: Job, folder: Path) -> Member:
         (shelf, catalogue), events = manifest.shelf(folder), list[dict[str, Any]]()
         self.run.shelves[lobby.me]._held |= shelf._held
-        weights = manifest.weights(folder, lobby.porter, lambda kind, **fields: events.append({"kind": kind, **fields}))
+        weights = manifest.weights(
+            folder, lobby.downloader, lambda kind, **fields: events.append({"kind": kind, **fields})
+        )
         return Member(lobby, job, weights, catalogue, events)
 
     def kill(self, member: Member) -> None:
@@ -175,10 +177,10 @@ def test_a_joiner_downloads_little_more_than_its_share_and_can_plan(pool: Pool) 
     async def test() -> None:
         host = await pool.host()
         bob = await pool.join("bob", host.catalogue)
-        joining, seen = bob.lobby.porter.received_bytes, list[tuple[int, int]]()
+        joining, seen = bob.lobby.downloader.received_bytes, list[tuple[int, int]]()
         await bob.weights.fetch(bob.names(1, 2), lambda done, of: seen.append((done, of)))
         share = sum(2 * p.numel() for n, p in bob.parameters().items() if n in bob.names(1, 2) and "lora" not in n)
-        total = bob.lobby.porter.received_bytes
+        total = bob.lobby.downloader.received_bytes
         assert share < total <= 1.1 * share
         assert bob.events == [{"kind": "fetched", "bytes": total - joining, "hub_bytes": 0, "background": False}]
         assert seen[0] == (0, total - joining) and seen[-1] == (total - joining, total - joining)
@@ -245,7 +247,7 @@ def test_a_cancelled_fetch_resumes_and_a_lost_source_is_replaced(pool: Pool) -> 
         task = asyncio.create_task(bob.weights.fetch(names, lambda done, of: done > of / 4 and task.cancel()))
         await asyncio.wait([task])
         assert task.cancelled() and 0 < (rest := bob.weights.missing_bytes(names)) < 0.75 * total
-        again = manifest.weights(pool.root / "bob" / "run", bob.lobby.porter, lambda kind, **fields: None)
+        again = manifest.weights(pool.root / "bob" / "run", bob.lobby.downloader, lambda kind, **fields: None)
         seen = set[int]()
         await again.fetch(names, lambda done, of: seen.add(of))
         assert seen == {rest}
@@ -267,7 +269,7 @@ def test_the_hugging_face_cache_is_used_first(pool: Pool) -> None:
         shutil.copytree(pool.root / "host" / "hf", pool.root / "bob" / "hf", symlinks=True)
         bob = await pool.join("bob", host.catalogue)
         assert bob.weights.missing_bytes(bob.parameters()) == 0
-        assert bob.lobby.porter.received_bytes < pieces.PIECE_BYTES
+        assert bob.lobby.downloader.received_bytes < pieces.PIECE_BYTES
         assert digests(Path(bob.job.model.pretrained or "")) == digests(Path(host.job.model.pretrained or ""))
 
         shutil.copytree(pool.root / "host" / "hf", pool.root / "clara" / "hf", symlinks=True)
@@ -386,7 +388,7 @@ def test_too_little_memory_is_reported_before_the_weights_are_downloaded(pool: P
         host = await pool.host("plan.name=data-parallel", "memory.name=resident")
         with pytest.raises(UserError, match=r"needs [\d.]+ MB more memory than the 5 MB of a worker .*shoal join"):
             await pool.join("bob", host.catalogue, fit=fit)
-        assert sum(lobby.porter.received_bytes for lobby in pool.run.lobbies.values()) < 1e6
+        assert sum(lobby.downloader.received_bytes for lobby in pool.run.lobbies.values()) < 1e6
         await pool.run.close()
 
     asyncio.run(test())

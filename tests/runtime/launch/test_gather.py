@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shoal.runtime.launch.gather import gathered
-from shoal.runtime.launch.ranks import Place
+from shoal.runtime.launch.ranks import RankInfo
 from shoal.runtime.worlds.rendezvous import keep_store
 
 
@@ -17,7 +17,7 @@ def test_the_first_process_says_the_last_word(monkeypatch: pytest.MonkeyPatch) -
     ended, order = threading.Barrier(3), list[int]()
 
     def work(rank: int) -> str:
-        with gathered(Place(rank=rank, size=3, local=rank), f"I am {rank}") as (meeting, start):
+        with gathered(RankInfo(rank=rank, size=3, local=rank), f"I am {rank}") as (meeting, start):
             ended.wait(20.0)
             if rank == 0:
                 assert start.said == {n: f"I am {n}" for n in range(3)}

@@ -23,7 +23,7 @@ from shoal.runtime.launch.relaying import serve
 from shoal.runtime.launch.visit import Guest
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.endpoint import Endpoint
-from shoal.transport.peering.invitation import Charter, Contact, Invitation
+from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, secret_of
 from shoal.transport.peering.lobby import Lobby, unheard
 
@@ -95,7 +95,9 @@ def member(prepared: Prepared, notes: list[str]) -> Iterator[tuple[Doorkeeper, s
         thread.join()
 
 
-def invitation(door: Doorkeeper, address: str, charter: Charter | None = None, expires: float = 60.0) -> Invitation:
+def invitation(
+    door: Doorkeeper, address: str, charter: RunCredentials | None = None, expires: float = 60.0
+) -> Invitation:
     made = charter or door.charter
     assert made is not None
     return made.invite(expires=time.time() + expires, contacts=[Contact(peer=door.me, address=address)])
@@ -129,14 +131,14 @@ def test_a_friend_brings_the_run_home(hosted: Prepared, tmp_path: Path, monkeypa
     ("charter", "expires", "said"),
     [
         (None, -7200.0, r"expired 2:00:\d\d ago"),
-        (Charter(bytes(32)), 60.0, "is to another run"),
+        (RunCredentials(bytes(32)), 60.0, "is to another run"),
     ],
 )
 def test_an_invitation_that_does_not_hold_is_refused_on_both_sides(
     hosted: Prepared,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    charter: Charter | None,
+    charter: RunCredentials | None,
     expires: float,
     said: str,
 ) -> None:
@@ -243,7 +245,7 @@ def test_where_a_router_forwards_from_is_told_first() -> None:
     async def address() -> str:
         secret = bytes(32)
         key = public_key(secret)
-        door = Doorkeeper(peer_name("me", key), key, charter=Charter(bytes(32)))
+        door = Doorkeeper(peer_name("me", key), key, charter=RunCredentials(bytes(32)))
         links = Endpoint(door.me, secret, door, listen="127.0.0.1:0", outside=("192.0.2.7:4433",))
         await links.start(on_frame=unheard, on_lost=unheard, on_met=unheard)
         try:

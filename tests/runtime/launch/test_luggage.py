@@ -18,7 +18,7 @@ from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import BadMessage, UserError
 from shoal.models.gpt import GPT
-from shoal.runtime.launch.manifest import Luggage, Taken, pack, shelf, take
+from shoal.runtime.launch.manifest import RunManifest, Taken, pack, shelf, take
 from shoal.runtime.launch.prepare import Prepared, prepare
 from shoal.runtime.launch.published_files import name_of
 from shoal.transport.peering.downloads import Parcel
@@ -70,7 +70,7 @@ def hand_over(
         run.shelves[host.me]._held |= found._held
         guest = await run.peer("guest", "guest")
         try:
-            return await take(guest.porter, catalogue, host.me, home=home, **how)
+            return await take(guest.downloader, catalogue, host.me, home=home, **how)
         finally:
             await run.close()
 
@@ -90,7 +90,7 @@ def test_a_newcomer_has_the_same_job_data_and_plan(
     assert taken.job.run.threads is None
     assert taken.job.base == tmp_path / "guest"
     assert [what for what, whole in seen if whole] == ["job", "plan", "tokens"]
-    assert "host" not in taken.held["job"].read_text() and b"secret-name" not in taken.luggage
+    assert "host" not in taken.held["job"].read_text() and b"secret-name" not in taken.manifest
 
 
 def test_a_tokenizer_travels_since_it_is_no_code(
@@ -217,7 +217,7 @@ def test_own_code_has_to_be_here_allowed_and_the_same(
 
 
 def test_no_parcel_is_listed_with_hashes_of_another_size() -> None:
-    parcel = Parcel.of(b"abc").model_copy(update={"size": 10**9})
+    artifact = Parcel.of(b"abc").model_copy(update={"size": 10**9})
     with pytest.raises(ValueError, match="bytes of hashes"):
-        parcel.hashes  # noqa: B018
-    assert Luggage(shoal="", torch="", corpus="", parcels={"job": parcel}).parcels["job"] == parcel
+        artifact.hashes  # noqa: B018
+    assert RunManifest(shoal="", torch="", corpus="", parcels={"job": artifact}).parcels["job"] == artifact

@@ -9,9 +9,9 @@ import pytest
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import Network, Seen, View, find, going, noted
 from shoal.runtime.worker import RunFolder
-from shoal.transport.peering.invitation import Charter, Contact
+from shoal.transport.peering.invitation import Contact, RunCredentials
 
-CHARTER = Charter(bytes(range(32)))
+CHARTER = RunCredentials(bytes(range(32)))
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def view(me: str = "me-aaaaaaaa", *others: Seen, ago: float = 0.0) -> View:
 
 def test_a_run_keeps_its_charter_for_its_user(folder: RunFolder) -> None:
     network = Network(folder.root).make(CHARTER)
-    assert network.charter == CHARTER == Network(folder.root).make(Charter.new()).charter
+    assert network.charter == CHARTER == Network(folder.root).make(RunCredentials.new()).charter
     assert network.root.stat().st_mode & 0o777 == 0o700
     network.root.chmod(0o750)
     with pytest.raises(UserError, match=f"network: others may look into it; type: chmod 700 {network.root}"):

@@ -14,16 +14,16 @@ from shoal.runtime.launch.devices import Card
 from shoal.runtime.launch.precision import with_precision
 from shoal.runtime.launch.prepare import prepare, read
 from shoal.runtime.launch.processes import launch
-from shoal.runtime.launch.slots import Seat, cluster_for
+from shoal.runtime.launch.slots import Slot, cluster_for
 
-OLD = Seat(machine="a", local=0, processors=(0,))
+OLD = Slot(machine="a", local=0, processors=(0,))
 NEW = replace(OLD, machine="b", bfloat16=True)
 TURING, AMPERE = replace(NEW, gpus=(Card("t", 8e9),)), replace(OLD, gpus=(Card("a", 8e9, bfloat16=True),))
 PRETRAINED = {"model": {"pretrained": "folder"}}
 
 
 @pytest.mark.parametrize(
-    ("tables", "seats", "wanted"),
+    ("tables", "slots", "wanted"),
     [
         (PRETRAINED, [NEW, NEW], "bfloat16"),
         (PRETRAINED, [AMPERE, NEW], "bfloat16"),
@@ -33,9 +33,9 @@ PRETRAINED = {"model": {"pretrained": "folder"}}
         ({}, [NEW], "float32"),
     ],
 )
-def test_bfloat16_needs_every_device(tables: dict[str, Any], seats: list[Seat], wanted: str) -> None:
-    seats = [Seat.from_json(seat.to_json()) for seat in seats]
-    assert with_precision(Job.model_validate(tables), cluster_for(seats), seats).run.precision == wanted
+def test_bfloat16_needs_every_device(tables: dict[str, Any], slots: list[Slot], wanted: str) -> None:
+    slots = [Slot.from_json(slot.to_json()) for slot in slots]
+    assert with_precision(Job.model_validate(tables), cluster_for(slots), slots).run.precision == wanted
 
 
 @pytest.mark.system

@@ -168,14 +168,14 @@ def test_rehearsals_and_runs_never_resume_each_other(job: Path, tmp_path: Path) 
 def test_wrong_number_of_started_processes(job: Path, tmp_path: Path) -> None:
     started = on_this_machine(4)
     with pytest.raises(UserError, match=r"4 processes were started for a cluster of 3 devices.*start 3"):
-        prepare(job, cluster_file=tmp_path / "cluster.toml", runs=tmp_path / "runs", seats=started)
+        prepare(job, cluster_file=tmp_path / "cluster.toml", runs=tmp_path / "runs", slots=started)
     with pytest.raises(UserError, match=r"--workers: 4 processes were started, got 2; leave it out"):
-        prepare(job, workers=2, runs=tmp_path / "runs", seats=started)
+        prepare(job, workers=2, runs=tmp_path / "runs", slots=started)
     assert not (tmp_path / "runs").exists()
 
 
 def test_each_process_that_was_started_is_a_worker_of_a_job_without_a_cluster(job: Path, tmp_path: Path) -> None:
-    assert prepare(job, runs=tmp_path, seats=on_this_machine(4)).plan.peers == tuple(f"worker-{n}" for n in range(4))
+    assert prepare(job, runs=tmp_path, slots=on_this_machine(4)).plan.peers == tuple(f"worker-{n}" for n in range(4))
 
 
 def test_a_run_gets_a_number_that_is_free_on_all_machines(job: Path, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from shoal.runtime.launch.visit import Guest
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.downloads import Parcel, Shelf
 from shoal.transport.peering.endpoint import Endpoint
-from shoal.transport.peering.invitation import Charter, Contact, Invitation
+from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
 from shoal.transport.peering.lobby import Lobby, unheard
 
@@ -29,7 +29,7 @@ JOB = """
 model.args = { width = 8, layers = 1, heads = 1 }
 data = { source = "files", files = ["*.txt"], sequence = 16 }
 """
-OWN = Charter(bytes(32))
+OWN = RunCredentials(bytes(32))
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,7 @@ async def relay(folder: Path) -> AsyncIterator[Invitation]:
 
 
 @asynccontextmanager
-async def member(label: str, charter: Charter, hub: Contact) -> AsyncIterator[Lobby]:
+async def member(label: str, charter: RunCredentials, hub: Contact) -> AsyncIterator[Lobby]:
     """Connected to the relay. Its catalogue is made of its label."""
     secret = label.encode().ljust(32)
     key = public_key(secret)
@@ -76,12 +76,12 @@ async def until(holds: Callable[[], object]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def registered(line: Invitation) -> Charter:
-    async with Guest(line, "host", charter=(charter := Charter.new())):
+async def registered(line: Invitation) -> RunCredentials:
+    async with Guest(line, "host", charter=(charter := RunCredentials.new())):
         return charter
 
 
-def invite(charter: Charter, line: Invitation) -> Invitation:
+def invite(charter: RunCredentials, line: Invitation) -> Invitation:
     """An invitation that names only the relay."""
     return charter.invite(expires=time.time() + 60, contacts=line.contacts)
 
@@ -90,7 +90,7 @@ def test_an_invitation_opens_no_later_run_on_the_same_relay(tmp_path: Path) -> N
     (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
     (tmp_path / "job.toml").write_text(JOB)
 
-    def host(line: Invitation) -> Charter:
+    def host(line: Invitation) -> RunCredentials:
         with offline():
             return Network(begin(tmp_path / "job.toml", label="host", runs=tmp_path, relay=line).folder.root).charter
 

@@ -3,29 +3,29 @@ from __future__ import annotations
 import pytest
 
 from shoal.runtime.launch.devices import Card
-from shoal.runtime.launch.slots import DEFAULT_WORKERS, Seat, cluster_for, numbered, on_this_machine, threads_each
+from shoal.runtime.launch.slots import DEFAULT_WORKERS, Slot, cluster_for, numbered, on_this_machine, threads_each
 from shoal.utils import cgroups
 
 
-def seats(count: int, machine: str = "a", *, of: int = 8, **more: object) -> list[Seat]:
+def slots(count: int, machine: str = "a", *, of: int = 8, **more: object) -> list[Slot]:
     fields = {"machine": machine, "processors": tuple(range(of)), **more}
-    return [Seat(local=n, **fields) for n in range(count)]  # pyright: ignore[reportArgumentType]
+    return [Slot(local=n, **fields) for n in range(count)]  # pyright: ignore[reportArgumentType]
 
 
 @pytest.mark.parametrize(
     ("taken", "threads"),
     [
-        (seats(2), 4),
-        (seats(3), 2),
-        (seats(9), 1),
-        (seats(2) + seats(1, "b"), 4),  # only the workers of a machine share its processors
-        (seats(2) + seats(2, "b", of=4), 2),  # the smallest share, for all have the same number
-        (seats(2, quota=3.0), 1),  # a container that has less than its machine
-        (seats(1, quota=2.5), 2),
-        ([Seat(machine="a", local=n, processors=(2 * n, 2 * n + 1)) for n in range(4)], 2),  # bound by the launcher
+        (slots(2), 4),
+        (slots(3), 2),
+        (slots(9), 1),
+        (slots(2) + slots(1, "b"), 4),  # only the workers of a machine share its processors
+        (slots(2) + slots(2, "b", of=4), 2),  # the smallest share, for all have the same number
+        (slots(2, quota=3.0), 1),  # a container that has less than its machine
+        (slots(1, quota=2.5), 2),
+        ([Slot(machine="a", local=n, processors=(2 * n, 2 * n + 1)) for n in range(4)], 2),  # bound by the launcher
     ],
 )
-def test_workers_have_threads_for_their_share_of_the_processors(taken: list[Seat], threads: int) -> None:
+def test_workers_have_threads_for_their_share_of_the_processors(taken: list[Slot], threads: int) -> None:
     assert threads_each(taken) == threads
 
 
@@ -33,21 +33,21 @@ def test_a_seat_sees_the_processors_that_it_may_use(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("os.cpu_count", lambda: 64)
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: {5, 3}, raising=False)
     monkeypatch.setattr(cgroups, "grant", lambda: cgroups.Grant(processors=1.5))
-    here = Seat.here(1)
+    here = Slot.here(1)
     assert (here.local, here.processors, here.quota) == (1, (3, 5), 1.5)
     monkeypatch.delattr("os.sched_getaffinity")  # macOS
     assert cgroups.processors() == tuple(range(64))
 
 
 def test_a_seat_survives_the_way_to_another_process() -> None:
-    seat = Seat(machine="a", local=1, processors=(0, 2), quota=1.5, gpus=(Card("GPU-a", 8e9),))
-    assert Seat.from_json(seat.to_json()) == seat
+    slot = Slot(machine="a", local=1, processors=(0, 2), quota=1.5, gpus=(Card("GPU-a", 8e9),))
+    assert Slot.from_json(slot.to_json()) == slot
 
 
 def test_workers_on_gpus_and_processors_of_several_machines() -> None:
-    own = [Seat(machine="b", local=n, processors=(0,), gpus=(Card(f"GPU-b{n}", 24e9),)) for n in range(2)]
-    common = seats(3, "c", gpus=(Card("GPU-c0", 8e9), Card("GPU-c1", 12e9)))
-    cluster = cluster_for([*seats(1), *own, *common])
+    own = [Slot(machine="b", local=n, processors=(0,), gpus=(Card(f"GPU-b{n}", 24e9),)) for n in range(2)]
+    common = slots(3, "c", gpus=(Card("GPU-c0", 8e9), Card("GPU-c1", 12e9)))
+    cluster = cluster_for([*slots(1), *own, *common])
     assert [(d.host, d.kind, d.memory_bytes / 1e9) for d in cluster.devices[1:]] == [
         ("host-1", "cuda", 24),  # each sees its own GPU only
         ("host-1", "cuda", 24),
@@ -60,9 +60,9 @@ def test_workers_on_gpus_and_processors_of_several_machines() -> None:
 
 
 def test_workers_take_gpus_in_turn_whoever_else_is_on_their_machine() -> None:
-    started = [*seats(4), *seats(2, "b")]
+    started = [*slots(4), *slots(2, "b")]
     kinds = ["cpu", "cuda", "cpu", "cuda", "cuda", "cuda"]
-    assert [seat.local for seat in numbered(started, kinds)] == [0, 0, 1, 1, 0, 1]
+    assert [slot.local for slot in numbered(started, kinds)] == [0, 0, 1, 1, 0, 1]
 
 
 def test_this_machine_has_a_worker_for_each_gpu_or_two(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import UserError
-from shoal.runtime.launch.ranks import Place, as_started, place
+from shoal.runtime.launch.ranks import RankInfo, as_started, place
 from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.runtime.worlds.slurm import first_host, tasks_on
 
@@ -13,9 +13,9 @@ def test_without_rank_nobody_else_was_started() -> None:
 
 
 def test_place_as_torchrun_and_slurm_say_it() -> None:
-    assert place({"RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1"}) == Place(rank=5, size=8, local=1)
-    assert place({"RANK": "5", "WORLD_SIZE": "8", "SLURM_LOCALID": "3"}) == Place(rank=5, size=8, local=3)
-    assert place({"RANK": "0", "WORLD_SIZE": "2"}) == Place(rank=0, size=2, local=0)
+    assert place({"RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1"}) == RankInfo(rank=5, size=8, local=1)
+    assert place({"RANK": "5", "WORLD_SIZE": "8", "SLURM_LOCALID": "3"}) == RankInfo(rank=5, size=8, local=3)
+    assert place({"RANK": "0", "WORLD_SIZE": "2"}) == RankInfo(rank=0, size=2, local=0)
 
 
 TASK = {
@@ -37,7 +37,7 @@ STEP = {
 def test_a_task_of_srun_needs_no_torchrun() -> None:
     """Case: srun alone. It is one of the step's tasks, which meet on the step's first node."""
     third = {**TASK, **STEP}
-    assert place(third) == Place(rank=3, size=4, local=1, keeps=False)
+    assert place(third) == RankInfo(rank=3, size=4, local=1, keeps=False)
     meeting = from_environment(third)
     assert (meeting.host, meeting.kept) == ("gpu07", False)
     first = {**third, "SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0"}
@@ -74,9 +74,9 @@ def test_what_slurm_says_without_a_step() -> None:
     """A batch script is alone, however many tasks its job may have; so is a shell that srun has opened."""
     assert place({**TASK, "ENVIRONMENT": "BATCH"}) is None
     assert place({**TASK, **STEP, "SLURM_STEP_NUM_TASKS": "1"}) is None
-    assert place(TASK) == Place(rank=3, size=64, local=1, keeps=False)
+    assert place(TASK) == RankInfo(rank=3, size=64, local=1, keeps=False)
     torchrun = {"RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "0"}
-    assert place({**TASK, **STEP, **torchrun}) == Place(rank=5, size=8, local=0)
+    assert place({**TASK, **STEP, **torchrun}) == RankInfo(rank=5, size=8, local=0)
 
 
 @pytest.mark.parametrize(("node", "tasks"), [("0", "2"), ("2", "2"), ("3", "1"), ("4", "12"), ("5", ""), ("", "")])

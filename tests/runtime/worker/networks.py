@@ -19,7 +19,10 @@ NET, PERCEPTRON, TOWERS, GATED = (
 """Overrides of a job that train one of them."""
 CHOOSY = (f'model={{factory="runtime.worker.networks:Choosy", {LOSS}}}', DATA)
 CHOOSY_LAYERS = 'layers=["stem", "blocks.*", "pool", "head"]'
-SPELLER = 'model={{factory="runtime.worker.networks:Speller", args={{dropout={dropout}}}, loss="shoal.models.losses:next_token"}}'
+SPELLER = (
+    'model={{factory="runtime.worker.networks:Speller", args={{dropout={dropout}}}, '
+    'loss="shoal.models.losses:next_token"}}'
+)
 SPELLER_LAYERS = 'layers=["embed", "blocks.*", "norm", "head"]'
 """Into `[plan]`, since neither can be captured otherwise."""
 

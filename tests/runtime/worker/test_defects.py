@@ -111,7 +111,7 @@ def train(job: Job, n: int, reports: list[Report] | None = None) -> tuple[dict[s
     real = loading.skeleton
 
     async def program(world: World) -> Outcome:
-        def load(job: Job, **how: Any) -> loading.Ingredients:
+        def load(job: Job, **how: Any) -> loading.LoadedJob:
             loaded = real(job, **how)
             models[world.me] = loaded.model
             return loaded
@@ -209,7 +209,7 @@ def test_another_frozen_weight_or_buffer_is_found(folder: Path) -> None:
     real = loading.skeleton
 
     async def program(world: World) -> Outcome:
-        def load(job: Job, **how: Any) -> loading.Ingredients:
+        def load(job: Job, **how: Any) -> loading.LoadedJob:
             loaded = real(job, **how)
             if world.me == "worker-1":
                 loaded.model.get_parameter("frozen.bias").data[0] += 1.0

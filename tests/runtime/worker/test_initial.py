@@ -43,7 +43,7 @@ def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", firs
     cluster, real = flat(n, flops=1e7), loading._with_model
     building = list[str]()
 
-    def with_model(*what: Any, **how: Any) -> loading.Ingredients:
+    def with_model(*what: Any, **how: Any) -> loading.LoadedJob:
         loaded = real(*what, **how)
         [p for p in loaded.model.parameters() if p.ndim == 2][3].requires_grad_(False)
         if building and change is not None and building[-1] == odd:

@@ -29,8 +29,8 @@ TWICE = f'plan={{name="manual", devices=[{FOUR}, {FOUR}], cuts=["blocks.{{}}"], 
     '"blocks.{}"', ", ".join(f'"blocks.{k}"' for k in range(1, 8))
 )
 STEM = f'plan={{name="manual", devices=[{FOUR}], cuts=["blocks.0", "blocks.1", "blocks.2"]%s}}'
-WIDE = ('model={factory="runtime.worker.networks:Net", args={width=24}, loss="shoal.models.losses:classification"}', NET[1],
-        "batch={size=64, micro=8}")  # fmt: skip
+WIDE = ('model={factory="runtime.worker.networks:Net", args={width=24}, loss="shoal.models.losses:classification"}',
+        NET[1], "batch={size=64, micro=8}")  # fmt: skip
 
 
 def measured(job_file: Path, overrides: tuple[str, ...], steps: int = 3) -> tuple[Plan, dict[Peer, list[int]], dict]:

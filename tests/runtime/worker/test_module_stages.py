@@ -27,7 +27,8 @@ SENTENCES = (
 
 
 def stack(job_file: Path, quirk: str, *more: str) -> Job:
-    model = f'factory="runtime.worker.eager_models:Stack", args={{quirk="{quirk}"}}, loss="shoal.models.losses:classification"'
+    model = f'factory="runtime.worker.eager_models:Stack", args={{quirk="{quirk}"}}'
+    model += ', loss="shoal.models.losses:classification"'
     data = 'data={source="runtime.worker.eager_models:vectors"}'
     return load(job_file, (*BASE, f"model={{{model}}}", data, "batch={size=6, micro=3}", 'plan={name="even"}', *more))
 

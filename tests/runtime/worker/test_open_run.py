@@ -23,7 +23,7 @@ from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker import Outcome, Report, RunFolder, group, work
-from shoal.runtime.worker.member_state import Take
+from shoal.runtime.worker.member_state import Transfer
 from shoal.runtime.worker.setup import Parts
 from shoal.runtime.worker.trainer import Trainer
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part, Partition
@@ -228,7 +228,7 @@ def test_who_hands_over_nonsense_is_not_asked_again(
 ) -> None:
     original = group._told
 
-    def told(parts: Parts, take: Take) -> Payload:
+    def told(parts: Parts, take: Transfer) -> Payload:
         if parts.trainer.pipeline.world.me == "p0001":
             return dense(torch.zeros(100, dtype=torch.uint8))
         return original(parts, take)

@@ -203,4 +203,4 @@ def test_mixings_of_whole_models_are_refused(job_file: Path, mixing: str) -> Non
 
     with pytest.raises(UserError, match=r"mixing\.name.*stages") as caught:
         planned(job, 4, make)
-    assert "data-parallel" in caught.value.mend
+    assert "data-parallel" in caught.value.hint

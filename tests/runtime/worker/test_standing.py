@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from shoal.data import Drawn, Leases
-from shoal.runtime.worker.member_state import NEW, Course, Standing, Take, course, owed
+from shoal.runtime.worker.member_state import NEW, MemberState, RecoveryPlan, Transfer, course, owed
 from shoal.utils.deserialize import rebuilt
 
 pytestmark = pytest.mark.quick
@@ -19,7 +19,7 @@ SIZES = [100, 100, 100]
 SHARES = ((10, {"a": 2, "b": 2, "c": 2}),)
 
 
-def at(done: int, met: Sequence[int] | None = None, **more: Any) -> Standing:
+def at(done: int, met: Sequence[int] | None = None, **more: Any) -> MemberState:
     """One that trains on the line "x" since step 10, with 60 samples seen by then; by all-reduce, unless told `met`."""
     given: dict[str, Any] = {
         "line": "x",
@@ -31,24 +31,26 @@ def at(done: int, met: Sequence[int] | None = None, **more: Any) -> Standing:
         "drawn": Drawn(leases=Leases(60), since=10, shares=SHARES),
     }
     given |= more
-    return Standing(**given | {"merged": dict.fromkeys("abc", given["merged"])})
+    return MemberState(**given | {"merged": dict.fromkeys("abc", given["merged"])})
 
 
 def test_who_begins_together_needs_nothing() -> None:
-    new = Standing(met=(0, 0, 0))
-    nothing = Course(takes=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=())
+    new = MemberState(met=(0, 0, 0))
+    nothing = RecoveryPlan(
+        takes=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
+    )
     assert course({"a": new, "b": new}, SIZES) == nothing
 
 
 def test_a_newcomer_gets_everything_from_all_at_once() -> None:
     """The nearest gives most; what is small comes from whoever is free."""
     near = {"a": (0.01, 100.0), "b": (0.01, 200.0), "c": (0.5, 1.0)}
-    found = course({"a": at(12), "b": at(12), "c": at(12), "n": Standing(met=(0, 0, 0), near=near)}, SIZES)
+    found = course({"a": at(12), "b": at(12), "c": at(12), "n": MemberState(met=(0, 0, 0), near=near)}, SIZES)
     assert found.takes == (
-        Take(to="n", block=0, givers={"b": 1.0}, whole=True),
-        Take(to="n", block=1, givers={"a": 1.0}, whole=True),
-        Take(to="n", block=2, givers={"b": 1.0}, whole=True),
-        Take(to="n", block=None, givers={"c": 1.0}, whole=True),
+        Transfer(to="n", block=0, givers={"b": 1.0}, whole=True),
+        Transfer(to="n", block=1, givers={"a": 1.0}, whole=True),
+        Transfer(to="n", block=2, givers={"b": 1.0}, whole=True),
+        Transfer(to="n", block=None, givers={"c": 1.0}, whole=True),
     )
     assert found.late == ("n",)
     assert (found.leases, found.again, found.twice) == (Leases(72), 0, 0)
@@ -58,15 +60,15 @@ def test_a_newcomer_gets_everything_from_all_at_once() -> None:
 def test_who_missed_the_last_update_gets_what_differs() -> None:
     """Worker c is lost, whose part in step 12 was in the sum that only a has got."""
     found = course({"a": at(13), "b": at(12)}, SIZES)
-    assert found.takes == tuple(Take(to="b", block=k, givers={"a": 1.0}, whole=False) for k in range(3))
+    assert found.takes == tuple(Transfer(to="b", block=k, givers={"a": 1.0}, whole=False) for k in range(3))
     assert (found.leases, found.again) == (Leases(78), 0)
 
 
 def test_after_an_outer_step_that_only_some_blocks_took() -> None:
     found = course({"a": at(14, merged=10, met=(4, 3, 3)), "b": at(14, merged=10, met=(3, 4, 3))}, SIZES)
     assert found.takes == (
-        Take(to="a", block=1, givers={"b": 1.0}, whole=False),
-        Take(to="b", block=0, givers={"a": 1.0}, whole=False),
+        Transfer(to="a", block=1, givers={"b": 1.0}, whole=False),
+        Transfer(to="b", block=0, givers={"a": 1.0}, whole=False),
     )
 
 
@@ -83,7 +85,7 @@ def test_what_only_one_has_learnt_is_remembered_until_others_have_it() -> None:
     others have had more of it."""
     merged = {"a": 12, "b": 11, "c": 12}
     one = replace(at(12), merged=merged)
-    found = course({"a": one, "b": one, "c": one, "d": Standing(met=(0, 0, 0))}, SIZES)
+    found = course({"a": one, "b": one, "c": one, "d": MemberState(met=(0, 0, 0))}, SIZES)
     assert (found.alone, found.kept, found.leases) == ({"b": ((11, 68, 70),)}, {}, Leases(72))
     drawn = Drawn(leases=found.leases, since=12, shares=((12, {"a": 2, "b": 2, "c": 1, "d": 1}),))
     for of_b, left, kept in (11, Leases(78, ((68, 70), (74, 76))), 11), (12, Leases(78, ((74, 76),)), 12):
@@ -100,7 +102,7 @@ def test_who_began_later_has_done_less() -> None:
     assert found.leases == Leases(84, ((64, 66), (70, 72)))
 
 
-def halves() -> dict[str, Standing]:
+def halves() -> dict[str, MemberState]:
     """Three were together until step 10. Then a went on alone for 9 steps of 6 samples, b and c for 3."""
     one = Drawn(leases=Leases(60), since=10, shares=((10, {"a": 6}),))
     two = Drawn(leases=Leases(60), since=10, shares=((10, {"b": 3, "c": 3}),))
@@ -112,7 +114,7 @@ def halves() -> dict[str, Standing]:
 def test_two_halves_are_averaged_by_what_each_has_seen() -> None:
     found = course(halves(), SIZES)
     assert found.takes[:3] == tuple(
-        Take(to="a", block=k, givers={"a": 0.75, g: 0.25}, whole=False) for k, g in enumerate("bcb")
+        Transfer(to="a", block=k, givers={"a": 0.75, g: 0.25}, whole=False) for k, g in enumerate("bcb")
     )
     assert {take.to: take.givers for take in found.takes[3:]} == {
         "b": {"a": 0.75, "b": 0.25},
@@ -157,8 +159,8 @@ def test_a_half_that_has_seen_nothing_new_counts_nothing() -> None:
 
 
 def test_it_travels_as_json() -> None:
-    for one in (*halves().values(), Standing(line=NEW), at(14, near={"b": (0.1, 5.0)})):
-        assert rebuilt(Standing, json.loads(json.dumps(asdict(one)))) == one
+    for one in (*halves().values(), MemberState(line=NEW), at(14, near={"b": (0.1, 5.0)})):
+        assert rebuilt(MemberState, json.loads(json.dumps(asdict(one)))) == one
 
 
 def test_what_was_broken_off_is_made_up_for_unless_a_half_has_it() -> None:

@@ -113,7 +113,7 @@ def run_keeping_models(job: Job, n: int, kept: dict[str, torch.nn.Module]) -> No
     patch = pytest.MonkeyPatch()
 
     async def program(world: World) -> Outcome:
-        def load(job: Job, **how: Any) -> loading.Ingredients:
+        def load(job: Job, **how: Any) -> loading.LoadedJob:
             loaded = real(job, **how)
             kept[world.me] = loaded.model
             return loaded

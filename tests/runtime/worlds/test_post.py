@@ -10,7 +10,7 @@ from runtime.worlds.clusters import flat
 from shoal.core.world import Members, Message, Tag, only_bytes
 from shoal.runtime.worlds.inbox import Inbox
 from shoal.simulation.virtual.clock import VirtualLoop
-from shoal.simulation.virtual.delivery import Address, Post, Transfer
+from shoal.simulation.virtual.delivery import Address, Delivery, Transfer
 from shoal.simulation.virtual.faults import Partition, Sleep
 from shoal.utils.trace import Trace
 
@@ -24,7 +24,7 @@ class Office:
     def __init__(self, latency: float = 0.0) -> None:
         self.loop = VirtualLoop()
         cluster = flat(4, latency=latency)
-        self.post = Post(self.loop, cluster)
+        self.post = Delivery(self.loop, cluster)
         members = Members(0, cluster.peers)
         self.at = {
             peer: Address(peer, Inbox(self.loop, peer, members, deadline=60.0), Trace(), Sleep([]))

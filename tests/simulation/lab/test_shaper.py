@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.simulation.lab.shaper import Shaper, Way
+from shoal.simulation.lab.shaper import ShapedLink, Shaper
 
 MBPS = 1e6 / 8
 Arrivals = list[tuple[float, int, object]]
@@ -22,7 +22,7 @@ class Bench:
 
     def __init__(
         self,
-        ways: Mapping[tuple[int, int], Way],
+        ways: Mapping[tuple[int, int], ShapedLink],
         pipes: Mapping[str, float],
         *,
         up: float = math.inf,
@@ -58,8 +58,8 @@ class Bench:
         self.shaper.offer(when, src, dst, flow, packet, size)
 
 
-def line(rate: float, latency: float, **rest: Any) -> tuple[dict[tuple[int, int], Way], dict[str, float]]:
-    return {(0, 1): Way("pipe", latency, **rest)}, {"pipe": rate}
+def line(rate: float, latency: float, **rest: Any) -> tuple[dict[tuple[int, int], ShapedLink], dict[str, float]]:
+    return {(0, 1): ShapedLink("pipe", latency, **rest)}, {"pipe": rate}
 
 
 @given(
@@ -111,7 +111,7 @@ def test_a_late_caller_loses_no_rate() -> None:
 @pytest.mark.parametrize("sizes", [(1500, 1500), (9000, 300), (60_000, 1500)])
 def test_two_flows_on_one_uplink_share_it_fairly(sizes: tuple[int, int]) -> None:
     """Both always have something to send, one in large and one in small packets, to different hosts."""
-    ways = {(0, 1): Way("a", 0.01), (0, 2): Way("b", 0.05)}
+    ways = {(0, 1): ShapedLink("a", 0.01), (0, 2): ShapedLink("b", 0.05)}
     bench = Bench(ways, {"a": 1e9, "b": 1e9}, up=1e6, depth_s=0.5)
     sent = [0.0, 0.0]
     for k in range(20_000):
@@ -127,7 +127,7 @@ def test_two_flows_on_one_uplink_share_it_fairly(sizes: tuple[int, int]) -> None
 
 
 def test_a_polite_flow_is_not_dropped_for_a_greedy_one() -> None:
-    ways = {(0, 1): Way("a", 0.01), (0, 2): Way("b", 0.01)}
+    ways = {(0, 1): ShapedLink("a", 0.01), (0, 2): ShapedLink("b", 0.01)}
     bench = Bench(ways, {"a": 1e9, "b": 1e9}, up=1e6)
     for k in range(5000):
         bench.offer(k * 1e-3, 0, 1, "greedy", 3000, "greedy")
@@ -149,7 +149,7 @@ def test_a_queue_has_the_depth_it_is_told_and_drops_the_rest() -> None:
 
 
 def test_ways_with_one_pipe_share_it() -> None:
-    ways = {(0, 2): Way("shared", 0.0), (1, 2): Way("shared", 0.0), (2, 0): Way("back", 0.0)}
+    ways = {(0, 2): ShapedLink("shared", 0.0), (1, 2): ShapedLink("shared", 0.0), (2, 0): ShapedLink("back", 0.0)}
     bench = Bench(ways, {"shared": 1e6, "back": 1e6}, depth_s=1e9)
     for number in range(50):
         bench.offer(0.0, 0, 2, number, 1000, "a")
@@ -215,7 +215,7 @@ def test_losses_lie_in_their_binomial_interval(loss: float, seed: int) -> None:
 
 def test_a_cut_way_is_dead_at_once_and_heals() -> None:
     """What is under way is lost too; the way back is not touched."""
-    ways = {(0, 1): Way("there", 0.1), (1, 0): Way("back", 0.1)}
+    ways = {(0, 1): ShapedLink("there", 0.1), (1, 0): ShapedLink("back", 0.1)}
     bench = Bench(ways, {"there": 1e6, "back": 1e6})
     bench.offer(0.0, 0, 1, "before", 1000)
     bench.offer(0.15, 0, 1, "under way", 1000)

@@ -10,10 +10,10 @@ from shoal.transport.peering import Admitted, Refused
 from shoal.transport.peering._protocol import GREETING_BYTES
 from shoal.transport.peering.admission import MOST_CONTACTS, MOST_EXPELLED, MOST_REVOKED, Doorkeeper
 from shoal.transport.peering.downloads import PIECE_BYTES, Parcel
-from shoal.transport.peering.invitation import Charter, Contact, Invitation
+from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
 
-CHARTER, CATALOGUE = Charter(bytes(range(32))), Parcel.of(bytes(24 * PIECE_BYTES))
+CHARTER, CATALOGUE = RunCredentials(bytes(range(32))), Parcel.of(bytes(24 * PIECE_BYTES))
 NOW = 1_700_000_000.0
 DAY = 86_400.0
 
@@ -28,7 +28,7 @@ def host(label: str = "host", **more: Any) -> tuple[bytes, Doorkeeper]:
     return door(label, **{"charter": CHARTER, "catalogue": CATALOGUE} | more)
 
 
-def invitation(to: Doorkeeper, charter: Charter = CHARTER, expires: float = NOW + DAY) -> Invitation:
+def invitation(to: Doorkeeper, charter: RunCredentials = CHARTER, expires: float = NOW + DAY) -> Invitation:
     return charter.invite(expires=expires, contacts=[Contact(peer=to.me, address="somewhere")])
 
 
@@ -85,12 +85,12 @@ def test_only_who_was_just_let_in_hears_the_charter() -> None:
 @pytest.mark.parametrize(
     ("charter", "expires", "why"),
     [
-        (Charter(bytes(32)), NOW + DAY, "is to another run"),
+        (RunCredentials(bytes(32)), NOW + DAY, "is to another run"),
         (CHARTER, NOW - 7200, "expired 2:00:00 ago"),
     ],
 )
 def test_an_invitation_that_does_not_hold_is_refused_with_the_reason(
-    charter: Charter, expires: float, why: str
+    charter: RunCredentials, expires: float, why: str
 ) -> None:
     there = host()
     guest = door("guest", invitation=invitation(there[1], charter, expires), part="guest")
@@ -145,7 +145,7 @@ def test_a_ticket_is_worth_nothing_to_another_key_and_in_another_run() -> None:
     said = json.loads(member[1].greeting(there[0])) | {"name": thief.me}
     refused = Refused(f"{thief.me} is a member of another run")
     assert there[1].admit(key, json.dumps(said).encode()) == refused
-    other = door("thief", charter=Charter(bytes(32)))
+    other = door("thief", charter=RunCredentials(bytes(32)))
     assert meet(other, there) == (refused,)
 
 
@@ -153,8 +153,8 @@ def test_a_guest_goes_only_to_whom_the_invitation_names() -> None:
     there, other = host(), host("other")
     guest = door("guest", invitation=invitation(there[1]), part="guest")
     assert meet(guest, other)[1] == Refused(f"{other[1].me} is not named in the invitation")
-    liar = host("host", charter=Charter(bytes(32)))
-    liar[1].charter = Charter(bytes(32))
+    liar = host("host", charter=RunCredentials(bytes(32)))
+    liar[1].charter = RunCredentials(bytes(32))
     answer = json.loads(liar[1].greeting(guest[0])) | {"charter": "00" * 32}
     assert guest[1].admit(there[0], json.dumps(answer).encode()) == Refused(
         f"{there[1].me} is in another run than the one of this invitation"

@@ -14,7 +14,7 @@ from shoal.transport.peering import quick_bytes
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import PIECE_BYTES, Rate, pieces
 from shoal.transport.peering.forwarding import Pace
-from shoal.transport.peering.handshake import Calls, Hello, Standing
+from shoal.transport.peering.handshake import Calls, Hello, PeerStatus
 
 A, B = bytes(32), b"\1" * 32
 
@@ -39,14 +39,14 @@ def test_of_two_calls_exactly_one_counts(order: tuple[str, ...]) -> None:
 
 def test_who_calls_again_has_lost_the_connection_unless_it_did_not_know_of_it() -> None:
     mine = Calls(B)
-    stands = Standing(mine=True, instance=b"process1", number=2)
+    stands = PeerStatus(mine=True, instance=b"process1", number=2)
 
-    def crosses(answered: int, instance: bytes = b"process1", standing: Standing | None = stands) -> bool:
+    def crosses(answered: int, instance: bytes = b"process1", standing: PeerStatus | None = stands) -> bool:
         return mine.crosses(A, Hello(instance=instance, answered=answered, greeting=b""), standing)
 
     assert crosses(1) and not crosses(2)
     assert not crosses(0, instance=b"process2")
-    assert not crosses(0, standing=Standing(mine=False, instance=b"process1", number=2))
+    assert not crosses(0, standing=PeerStatus(mine=False, instance=b"process1", number=2))
 
 
 def test_nobody_is_called_while_it_is_answered() -> None:

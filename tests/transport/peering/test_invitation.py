@@ -8,10 +8,10 @@ import pytest
 
 from shoal.errors import UserError
 from shoal.transport.peering.address import Address
-from shoal.transport.peering.invitation import MARKER, MOST_CONTACTS, Charter, Contact, Invitation
+from shoal.transport.peering.invitation import MARKER, MOST_CONTACTS, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import peer_name, public_key
 
-CHARTER = Charter(bytes(range(32)))
+CHARTER = RunCredentials(bytes(range(32)))
 KEYS = [public_key(bytes([n]) * 32) for n in range(3)]
 PLACES = ("192.0.2.7:41234", "[2001:db8::1]:9", "10.0.0.1:1", "10.0.0.2:65535")
 CONTACTS = (
@@ -87,7 +87,7 @@ def test_any_changed_letter_is_noticed() -> None:
 
 
 def test_it_says_which_run_and_nothing_of_it() -> None:
-    assert INVITATION.admits.run == CHARTER.run != Charter.new().run
+    assert INVITATION.admits.run == CHARTER.run != RunCredentials.new().run
     assert CHARTER.secret not in INVITATION.admits.proof + INVITATION.admits.run
 
 
@@ -96,7 +96,7 @@ def test_only_a_member_can_have_written_a_pass() -> None:
 
     admits = INVITATION.admits
     assert CHARTER.wrote(admits)
-    assert not Charter.new().wrote(admits)
+    assert not RunCredentials.new().wrote(admits)
     assert not CHARTER.wrote(replace(admits, expires=admits.expires + 1))
     assert not CHARTER.wrote(replace(admits, serial=bytes(5)))
     assert not CHARTER.wrote(replace(admits, run=bytes(8)))
@@ -104,8 +104,8 @@ def test_only_a_member_can_have_written_a_pass() -> None:
 
 def test_a_ticket_is_for_one_key() -> None:
     key, other = bytes(32), bytes([1]) * 32
-    assert CHARTER.ticket(key) == Charter(CHARTER.secret).ticket(key) != CHARTER.ticket(other)
-    assert Charter.new().ticket(key) != CHARTER.ticket(key)
+    assert CHARTER.ticket(key) == RunCredentials(CHARTER.secret).ticket(key) != CHARTER.ticket(other)
+    assert RunCredentials.new().ticket(key) != CHARTER.ticket(key)
 
 
 def test_it_names_a_few_members() -> None:

@@ -53,14 +53,14 @@ def test_it_comes_from_all_who_have_it(tmp_path: Path) -> None:
             run.shelves[host.me].put(CONTENT)
         guest = await run.peer("guest", "guest")
         seen = list[int]()
-        await guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9, progress=lambda done, of: seen.append(done))
+        await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9, progress=lambda done, of: seen.append(done))
         assert (tmp_path / "got").read_bytes() == CONTENT
         assert not (tmp_path / "got.part").exists()
         assert seen == sorted(seen) and seen[0] == 0 and seen[-1] == len(CONTENT)
         heard = [run.lobbies[guest.me].heard(host.me) for host in hosts]
         assert min(heard[:2]) >= WINDOW * PIECE_BYTES
         assert heard[2] < 10_000
-        assert await guest.porter.fetch_bytes(PARCEL, most=1e9) == CONTENT
+        assert await guest.downloader.fetch_bytes(PARCEL, most=1e9) == CONTENT
         await run.close()
 
     asyncio.run(test())
@@ -79,7 +79,7 @@ def test_a_dead_member_is_replaced_and_what_came_stays(tmp_path: Path) -> None:
                 run.cables.cut(first.me, guest.me)
                 parted.set()
 
-        fetching = asyncio.create_task(guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9, progress=cut))
+        fetching = asyncio.create_task(guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9, progress=cut))
         await parted.wait()
         second = await run.peer("second")
         run.shelves[second.me].put(CONTENT)
@@ -98,7 +98,7 @@ def test_two_workers_of_one_machine_may_fetch_the_same(tmp_path: Path) -> None:
         host = await run.peer("host")
         run.shelves[host.me].put(CONTENT)
         guests = [await run.peer(name, "guest") for name in ("one", "two")]
-        await asyncio.gather(*(guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9) for guest in guests))
+        await asyncio.gather(*(guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9) for guest in guests))
         assert (tmp_path / "got").read_bytes() == CONTENT
         await run.close()
 
@@ -113,7 +113,7 @@ def test_a_download_goes_on_where_it_was_broken_off(tmp_path: Path) -> None:
         guest = await run.peer("guest", "guest")
         damaged = CONTENT[: 3 * PIECE_BYTES] + b"\0" + CONTENT[3 * PIECE_BYTES + 1 : 39 * PIECE_BYTES]
         (tmp_path / "got.part").write_bytes(damaged)
-        await guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9)
+        await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         assert (tmp_path / "got").read_bytes() == CONTENT
         assert 2 * PIECE_BYTES < guest.heard(host.me) < 4 * PIECE_BYTES
         await run.close()
@@ -129,13 +129,13 @@ def test_who_sends_something_else_is_asked_no_more(tmp_path: Path) -> None:
         run.shelves[liar.me]._held[PARCEL.name] = bytes(len(CONTENT))
         guest = await run.peer("guest", "guest")
         await asyncio.sleep(0.01)
-        guest.porter.lost(host.me)
+        guest.downloader.lost(host.me)
         with pytest.raises(PeerLost, match=f"'{liar.me}' .*: was asked for a part of the run and sent something else"):
-            await guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9)
+            await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         assert not (tmp_path / "got").exists()
         run.shelves[host.me].put(CONTENT)
-        guest.porter.met(host.me)
-        await guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9)
+        guest.downloader.met(host.me)
+        await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         assert (tmp_path / "got").read_bytes() == CONTENT
         await run.close()
 
@@ -149,12 +149,12 @@ def test_a_silent_member_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyP
         run = Run()
         host = await run.peer("host")
         guest = await run.peer("guest", "guest")
-        host.porter.take = lambda peer, frame: None
+        host.downloader.take = lambda peer, frame: None
         with pytest.raises(PeerLost, match="sent nothing for"):
-            await guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9)
+            await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         run.cables.cut(host.me, guest.me)
         with pytest.raises(PeerLost, match="is there still somebody in the run"):
-            await guest.porter.fetch(PARCEL, tmp_path / "got", most=1e9)
+            await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         await run.close()
 
     asyncio.run(test())
@@ -165,7 +165,7 @@ def test_nothing_is_written_of_what_is_too_large(tmp_path: Path) -> None:
         run = Run()
         guest = await run.peer("guest", "guest")
         with pytest.raises(UserError, match=r"what comes with this run is 10\.5 MB, and there is room for 10 MB"):
-            await guest.porter.fetch(PARCEL, tmp_path / "got", most=10e6)
+            await guest.downloader.fetch(PARCEL, tmp_path / "got", most=10e6)
         assert not (tmp_path / "got.part").exists()
         await run.close()
 

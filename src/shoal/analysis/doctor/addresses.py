@@ -31,10 +31,10 @@ def _offered(network: Network) -> Finding:
     """The one that would be told (field cases A1, A2 and A4)."""
     where = network.coordinator
     if where is not None and not network.met:
-        mend = "check the spelling, write the address instead of the name, or add it to /etc/hosts"
-        return fail("address", f"{where}, where the workers meet, has no address", mend)
+        hint = "check the spelling, write the address instead of the name, or add it to /etc/hosts"
+        return fail("address", f"{where}, where the workers meet, has no address", hint)
     if network.refused is not None:
-        return fail("address", f"SHOAL_INTERFACE={network.setting}: {network.refused.problem}", network.refused.mend)
+        return fail("address", f"SHOAL_INTERFACE={network.setting}: {network.refused.problem}", network.refused.hint)
     toward = f"the way to {where}" if where else "the way to other machines"
     if network.offered is None:
         made = fail if where else warn
@@ -58,11 +58,11 @@ def _judge(network: Network, address: str, text: str) -> Finding:
         )
     tunnel = next((kind or "a tunnel" for prefix, kind in TUNNELS.items() if name.startswith(prefix)), None)
     if tunnel:
-        mend = "all peers must be in the same tunnel; its relay may be slow and its MTU small: test with --peer"
-        return note("address", f"{text}: {tunnel}", mend)
+        hint = "all peers must be in the same tunnel; its relay may be slow and its MTU small: test with --peer"
+        return note("address", f"{text}: {tunnel}", hint)
     if at in CARRIER_NAT:
-        mend = "only peers of the same network can call it: join all to one VPN, and test with --peer"
-        return warn("address", f"{text}: behind a provider's NAT", mend)
+        hint = "only peers of the same network can call it: join all to one VPN, and test with --peer"
+        return warn("address", f"{text}: behind a provider's NAT", hint)
     if at.is_private:
         return ok("address", f"{text}; a private address, for peers of the same network")
     return ok("address", text)
@@ -73,8 +73,8 @@ def _loopback(network: Network, text: str) -> Finding:
     where = (network.coordinator or "").partition(".")[0]
     if where == "localhost" or (network.coordinator or "") in network.met:
         return note("address", f"{text}: all workers must be on this machine", _SET)
-    mend = "write the coordinator's address instead of its name, or mend /etc/hosts; or " + _SET
-    return warn("address", f"{text}: only this machine can reach that", mend if network.coordinator else _SET)
+    hint = "write the coordinator's address instead of its name, or mend /etc/hosts; or " + _SET
+    return warn("address", f"{text}: only this machine can reach that", hint if network.coordinator else _SET)
 
 
 def _families(network: Network) -> Iterator[Finding]:
@@ -91,12 +91,12 @@ def _families(network: Network) -> Iterator[Finding]:
 
 def _own_name(network: Network) -> Iterator[Finding]:
     """Shoal does not use what a host's own name resolves to; other programs do (case A1)."""
-    mend = "Shoal goes by the route; for other programs set GLOO_SOCKET_IFNAME, or mend /etc/hosts"
+    hint = "Shoal goes by the route; for other programs set GLOO_SOCKET_IFNAME, or mend /etc/hosts"
     if not network.resolved:
-        yield note("host name", f"{network.name} does not resolve", mend)
+        yield note("host name", f"{network.name} does not resolve", hint)
     elif all(is_loopback(address) for address in network.resolved):
         text = f"{network.name} resolves to {network.resolved[0]}, which only this machine reaches"
-        yield note("host name", text, mend)
+        yield note("host name", text, hint)
     else:
         yield ok("host name", f"{network.name} is {', '.join(network.resolved)}")
 

@@ -39,12 +39,12 @@ class Clock:
 def check_clock(clock: Clock) -> Iterator[Finding]:
     """Judge the clock."""
     said = f"{datetime.fromtimestamp(clock.now, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    mend = "start an NTP service (timedatectl set-ntp true)"
+    hint = "start an NTP service (timedatectl set-ntp true)"
     if clock.now < clock.installed - 86400:
-        yield fail("clock", f"{said}, which is before Shoal was installed", mend)
+        yield fail("clock", f"{said}, which is before Shoal was installed", hint)
     elif clock.synchronised is False:
         text = f"{said}, not synchronised by NTP: times of several machines may not fit together"
-        yield warn("clock", text, f"{mend}; --peer says how far two clocks are apart")
+        yield warn("clock", text, f"{hint}; --peer says how far two clocks are apart")
     elif clock.synchronised is None:
         yield note("clock", f"{said}; the system does not say whether it is synchronised")
     else:

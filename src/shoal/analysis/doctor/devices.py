@@ -113,17 +113,17 @@ def _unused(machine: Machine) -> Finding:
     if machine.build is None:
         return warn("device", f"{text}this torch is a CPU build", "install torch for CUDA (pytorch.org says how)")
     if not machine.driver:
-        mend = "install NVIDIA's driver; in a container, start it with --gpus all"
-        return warn("device", f"{text}no driver for it", mend)
-    mend = "does nvidia-smi see it, is CUDA_VISIBLE_DEVICES empty, is the driver as new as torch's CUDA?"
-    return warn("device", f"{text}torch cannot use it", mend)
+        hint = "install NVIDIA's driver; in a container, start it with --gpus all"
+        return warn("device", f"{text}no driver for it", hint)
+    hint = "does nvidia-smi see it, is CUDA_VISIBLE_DEVICES empty, is the driver as new as torch's CUDA?"
+    return warn("device", f"{text}torch cannot use it", hint)
 
 
 def _engines(machine: Machine, has_cuda: bool) -> Iterator[Finding]:
     have = [name for name, there in (("Gloo", machine.gloo), ("NCCL", machine.nccl)) if there]
     if not machine.gloo:
-        mend = 'install a torch with it; until then keep run.collective = "ring" and run.transport = "streams"'
-        yield warn("collectives", "this torch has no Gloo", mend)
+        hint = 'install a torch with it; until then keep run.collective = "ring" and run.transport = "streams"'
+        yield warn("collectives", "this torch has no Gloo", hint)
     elif has_cuda and not machine.nccl:
         yield warn("collectives", "this torch has no NCCL", 'keep run.collective = "ring"')
     else:

@@ -55,7 +55,7 @@ async def dial(to: Endpoint, within: float, *, resolve: Resolve | None = None) -
     first = next(iter(troubles.values()))
     if len({str(trouble) for trouble in troubles.values()}) == 1:
         raise first
-    raise Trouble("; ".join(f"{address} {trouble}" for address, trouble in troubles.items()), first.mend)
+    raise Trouble("; ".join(f"{address} {trouble}" for address, trouble in troubles.items()), first.hint)
 
 
 async def _call(address: str, port: int, within: float) -> Connection:
@@ -85,11 +85,11 @@ async def _look_up(to: Endpoint, within: float, resolve: Resolve) -> list[str]:
                 found.set_exception(socket.gaierror(0, "no name"))
 
     threading.Thread(target=look, name="resolver", daemon=True).start()
-    mend = "check the spelling, write the address instead of the name, or add it to /etc/hosts"
+    hint = "check the spelling, write the address instead of the name, or add it to /etc/hosts"
     try:
         async with asyncio.timeout(within):
             return await asyncio.wrap_future(found)
     except TimeoutError:
-        raise Trouble(f"has no address: the resolver said nothing for {within:g} s", mend) from None
+        raise Trouble(f"has no address: the resolver said nothing for {within:g} s", hint) from None
     except OSError as error:
-        raise Trouble(f"has no address: {error.strerror or error}", mend) from None
+        raise Trouble(f"has no address: {error.strerror or error}", hint) from None

@@ -30,7 +30,7 @@ def parse_endpoint(text: str, *, key: str, port: int = PORT) -> Endpoint:
     if host.startswith("["):
         host, bracket, rest = host[1:].partition("]")
         if not bracket or (rest and not rest.startswith(":")):
-            raise UserError("brackets that do not fit", key=key, value=text, mend="write [::1]:29600")
+            raise UserError("brackets that do not fit", key=key, value=text, hint="write [::1]:29600")
         said = rest[1:]
     elif host.count(":") == 1:
         host, _, said = host.partition(":")
@@ -38,11 +38,11 @@ def parse_endpoint(text: str, *, key: str, port: int = PORT) -> Endpoint:
         with suppress(ValueError):
             ipaddress.IPv6Address(host.partition("%")[0])
             return Endpoint(host, port)
-        raise UserError("not an address", key=key, value=text, mend="write an IPv6 address with a port as [::1]:29600")
+        raise UserError("not an address", key=key, value=text, hint="write an IPv6 address with a port as [::1]:29600")
     if not host:
-        raise UserError("the host is missing", key=key, value=text, mend="write HOST:PORT")
+        raise UserError("the host is missing", key=key, value=text, hint="write HOST:PORT")
     if said and not (said.isdigit() and 0 < int(said) < 65536):
-        raise UserError("not a port", key=key, value=text, mend="write a number from 1 to 65535 after the colon")
+        raise UserError("not a port", key=key, value=text, hint="write a number from 1 to 65535 after the colon")
     return Endpoint(host, int(said) if said else port)
 
 
@@ -55,6 +55,6 @@ def parse_listening(text: str, *, key: str) -> Endpoint:
     host, _, said = text.strip().rpartition(":")
     if host in ("", "*") and said.isdigit():
         if not 0 < int(said) < 65536:
-            raise UserError("not a port", key=key, value=text, mend="write a number from 1 to 65535")
+            raise UserError("not a port", key=key, value=text, hint="write a number from 1 to 65535")
         return Endpoint("", int(said))
     return parse_endpoint(text, key=key)

@@ -32,13 +32,13 @@ def ok(check: str, text: str) -> Finding:
     return Finding(check=check, state="ok", text=text)
 
 
-def note(check: str, text: str, mend: str = "") -> Finding:
-    return Finding(check=check, state="note", text=text, mend=mend)
+def note(check: str, text: str, hint: str = "") -> Finding:
+    return Finding(check=check, state="note", text=text, mend=hint)
 
 
-def warn(check: str, text: str, mend: str) -> Finding:
-    return Finding(check=check, state="warn", text=text, mend=mend)
+def warn(check: str, text: str, hint: str) -> Finding:
+    return Finding(check=check, state="warn", text=text, mend=hint)
 
 
-def fail(check: str, text: str, mend: str) -> Finding:
-    return Finding(check=check, state="fail", text=text, mend=mend)
+def fail(check: str, text: str, hint: str) -> Finding:
+    return Finding(check=check, state="fail", text=text, mend=hint)

@@ -35,8 +35,8 @@ def check_job(
     for kind, count in counts.items():
         have = [memory for found, _, memory in machine.gpus if found == kind]
         if kind != "cpu" and count > len(have):
-            mend = "start the workers where the devices are (torchrun), or rehearse: --world lab, shoal simulate"
-            yield warn("job", f"{count} devices of kind {kind}, and this machine has {len(have)}", mend)
+            hint = "start the workers where the devices are (torchrun), or rehearse: --world lab, shoal simulate"
+            yield warn("job", f"{count} devices of kind {kind}, and this machine has {len(have)}", hint)
         elif kind != "cpu":
             yield from _device_memory(kind, [d for d in mine if d.kind == kind], min(have))
     yield from _processors(counts.get("cpu", 0) * (threads or 1), machine)
@@ -65,8 +65,8 @@ def _device_memory(kind: str, devices: Sequence[Device], have: float) -> Iterato
 
 def _processors(wanted: int, machine: Machine) -> Iterator[Finding]:
     if wanted > machine.granted:
-        mend = "expect them to slow one another down; fewer workers, or run.threads = 1"
-        yield note("job", f"{wanted} threads of workers on {machine.granted:g} processors", mend)
+        hint = "expect them to slow one another down; fewer workers, or run.threads = 1"
+        yield note("job", f"{wanted} threads of workers on {machine.granted:g} processors", hint)
 
 
 def _memory(wanted: float, machine: Machine, is_mine: bool) -> Iterator[Finding]:

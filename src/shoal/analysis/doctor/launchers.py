@@ -36,7 +36,7 @@ def _whole(environment: Mapping[str, str]) -> Finding:
     try:
         here, meeting = place(environment), from_environment(environment)
     except UserError as error:
-        return fail("launcher", str(error), error.mend)
+        return fail("launcher", str(error), error.hint)
     assert here is not None
     return ok("launcher", f"rank {here.rank} of {here.size}, meeting at {meeting}")
 

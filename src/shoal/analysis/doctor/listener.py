@@ -60,9 +60,9 @@ async def serve(
     try:
         server = await asyncio.start_server(listener.answer, at.host or None, at.port, limit=LINE_LIMIT + PIECE)
     except OSError as error:
-        mend = "name an address of this machine and a free port"
+        hint = "name an address of this machine and a free port"
         why = os.strerror(error.errno) if error.errno else str(error)
-        raise UserError(f"cannot listen at {at}: {why}", mend=mend) from None
+        raise UserError(f"cannot listen at {at}: {why}", hint=hint) from None
     async with server:
         try:
             on_ready(Endpoint(at.host, server.sockets[0].getsockname()[1]))

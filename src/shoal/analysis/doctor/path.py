@@ -64,14 +64,14 @@ async def check_path(
     try:
         connection = await dial(to, limits.connect, resolve=resolve)
     except Trouble as trouble:
-        yield fail("path", f"{to} {trouble}", trouble.mend)
+        yield fail("path", f"{to} {trouble}", trouble.hint)
         return
     try:
         async for finding in _Test(to, connection, limits, offer or Offer()).run():
             yield finding
     except Trouble as trouble:
-        mend = "look at what shoal doctor --listen says there, and at firewalls between"
-        yield fail("path", f"{to} {trouble}", trouble.mend or mend)
+        hint = "look at what shoal doctor --listen says there, and at firewalls between"
+        yield fail("path", f"{to} {trouble}", trouble.hint or hint)
     finally:
         connection[1].close()
 
@@ -136,7 +136,7 @@ class _Test:
                 told = words(await hear(self._reader, limits.answer + 3 * limits.connect), "dialled")
                 came = await door.opened(limits.answer) if told == "ok" else False
         except UserError as error:
-            return fail("way back", str(error), error.mend or "choose another address or port range")
+            return fail("way back", str(error), error.hint or "choose another address or port range")
         if came:
             return ok("way back", f"it reaches this machine at {door.at}, too")
         return warn(

@@ -36,7 +36,7 @@ def check_ports(
     try:
         allowed = process_addresses.port_range(environment.get(process_addresses.PORT_RANGE))
     except UserError as error:
-        yield fail("ports", f"SHOAL_PORT_RANGE: {error.problem}, got {error.value!r}", error.mend)
+        yield fail("ports", f"SHOAL_PORT_RANGE: {error.problem}, got {error.value!r}", error.hint)
     else:
         if allowed is not None:
             yield _judge(allowed, max(needed, _local(environment)), look, owner)

@@ -24,12 +24,12 @@ class Trouble(Exception):
     """The other end cannot be talked to; the text says in which way.
 
     Args:
-        mend: what to do about it, where that is known.
+        hint: what to do about it, where that is known.
     """
 
-    def __init__(self, text: str, mend: str = "") -> None:
+    def __init__(self, text: str, hint: str = "") -> None:
         super().__init__(text)
-        self.mend = mend
+        self.hint = hint
 
 
 def tune(writer: asyncio.StreamWriter) -> None:

@@ -30,7 +30,7 @@ try:
     namespaces.make(["link set lo up"], [])
     print(json.dumps({"as_user": as_user}))
 except ShoalError as error:
-    print(json.dumps({"problem": getattr(error, "problem", str(error)), "mend": getattr(error, "mend", "")}))
+    print(json.dumps({"problem": getattr(error, "problem", str(error)), "hint": getattr(error, "hint", "")}))
 """
 
 
@@ -43,7 +43,7 @@ class Lab:
     """
 
     problem: str = ""
-    mend: str = ""
+    hint: str = ""
     as_user: bool = False
 
 
@@ -83,18 +83,18 @@ def check_system(system: System, runs: Path) -> Iterator[Finding]:
     yield _disk(system, runs)
     files = "any number" if system.open_files is None else f"{system.open_files}"
     if system.open_files is not None and system.open_files < LEAST_FILES:
-        mend = "ulimit -n 65536; or LimitNOFILE= of its service, nofile in /etc/security/limits.conf"
-        yield warn("open files", f"{files} at most; each peer takes one", mend)
+        hint = "ulimit -n 65536; or LimitNOFILE= of its service, nofile in /etc/security/limits.conf"
+        yield warn("open files", f"{files} at most; each peer takes one", hint)
     else:
         yield ok("open files", f"{files} at most")
     if system.shared_bytes is not None:
         size = show_bytes(system.shared_bytes)
-        mend = "in a container: --shm-size 2g (data loaders with workers need it)"
-        yield warn("/dev/shm", size, mend) if system.shared_bytes < LEAST_SHARED else ok("/dev/shm", size)
+        hint = "in a container: --shm-size 2g (data loaders with workers need it)"
+        yield warn("/dev/shm", size, hint) if system.shared_bytes < LEAST_SHARED else ok("/dev/shm", size)
     if system.tcp_bytes is not None:
         yield _tcp(*system.tcp_bytes)
     if system.lab.problem:
-        yield note("lab", f"no lab on this machine: {system.lab.problem}", system.lab.mend)
+        yield note("lab", f"no lab on this machine: {system.lab.problem}", system.lab.hint)
     else:
         yield ok("lab", f"shoal train --world lab works here{', without root' if system.lab.as_user else ''}")
 
@@ -155,7 +155,7 @@ def try_lab(program: Sequence[str] = (sys.executable, "-c", _TRIAL)) -> Lab:
         return Lab(f"making a namespace took longer than {TRIAL_SECONDS:g} s")
     try:
         told = json.loads(done.stdout)
-        return Lab(**{key: told[key] for key in ("problem", "mend", "as_user") if key in told})
+        return Lab(**{key: told[key] for key in ("problem", "hint", "as_user") if key in told})
     except (ValueError, TypeError):
         said = done.stderr.strip().splitlines() or [f"its trial ended with {done.returncode}"]
         return Lab(said[-1])

@@ -60,8 +60,8 @@ def asked(question: str, case: Case, folder: RunFolder) -> Change:
         if word == "schedule" and rest:
             return with_schedule(case, rest)
     except WrongValueError as error:
-        raise UserError(error.problem, key=FLAG, value=question, mend=error.mend) from None
-    raise UserError("is no question that a replay answers", key=FLAG, value=question, mend=FORMS)
+        raise UserError(error.problem, key=FLAG, value=question, hint=error.hint) from None
+    raise UserError("is no question that a replay answers", key=FLAG, value=question, hint=FORMS)
 
 
 # ------------------------------------------------------------------------------------------------------ cluster

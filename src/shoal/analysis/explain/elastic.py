@@ -33,8 +33,8 @@ def company(logs: Logs) -> tuple[tuple[int, ...], float, list[Worker]]:
             taken.append(found[peer].step_s)
             steps.update(newest[1:])
     if not taken:
-        mend = "train for 20 steps or more"
-        raise UserError("too short to say where its time went", file=str(logs.folder.root), mend=mend)
+        hint = "train for 20 steps or more"
+        raise UserError("too short to say where its time went", file=str(logs.folder.root), hint=hint)
     workers = [
         Worker(peer=peer, computing_s=told.computing_s, waiting_s=told.waiting_s, fetching_s=0.0)
         for peer, told in sorted(found.items())

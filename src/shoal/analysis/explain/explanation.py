@@ -107,8 +107,8 @@ def explain(
     logs = Logs(folder)
     if logs.open:
         if what_if:
-            mend = "leave it out; without it you see what each member did"
-            raise UserError("a run with friends cannot be run again", key="--what-if", value=what_if[0], mend=mend)
+            hint = "leave it out; without it you see what each member did"
+            raise UserError("a run with friends cannot be run again", key="--what-if", value=what_if[0], hint=hint)
         return _of_company(logs)
     run = recorded(folder, logs)
     begin, end, last = run.window

@@ -89,7 +89,7 @@ def recorded(folder: RunFolder, logs: Logs | None = None) -> Recorded:
     wanted = logs.peers if logs.open else prepared.plan.peers  # whoever has joined has the plan of others
     if missing := [peer for peer in wanted if not ends.get(peer) or not spans[peer]]:
         problem = f"{missing[0]} has left no steps, or no spans"
-        raise UserError(problem, file=str(folder.root), mend="explain a run that all workers have logged")
+        raise UserError(problem, file=str(folder.root), hint="explain a run that all workers have logged")
     simulated, error, since = _simulated(folder), 0.0, logs.since
     if not simulated:
         shown = clocks(spans, prepared.cluster.seconds)
@@ -100,8 +100,8 @@ def recorded(folder: RunFolder, logs: Logs | None = None) -> Recorded:
     turn, warmup = measured_steps(prepared.job, prepared.plan)
     first, steps = _looked_at(turn, warmup, ends, spans, since)
     if not steps:
-        mend = "train for 20 steps or more"
-        raise UserError("too short to say where its time went", file=str(folder.root), mend=mend)
+        hint = "train for 20 steps or more"
+        raise UserError("too short to say where its time went", file=str(folder.root), hint=hint)
     return Recorded(
         prepared=prepared,
         simulated=simulated,

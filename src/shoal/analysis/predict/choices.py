@@ -201,4 +201,4 @@ def _check_options(chosen: Chosen) -> None:
     except ValidationError as failed:
         why = failed.errors()[0]["msg"].removeprefix("Value error, ")
         problem = f"{registry.split(chosen)[0]} needs options of its own: {why}"
-        raise UserError(problem, key="mixing.topology", mend="name it in the job") from failed
+        raise UserError(problem, key="mixing.topology", hint="name it in the job") from failed

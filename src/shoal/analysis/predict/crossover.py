@@ -82,10 +82,10 @@ def crossover(
         UserError: all devices are on one host.
     """
     if len(cluster.hosts) < 2:
-        raise UserError("no links to vary: all devices are on one host", key="--chart", mend="leave it out")
+        raise UserError("no links to vary: all devices are on one host", key="--chart", hint="leave it out")
     known = list(_known(job, cluster, plan))
     if not known:
-        raise UserError("no decentralised mixing to compare with", key="--chart", mend="leave it out")
+        raise UserError("no decentralised mixing to compare with", key="--chart", hint="leave it out")
     cells, central = [], [Choice(mixing=name) for name in REDUCES]
     compared = [*((choice, plan_of(job, cluster, plan, choice)) for choice in central), *known]
     for latency in latencies:

@@ -180,8 +180,8 @@ class Forecasts:
         if not fit:
             reasons = "; ".join(f"{name}: {why}" for name, why in self.refused.items())
             reasons = reasons or "with those that were looked at every worker trains a model of its own"
-            mend = f"look at one of {', '.join(EXACT)}" if exact else "name one of `shoal list mixing`"
-            raise UserError(f"no mixing fits ({reasons})", key="mixing.name", mend=mend)
+            hint = f"look at one of {', '.join(EXACT)}" if exact else "name one of `shoal list mixing`"
+            raise UserError(f"no mixing fits ({reasons})", key="mixing.name", hint=hint)
         if objective == "dollars":
             fit = [each for each in fit if each.dollars is not None]
             if not fit:
@@ -195,7 +195,7 @@ def forecasts(
     *,
     rehearse: bool = True,
     wanted: Wanted | None = None,
-    loaded: loading.Ingredients | None = None,
+    loaded: loading.LoadedJob | None = None,
     progress: Progress = lambda done, total, what: None,
 ) -> Forecasts:
     """Predict a data-parallel job under every mixing that it could use.
@@ -345,7 +345,7 @@ def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, tota
     except UserError as error:
         if error.file is not None or error.key is None:
             raise
-        raise job.error(error.key, error.problem, mend=error.mend) from error
+        raise job.error(error.key, error.problem, hint=error.hint) from error
 
 
 def hourly(cluster: Cluster, peers: Sequence[Peer]) -> float:
@@ -360,7 +360,7 @@ def _forecast(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) 
     turn = max(rhythm(plan))
     if turn > LONGEST:
         problem = f"it takes {turn} steps to repeat itself, and at most {LONGEST} are rehearsed"
-        raise UserError(problem, key="mixing.name", value=choice.mixing, mend="lower its options in the job")
+        raise UserError(problem, key="mixing.name", value=choice.mixing, hint="lower its options in the job")
     made = formula_of(job, cluster, plan)
     prediction = step_time(job, cluster, plan, how, made=made)
     alone = made or formula_of(job, cluster, plan, alone=True)
@@ -379,8 +379,8 @@ def _forecast(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) 
 
 def no_prices() -> UserError:
     """For whoever asks for the least dollars then."""
-    mend = "write price_per_hour at hosts or devices, or price at links, into the cluster file"
-    return UserError("the cluster has no prices", key="plan.objective", value="dollars", mend=mend)
+    hint = "write price_per_hour at hosts or devices, or price at links, into the cluster file"
+    return UserError("the cluster has no prices", key="plan.objective", value="dollars", hint=hint)
 
 
 def dollars_of(cluster: Cluster, plan: Plan, step_s: float, ways: Mapping[tuple[Peer, Peer], float]) -> float | None:

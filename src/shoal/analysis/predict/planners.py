@@ -165,7 +165,7 @@ def _planned_by(job: Job, name: str) -> Job:
 def _candidate(job: Job, cluster: Cluster, guess: Guess | None, *, rehearse: bool) -> Candidate:
     plan = fitted(job, cluster, rehearse=rehearse).plan
     if (told := plan.prediction) is None:
-        raise UserError(f"there is no formula for {job.mixing.name}", mend="leave out --estimate")
+        raise UserError(f"there is no formula for {job.mixing.name}", hint="leave out --estimate")
     return Candidate(
         planner=job.plan.name,
         plan=plan,

@@ -22,7 +22,7 @@ from shoal.core import loading
 from shoal.core.graph.layers import module_layers, repeated
 from shoal.core.graph.loss import total_and_weight
 from shoal.core.graph.shortening import shortened
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.world import Work, World
 from shoal.errors import UserError
 from shoal.job import Job
@@ -72,7 +72,7 @@ def time_modules(job: Job, device: torch.device, *, repeats: int = 7, seconds: f
     )
 
 
-def _time(world: World, job: Job, loaded: Ingredients, repeats: int, seconds: float) -> Timed:
+def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: float) -> Timed:
     model, micro = loaded.model, job.batch.micro
     paths = {model.get_submodule(path): path for path in module_layers(model)}
     blocks = frozenset(paths[block] for block in repeated(model) if block in paths)
@@ -83,10 +83,10 @@ def _time(world: World, job: Job, loaded: Ingredients, repeats: int, seconds: fl
             passes = _passes(world, job, loaded, watch, repeats, seconds)
         except torch.OutOfMemoryError:
             problem = f"a block and the head do not fit into this device with {micro} samples"
-            raise job.error("batch.micro", problem, mend="write less", shown=False) from None
+            raise job.error("batch.micro", problem, hint="write less", shown=False) from None
         except (IndexError, KeyError, AttributeError, ValueError) as error:
             problem = f"the model does not run with fewer blocks ({type(error).__name__}: {error})"
-            raise UserError(problem, key="model.pretrained", mend="use `shoal probe --from-run` instead") from error
+            raise UserError(problem, key="model.pretrained", hint="use `shoal probe --from-run` instead") from error
     stands_for, found = {path: run.kept[-1] for run in runs for path in run.removed}, {}
     for path in paths.values():
         timed = [each.get(stands_for.get(path, path), Took(0.0, 0.0)) for each in passes]
@@ -95,7 +95,7 @@ def _time(world: World, job: Job, loaded: Ingredients, repeats: int, seconds: fl
 
 
 def _passes(
-    world: World, job: Job, loaded: Ingredients, watch: _Stopwatch, repeats: int, seconds: float
+    world: World, job: Job, loaded: LoadedJob, watch: _Stopwatch, repeats: int, seconds: float
 ) -> list[Mapping[str, Took]]:
     """Those after the warm-up, on samples from all over the corpus."""
     count, passes, until = len(loaded.corpus.train), list[Mapping[str, Took]](), 0.0

@@ -36,10 +36,10 @@ def find_device(kind: str | None, number: int) -> torch.device:
     if kind == "cpu" or (kind is None and not available):
         return torch.device("cpu")
     if kind not in (None, "cuda"):
-        raise UserError("cannot be measured", key="device.kind", value=kind, mend='write "cpu" or "cuda"')
+        raise UserError("cannot be measured", key="device.kind", value=kind, hint='write "cpu" or "cuda"')
     if number >= available:
-        mend = f"start at most {available} on this machine" if available else 'write kind = "cpu"'
-        raise UserError(f"this machine has {available} GPUs", key="device.kind", value=f"cuda:{number}", mend=mend)
+        hint = f"start at most {available} on this machine" if available else 'write kind = "cpu"'
+        raise UserError(f"this machine has {available} GPUs", key="device.kind", value=f"cuda:{number}", hint=hint)
     return torch.device("cuda", number)
 
 

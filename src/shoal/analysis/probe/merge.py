@@ -97,8 +97,8 @@ def _before(old: Cluster, src: str, dst: str) -> Rule | None:
 def _worse(usual: Mapping[str, tuple[float, float]], a: str, b: str) -> Rule:
     some = [usual[host] for host in (a, b) if host in usual]
     if not some:
-        mend = "measure them together, or write a new file with --out"
-        raise UserError(f"nothing is known of the way from {a!r} to {b!r}", key="--update", mend=mend)
+        hint = "measure them together, or write a new file with --out"
+        raise UserError(f"nothing is known of the way from {a!r} to {b!r}", key="--update", hint=hint)
     return Rule(
         latency_s=max(latency for latency, _ in some), bandwidth_bytes_per_s=min(bandwidth for _, bandwidth in some)
     )

@@ -24,7 +24,7 @@ REPEATS = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class OffloadLink:
     store: Callable[[], object]
     load: Callable[[], object]
     close: Callable[[], object] = lambda: None
@@ -62,14 +62,14 @@ async def measure_below(world: World, room: float, settings: Settings) -> Figure
     return None
 
 
-def _way(size: int, device: torch.device) -> Way:
+def _way(size: int, device: torch.device) -> OffloadLink:
     if device.type == "cpu":
         return _disk(size, Path.cwd())
     here, below = torch.ones(size, dtype=torch.uint8, device=device), torch.ones(size, dtype=torch.uint8).pin_memory()
-    return Way(partial(below.copy_, here), partial(here.copy_, below))
+    return OffloadLink(partial(below.copy_, here), partial(here.copy_, below))
 
 
-def _disk(size: int, folder: Path) -> Way:
+def _disk(size: int, folder: Path) -> OffloadLink:
     """Through a file without a name, past what the system keeps of it in memory."""
     number, name = tempfile.mkstemp(prefix=".shoal-", dir=folder)
     os.unlink(name)
@@ -87,4 +87,4 @@ def _disk(size: int, folder: Path) -> Way:
         for place in places:
             os.pread(number, len(piece), place)
 
-    return Way(store, load, partial(os.close, number))
+    return OffloadLink(store, load, partial(os.close, number))

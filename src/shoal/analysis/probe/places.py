@@ -104,7 +104,7 @@ def _two_machines(host: str, found: Mapping[Peer, str], peer: Peer) -> UserError
         f"{first!r} and {peer!r} run on two machines, and both are to be on host {host!r}",
         key="host",
         value=host,
-        mend="give every machine a host of its own, and start the processes in the order of the devices' names",
+        hint="give every machine a host of its own, and start the processes in the order of the devices' names",
     )
 
 

@@ -107,7 +107,7 @@ def save(measured: Profile, path: Path) -> Profile:
     try:
         write_whole(path, whole.as_text())
     except OSError as error:
-        raise UserError(f"cannot write: {error.strerror}", file=str(path), mend="name another --out") from None
+        raise UserError(f"cannot write: {error.strerror}", file=str(path), hint="name another --out") from None
     return whole
 
 
@@ -116,7 +116,7 @@ class Asked:
     """What is to be timed. `memory_bytes` are the device's; see `profile` for the rest."""
 
     job: Job
-    loaded: loading.Ingredients
+    loaded: loading.LoadedJob
     captured: Captured
     memory_bytes: float
     repeats: int
@@ -145,7 +145,7 @@ async def _speed(world: World, job: Job, memory_bytes: float, repeats: int) -> D
     found = await measure_device(world, memory_bytes, settings, precisions=(dtype,))
     if dtype not in found["flops"]:
         problem = "this device cannot multiply matrices of that dtype"
-        raise job.error("run.precision", problem, mend='write "float32"')
+        raise job.error("run.precision", problem, hint='write "float32"')
     return Device(
         name=world.me,
         host=world.me,
@@ -210,7 +210,7 @@ class _Chain:
         except torch.OutOfMemoryError:
             micro = self._asked.job.batch.micro
             problem = f"layer {layer.name!r} does not fit into this device with {micro} samples"
-            raise self._asked.job.error("batch.micro", problem, mend="write less", shown=False) from None
+            raise self._asked.job.error("batch.micro", problem, hint="write less", shown=False) from None
         values = self._values | {name: value.detach() for name, value in warm.items() if name in made}
         self._values = {name: value for name, value in values.items() if name in later}
         return runs

@@ -84,8 +84,8 @@ def learn(paths: Sequence[Path], *, dtype: str) -> tuple[Curve, ...]:
         learned = tuple(curve for curve in curves if curve is not None)
     if not learned:
         problem = "no operator has enough sizes in it to learn from"
-        mend = "profile with record_shapes=True, and models or batches of several sizes"
-        raise UserError(problem, file=str(paths[0]), mend=mend)
+        hint = "profile with record_shapes=True, and models or batches of several sizes"
+        raise UserError(problem, file=str(paths[0]), hint=hint)
     return learned
 
 

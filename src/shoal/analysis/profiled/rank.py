@@ -106,7 +106,7 @@ def read(path: Path) -> Rank:
         kinds.pop("computing", None)
     everything = union(pair for each in kinds.values() for pair in each.joined())
     if not everything:
-        raise UserError("nothing was computed in it", file=str(path), mend="profile some steps of training")
+        raise UserError("nothing was computed in it", file=str(path), hint="profile some steps of training")
     steps = union(seen.steps.values()) or [(everything[0][0], everything[-1][1])]
     count = max(1, len(seen.steps))
     spent, before = {}, list[Interval]()

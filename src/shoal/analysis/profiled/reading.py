@@ -40,10 +40,10 @@ def events(path: Path) -> Iterator[dict[str, Any]]:
             yield from _events(file)
     except (OSError, EOFError, UnicodeDecodeError) as error:
         problem = f"cannot be read: {getattr(error, 'strerror', None) or error}"
-        raise UserError(problem, file=str(path), mend="name a trace of torch.profiler") from None
+        raise UserError(problem, file=str(path), hint="name a trace of torch.profiler") from None
     except _NoTraceError:
-        mend = "name a trace that torch.profiler has exported (export_chrome_trace)"
-        raise UserError("not a Chrome trace: it has no traceEvents", file=str(path), mend=mend) from None
+        hint = "name a trace that torch.profiler has exported (export_chrome_trace)"
+        raise UserError("not a Chrome trace: it has no traceEvents", file=str(path), hint=hint) from None
 
 
 def rank_of(path: Path) -> int | None:

@@ -128,7 +128,7 @@ def run_folder(path: Path) -> RunFolder:
     found = folder if folder.job.is_file() else RunFolder.latest(path.parent, path.name)
     if found is None:
         problem = "not a run: it has no job.toml" if path.is_dir() else "no such folder"
-        raise UserError(problem, file=str(path), mend="name a folder like runs/job/1")
+        raise UserError(problem, file=str(path), hint="name a folder like runs/job/1")
     return found
 
 
@@ -158,8 +158,8 @@ def logs_of(folder: RunFolder, *, most_spans: int | None = None) -> Logs:
     try:
         return Logs(folder, most_spans=most_spans)
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        mend = "name another run; this one's job.toml, cluster.toml or plan.json was cut or changed"
-        raise UserError(f"cannot be read as a run ({error})", file=str(folder.root), mend=mend) from error
+        hint = "name another run; this one's job.toml, cluster.toml or plan.json was cut or changed"
+        raise UserError(f"cannot be read as a run ({error})", file=str(folder.root), hint=hint) from error
 
 
 def _toml(path: Path) -> dict[str, Any]:

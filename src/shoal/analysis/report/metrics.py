@@ -73,7 +73,7 @@ def _summary_writer() -> Any:
             "TensorBoard is not installed",
             key="run.tensorboard",
             value=True,
-            mend="install shoal[tensorboard], or write false",
+            hint="install shoal[tensorboard], or write false",
         ) from error
     return SummaryWriter
 

@@ -24,7 +24,7 @@ def candidate_lines(found: Candidates, job: Job, objective: Objective, *, column
     lines = ["", "memory, full: of a device, at most; learned: a step by experience alone, in nine cases of ten"]
     for name, error in found.refused.items():
         about = f"{error.key}: " if error.key not in (None, "plan") else ""
-        lines.append(f"left out: {name}: {about}{error.problem}" + (f" ({error.mend})" if about and error.mend else ""))
+        lines.append(f"left out: {name}: {about}{error.problem}" + (f" ({error.hint})" if about and error.hint else ""))
     if found.slow:
         lines.append(f"not asked, since it takes long for so many devices: {', '.join(found.slow)}; --planner asks")
     if any(each.dollars is not None and each.prediction.source == "estimate" for each in ranked):

@@ -24,8 +24,8 @@ def check_installed() -> None:
     UserError: scikit-learn is not.
     """
     if find_spec("sklearn") is None:
-        mend = "pip install 'shoal[profile]'"
-        raise UserError("scikit-learn, which learns how long operators take, is not installed", mend=mend)
+        hint = "pip install 'shoal[profile]'"
+        raise UserError("scikit-learn, which learns how long operators take, is not installed", hint=hint)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -72,7 +72,7 @@ def trace(
                 alone = _first_line(errors[1]) if samples > 1 else ""
                 return replace(found, cuts=replace(found.cuts, single_sample_error=alone))
     hint = "make model, loss and data fit each other; `shoal --debug` shows where this happens"
-    raise UserError(f"a pass on the job's data fails: {_first_line(errors[2])}", key="model", mend=hint) from errors[2]
+    raise UserError(f"a pass on the job's data fails: {_first_line(errors[2])}", key="model", hint=hint) from errors[2]
 
 
 @contextmanager

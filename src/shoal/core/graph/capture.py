@@ -83,7 +83,7 @@ class Captured:
             if captured != found:
                 problem = f"samples of shape {tuple(found)} came, and the operator graph is for {captured}"
                 hint = 'pad all samples to one length, or write plan.execution = "modules"'
-                raise UserError(problem, key="data", mend=hint)
+                raise UserError(problem, key="data", hint=hint)
 
     def tables(self) -> dict[str, int]:
         """What is looked up by the token ids, the first tensor of the batch, → how many rows it has."""
@@ -151,7 +151,7 @@ def capture(
     """
     if in_a_row is not None and hasattr(loss, "apart"):
         problem = "parts that learn by losses of their own are found in the captured graph alone"
-        raise UserError(problem, key="plan.layers", value=list(in_a_row), mend="leave it out, or model.local")
+        raise UserError(problem, key="plan.layers", value=list(in_a_row), hint="leave it out, or model.local")
     if in_a_row is None:
         traced = trace.sort_nodes(export(model, loss, batch), model)
         costs, modules = measure.measure(traced, model, autocast=autocast), layers.module_layers(model)

@@ -62,7 +62,7 @@ def expand(model: nn.Module, patterns: Sequence[str]) -> tuple[str, ...]:
         fitting = [path for path in known if _fits(path, pattern)]
         if not fitting:
             near = difflib.get_close_matches(pattern, known, n=1) or known[:1]
-            raise UserError("no such module", key=KEY, value=pattern, mend=f"did you mean {', '.join(near)}?")
+            raise UserError("no such module", key=KEY, value=pattern, hint=f"did you mean {', '.join(near)}?")
         found += fitting
     return tuple(found)
 
@@ -78,7 +78,7 @@ def _check_complete(model: nn.Module, paths: Sequence[str]) -> None:
     if missing:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         raise UserError(
-            f"the modules leave out parameter {missing[0]}{more}", key=KEY, value=list(paths), mend="name all modules"
+            f"the modules leave out parameter {missing[0]}{more}", key=KEY, value=list(paths), hint="name all modules"
         )
 
 
@@ -104,7 +104,7 @@ def _arguments(loss: Loss, batch: tuple[Tensor, ...]) -> list[tuple[str | None, 
     raise UserError(
         "the loss function calls the model with something that is not a tensor of the batch",
         key="model.loss",
-        mend="call model(...) with tensors of the batch as they are, and change them inside the first module",
+        hint="call model(...) with tensors of the batch as they are, and change them inside the first module",
     )
 
 
@@ -200,13 +200,13 @@ def _running() -> Iterator[None]:
         with torch.random.fork_rng(devices=[]):
             yield
     except UserError as error:  # to which torch has added what it was doing
-        raise UserError(error.problem, key=error.key, value=error.value, mend=error.mend) from None
+        raise UserError(error.problem, key=error.key, value=error.value, hint=error.hint) from None
     except Exception as error:
         where = traceback.extract_tb(error.__traceback__)[-1]
         raise UserError(
             f"the modules cannot be run in a row: {type(error).__name__}: {error} ({where.filename}:{where.lineno})",
             key=KEY,
-            mend="name modules that take what the one before gives",
+            hint="name modules that take what the one before gives",
         ) from error
 
 
@@ -225,7 +225,7 @@ def _check_equal(traced: Trace, model: nn.Module, loss: Loss, batch: tuple[Tenso
         raise UserError(
             f"these modules in a row give a loss of {float(found):g}, the model one of {float(expected):g}",
             key=KEY,
-            mend="name modules between which the model does nothing else",
+            hint="name modules between which the model does nothing else",
         )
 
 

@@ -62,7 +62,7 @@ def graph_of(
         return modules
     if prefer == "only modules":
         problem = "between any two of the model's layers, more is passed on than the arguments of the next one"
-        raise UserError(problem, key="plan.execution", value="modules", mend=f"leave it out, or {_WHOLE}")
+        raise UserError(problem, key="plan.execution", value="modules", hint=f"leave it out, or {_WHOLE}")
     try:
         _check_fidelity(model, loss, like, lenient=prefer == "only operators")
         captured = capture(model, loss, like, autocast=autocast)
@@ -89,7 +89,7 @@ def _check_fidelity(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], *, 
     if lenient and not found.training:
         warnings.warn(f"held-out losses are those of training mode: {problem}", Notice, stacklevel=2)
     elif lenient:
-        raise UserError(problem, key="plan.execution", value="graph", mend='write "auto"')
+        raise UserError(problem, key="plan.execution", value="graph", hint='write "auto"')
     else:
         hint = f'name the modules that it applies in a row: plan.layers = ["embed", "blocks.*", "head"], or {_WHOLE}'
-        raise UserError(problem, key="model.factory", mend=hint)
+        raise UserError(problem, key="model.factory", hint=hint)

@@ -152,7 +152,7 @@ class Runner:
                 return given
         if not begun or span.after:
             missed = span.after[0] if begun else span.own[0]
-            raise UserError(f"the model did not call {missed}, where a stage begins", key="plan.name", mend=_OTHER_PATH)
+            raise UserError(f"the model did not call {missed}, where a stage begins", key="plan.name", hint=_OTHER_PATH)
         return result
 
     def _signature(self, path: str, module: nn.Module) -> int | None:
@@ -255,7 +255,7 @@ def _arguments(path: str, args: tuple[Any, ...], kwargs: dict[str, Any], positio
     found = [leaves[k] for k in positions if k < len(leaves) and isinstance(leaves[k], Tensor)]
     if len(found) != len(positions):
         problem = f"the model calls {path} with other arguments than when the run was planned"
-        raise UserError(problem, key="plan.name", mend=_OTHER_PATH)
+        raise UserError(problem, key="plan.name", hint=_OTHER_PATH)
     return found
 
 

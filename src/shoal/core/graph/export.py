@@ -61,7 +61,7 @@ def export(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> ExportedP
         UserError: the model cannot be captured; names the file and line where it branches on a value.
     """
     if not batch or batch[0].shape[0] < LEAST_SAMPLES:
-        raise UserError("capturing a model needs a batch of two samples or more", key="data", mend="give more data")
+        raise UserError("capturing a model needs a batch of two samples or more", key="data", hint="give more data")
     shapes = tuple({0: Dim("samples", min=LEAST_SAMPLES)} for _ in batch)
     try:
         with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):  # it prints half a graph when it fails
@@ -104,5 +104,5 @@ def _refusal(error: Exception) -> UserError:
     return UserError(
         f"the model cannot be captured as a graph{where}: {first}",
         key="model.factory",
-        mend=f"{WAY_OUT}, or compute without branching on values there",
+        hint=f"{WAY_OUT}, or compute without branching on values there",
     )

@@ -27,19 +27,19 @@ def total_and_weight(
     """
     given: Any = loss(model, batch)
     name = getattr(loss, "__qualname__", type(loss).__name__)
-    mend = "return (sum over the targets, their number)"
+    hint = "return (sum over the targets, their number)"
     if isinstance(given, Tensor | float | int):
-        mend += '; cross_entropy and the like give the sum with reduction="sum"'
-        raise UserError(f"{name} returned one number instead of two", key="model.loss", mend=mend)
+        hint += '; cross_entropy and the like give the sum with reduction="sum"'
+        raise UserError(f"{name} returned one number instead of two", key="model.loss", hint=hint)
     if not isinstance(given, tuple | list) or len(given) != 2:
         several = f" of {len(given)}" if isinstance(given, tuple | list) else ""
-        raise UserError(f"{name} returned a {type(given).__name__}{several}", key="model.loss", mend=mend)
+        raise UserError(f"{name} returned a {type(given).__name__}{several}", key="model.loss", hint=hint)
     total, weight = given
     if not isinstance(total, Tensor) or (gradient and not total.requires_grad):
-        mend = "return the summed loss as a tensor, without item(), float() or detach()"
-        raise UserError(f"the loss has no gradient in what {name} returned", key="model.loss", mend=mend)
+        hint = "return the summed loss as a tensor, without item(), float() or detach()"
+        raise UserError(f"the loss has no gradient in what {name} returned", key="model.loss", hint=hint)
     for what, value in (("sum", total), ("number", weight)):
         if isinstance(value, Tensor) and value.numel() != 1:
             problem = f"{name} returned a {what} of shape {tuple(value.shape)}"
-            raise UserError(problem, key="model.loss", mend=mend)
+            raise UserError(problem, key="model.loss", hint=hint)
     return total, weight

@@ -68,7 +68,7 @@ class WholeModule(Opaque):
                 raise UserError(
                     f"module {self._path} gives {type(x).__name__} instead of a tensor{where}",
                     key="plan.layers",
-                    mend="name modules that give a tensor, or a tuple of tensors for the next one to take",
+                    hint="name modules that give a tensor, or a tuple of tensors for the next one to take",
                 )
         with torch.no_grad():
             for name, buffer in buffers.items():

@@ -349,7 +349,7 @@ def group(ops: Iterable[Op], name: str) -> Layer:
     """
     ops = tuple(ops)
     if not ops:
-        raise UserError("a layer without operators", value=name, mend="leave it out")
+        raise UserError("a layer without operators", value=name, hint="leave it out")
     saved = accumulate(op.saved_bytes for op in ops)
     sums: dict[str, Any] = {each.name: sum(getattr(op, each.name) for op in ops) for each in fields(Cost)}
     return Layer(

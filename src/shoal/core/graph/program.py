@@ -114,7 +114,7 @@ class Compiler:
             for other in self._trace.after.get(name, ()):
                 if other in self._trace.ops and other not in self._inside:
                     raise UserError(
-                        f"{name} needs what {other} has written in place", mend="keep both on one device", value=name
+                        f"{name} needs what {other} has written in place", hint="keep both on one device", value=name
                     )
         return [name for name in self._trace.nodes if name in needed]
 

@@ -87,7 +87,7 @@ def slices(graph: OpGraph, splits: Splits) -> dict[str, Sliced]:
             whole, bounds = found.setdefault(shared.name, (shared, set()))
             if whole.dim != shared.dim:
                 problem = f"parameter {shared.name} would be cut along two dimensions"
-                raise UserError(problem, key=KEY, value=region.name, mend="leave one of its regions whole")
+                raise UserError(problem, key=KEY, value=region.name, hint="leave one of its regions whole")
             for part in parts(splits[region.name]):
                 bounds.update(end for strip in strips(shared, region.units, part) for end in strip)
     return {name: Sliced(w, w.dim or 0, tuple(sorted(bounds))) for name, (w, bounds) in found.items()}
@@ -127,12 +127,12 @@ def _regions(graph: OpGraph, splits: Splits) -> list[Region]:
     for name, sizes in splits.items():
         if name not in regions:
             near = difflib.get_close_matches(name, regions, n=1) or list(regions)[:1]
-            mend = f"did you mean {near[0]!r}?" if near else "this model has none"
-            raise UserError("no such region of the model", key=KEY, value=name, mend=mend)
+            hint = f"did you mean {near[0]!r}?" if near else "this model has none"
+            raise UserError("no such region of the model", key=KEY, value=name, hint=hint)
         units = regions[name].units
         if min(sizes, default=0) < 1 or sum(sizes) != units:
-            mend = f"give every part one unit or more, {units} together"
-            raise UserError(f"region {name} is not shared out", key=KEY, value=list(sizes), mend=mend)
+            hint = f"give every part one unit or more, {units} together"
+            raise UserError(f"region {name} is not shared out", key=KEY, value=list(sizes), hint=hint)
     return [region for region in graph.regions if region.name in splits]
 
 

@@ -284,7 +284,7 @@ def _refuse_data_dependent(node: fx.Node, value: Any) -> None:
         raise UserError(
             f"the model has sizes that depend on the values of its data ({node.target})",
             key="model.factory",
-            mend="mask instead of selecting, or train it data-parallel",
+            hint="mask instead of selecting, or train it data-parallel",
         )
 
 

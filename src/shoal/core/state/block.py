@@ -145,7 +145,7 @@ class Block:
             raise UserError(
                 f"backward(create_graph=True) reached parameter {self.spec.slices[k].name!r}",
                 key="model.loss",
-                mend="use torch.autograd.grad for the inner gradient",
+                hint="use torch.autograd.grad for the inner gradient",
             )
         p.grad = self._home.grad(p, gradient)
         self._home.add(gradient, found, partial(self._note, k))
@@ -363,7 +363,7 @@ class Block:
         if tuple(value.shape) != shape:
             raise UserError(
                 f"checkpoint: {self.spec.slices[k].name}: shape {tuple(value.shape)}, this model has {shape}",
-                mend="resume with the model that was saved",
+                hint="resume with the model that was saved",
             )
 
 
@@ -373,12 +373,12 @@ def _check_params(spec: BlockSpec, params: Sequence[Tensor]) -> None:
             raise UserError(
                 f"parameter {piece.name!r} is {tuple(p.shape)} {p.dtype}; "
                 f"the plan says {local_shape(piece)} {piece.dtype} in a block of {spec.dtype}",
-                mend="make the plan from this model",
+                hint="make the plan from this model",
             )
         if p.device != params[0].device:
             raise UserError(
                 f"parameter {piece.name!r} is on {p.device}, others of its block on {params[0].device}",
-                mend="put the model on one device",
+                hint="put the model on one device",
             )
 
 

@@ -187,11 +187,11 @@ def latest(folder: Path, *, peers: Sequence[Peer]) -> Found | None:
             raise UserError(
                 f"checkpoint {path.name} is of {theirs}; this run has {ours}",
                 file=str(path),
-                mend="resume on the same devices",
+                hint="resume on the same devices",
             )
         return Found(path=path, step=step, shards=found.shards, meta=found.meta, notes=tuple(notes))
     if committed(folder):
-        raise DamagedError("no checkpoint is whole: " + "; ".join(notes), file=str(folder), mend="start a new run")
+        raise DamagedError("no checkpoint is whole: " + "; ".join(notes), file=str(folder), hint="start a new run")
     return None
 
 
@@ -280,7 +280,7 @@ def shard_file(found: Found, peer: Peer) -> Path:
         UserError: `peer` has no shard here, or it is damaged.
     """
     if peer not in found.shards:
-        raise UserError(f"no shard of {peer}", file=str(found.path), mend="resume on the same devices")
+        raise UserError(f"no shard of {peer}", file=str(found.path), hint="resume on the same devices")
     _verify_shards(found, only=(peer,))
     return found.path / found.shards[peer].file
 

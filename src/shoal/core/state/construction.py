@@ -45,10 +45,10 @@ def make_blocks(
     for name, times in named.items():
         if name not in trainable or times > 1:
             why = "more than one block holds parameter" if name in trainable else "the plan holds an unknown parameter"
-            raise UserError(why, value=name, mend="make the plan from this model")
+            raise UserError(why, value=name, hint="make the plan from this model")
     for name in trainable:
         if name not in named:
-            raise UserError("no block holds parameter", value=name, mend="make the plan from this model")
+            raise UserError("no block holds parameter", value=name, hint="make the plan from this model")
     refuse_shared(model, trainable, key="model.factory")
     hidden = hidden_matrices(model)
     return [

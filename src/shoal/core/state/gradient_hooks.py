@@ -61,7 +61,7 @@ class Watch:
             raise UserError(
                 f"parameter {block.spec.slices[k].name!r} got a second gradient in one micro-batch",
                 key="model.factory",
-                mend="call checkpoint(..., use_reentrant=False), and backward() once per micro-batch",
+                hint="call checkpoint(..., use_reentrant=False), and backward() once per micro-batch",
             )
         heard.add(k)
         if len(heard) == len(block.spec.slices):

@@ -159,7 +159,7 @@ def _complete_order(trainable: dict[str, nn.Parameter], ready_order: Sequence[st
     for name in order:
         if name not in trainable:
             raise UserError(
-                "no such trainable parameter", key="ready_order", value=name, mend="use the names of named_parameters()"
+                "no such trainable parameter", key="ready_order", value=name, hint="use the names of named_parameters()"
             )
     known = set(order)
     return order + [name for name in trainable if name not in known]
@@ -168,19 +168,19 @@ def _complete_order(trainable: dict[str, nn.Parameter], ready_order: Sequence[st
 def _dtype_name(name: str, p: nn.Parameter) -> str:
     if is_lazy(p):
         raise UserError(
-            f"parameter {name!r} has no shape yet", key="model.factory", mend="run one forward pass in the factory"
+            f"parameter {name!r} has no shape yet", key="model.factory", hint="run one forward pass in the factory"
         )
     if not is_dense(held(p) if is_shard(p) else p):
         raise UserError(
             f"parameter {name!r} is sparse or quantised, which cannot be trained",
             key="model.factory",
-            mend="use a dense one, or freeze it with requires_grad_(False)",
+            hint="use a dense one, or freeze it with requires_grad_(False)",
         )
     text = str(p.dtype).removeprefix("torch.")
     if text not in DTYPES:
         raise UserError(
             f"parameter {name!r} is {text}, which cannot be trained",
             key="model.factory",
-            mend=f"use {', '.join(DTYPES)}",
+            hint=f"use {', '.join(DTYPES)}",
         )
     return text

@@ -100,7 +100,7 @@ class LentBlock(Block):
             if p.data_ptr() != place.data_ptr() or p.dtype != self.x.dtype:
                 raise UserError(
                     f"parameter {piece.name!r} has left its block: the model was moved or cast after it was wrapped",
-                    mend="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
+                    hint="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
                 )
 
 

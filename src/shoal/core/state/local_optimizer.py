@@ -55,7 +55,7 @@ class LocalOptimizer:
             raise UserError(
                 f"{type(self._optimizer).__name__} must hold the one parameter it was given",
                 key="optimizer.name",
-                mend="use an elementwise optimizer",
+                hint="use an elementwise optimizer",
             )
         self._lay_out()
 
@@ -192,7 +192,7 @@ class LocalOptimizer:
                 raise UserError(
                     f"{type(self._optimizer).__name__} keeps a state {key!r} of shape {tuple(value.shape)}",
                     key="optimizer.name",
-                    mend="use an elementwise optimizer: its state must have the shape of the parameters",
+                    hint="use an elementwise optimizer: its state must have the shape of the parameters",
                 )
         return out
 

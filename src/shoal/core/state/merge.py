@@ -119,7 +119,7 @@ def _combined(
                     f"checkpoint: {key.partition('/')[2]} is {tuple(tensor.shape)} at {peer} and {tuple(first.shape)} "
                     "at others: there is no mean of them",
                     file=where,
-                    mend="go on with the devices that wrote it",
+                    hint="go on with the devices that wrote it",
                 )
             role = role_of(tensor)
             if role is Role.AVERAGED:
@@ -134,8 +134,8 @@ def _combined(
     means, scalars = _cut(means, names), _cut_scalars(scalars, names)
     for name in sorted(names or ()):
         if f"{snapshot.MODEL}/{name}" not in means:
-            mend = "resume with the model that was saved"
-            raise UserError(f"checkpoint: nobody has written {name}", file=where, mend=mend)
+            hint = "resume with the model that was saved"
+            raise UserError(f"checkpoint: nobody has written {name}", file=where, hint=hint)
     return means, scalars
 
 

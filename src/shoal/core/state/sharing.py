@@ -45,10 +45,10 @@ def refuse_shared(model: nn.Module, moved: Collection[str], *, key: str | None =
     for one, other in _overlapping(model):
         if one in moved or other in moved:
             trained, shared = (one, other) if one in moved else (other, one)
-            kind, mend = "parameter", "make them one parameter, as in head.weight = embed.weight"
+            kind, hint = "parameter", "make them one parameter, as in head.weight = embed.weight"
             if shared in buffers:
-                kind, mend = "buffer", "compute it from the parameter in forward(), or register a .clone()"
-            raise UserError(f"{kind} {shared!r} lies in the memory of parameter {trained!r}", key=key, mend=mend)
+                kind, hint = "buffer", "compute it from the parameter in forward(), or register a .clone()"
+            raise UserError(f"{kind} {shared!r} lies in the memory of parameter {trained!r}", key=key, hint=hint)
 
 
 def _overlapping(model: nn.Module) -> Iterator[tuple[str, str]]:

@@ -64,7 +64,7 @@ def restore(
         if name in inside:
             fields[name][field] = value
         elif field != MODEL:
-            raise UserError("checkpoint: nobody reads this key", value=key, mend="resume with the job that was saved")
+            raise UserError("checkpoint: nobody reads this key", value=key, hint="resume with the job that was saved")
     with torch.no_grad():
         for name, tensor in others.items():
             if name not in grown:
@@ -104,8 +104,8 @@ def outside(model: nn.Module, blocks: Sequence[Block]) -> dict[str, Tensor]:
     }
     for name, tensor in found.items():
         if not is_dense(tensor):
-            mend = "make it in the factory, as a buffer with persistent=False"
-            raise UserError("a checkpoint holds dense tensors only", value=name, mend=mend)
+            hint = "make it in the factory, as a buffer with persistent=False"
+            raise UserError("a checkpoint holds dense tensors only", value=name, hint=hint)
     return found
 
 
@@ -118,7 +118,7 @@ def _check_model(mine: Mapping[str, Tensor], tensors: Mapping[str, Tensor]) -> N
         if here != there:
             raise UserError(
                 f"checkpoint: another model: {name} is {there} in the checkpoint and {here} here",
-                mend="resume with the model that was saved",
+                hint="resume with the model that was saved",
             )
 
 

@@ -140,7 +140,7 @@ def take(block: Block, state: State, common: Sequence[str], *, goes_on: bool) ->
     for key, value in state.items():
         field, _, name = key.partition("/")
         if name not in fields:
-            raise UserError(f"another model: {name} is not in {block.spec.name}", mend="start all peers from one job")
+            raise UserError(f"another model: {name} is not in {block.spec.name}", hint="start all peers from one job")
         if field == f"mixing.{origin}" and f"{snapshot.MODEL}/{name}" not in state:
             there = torch.as_tensor(value).to(block.x.device)
             before = mine[name].get(field)
@@ -157,7 +157,7 @@ def take_buffers(model: nn.Module, state: State) -> None:
     for key, value in state.items():
         name = key.partition("/")[2]
         if name not in mine or not isinstance(value, Tensor):
-            raise UserError(f"another model: it has no buffer {name!r} here", mend="start all peers from one job")
+            raise UserError(f"another model: it has no buffer {name!r} here", hint="start all peers from one job")
         if mine[name].shape == value.shape:
             fill(mine[name], value)
             continue

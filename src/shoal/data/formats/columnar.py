@@ -51,8 +51,8 @@ def _explained(document: Document) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        mend = "pip install 'shoal[parquet]', or save it as JSON Lines"
-        raise UserError(f"{name} needs the pyarrow library", key="data.files", mend=mend) from error
+        hint = "pip install 'shoal[parquet]', or save it as JSON Lines"
+        raise UserError(f"{name} needs the pyarrow library", key="data.files", hint=hint) from error
     except (ValueError, OSError) as error:  # ArrowInvalid is a ValueError
         problem = f"{name} cannot be read ({' '.join(str(error).split())[:200]})"
-        raise UserError(problem, key="data.files", mend="is the file whole?") from error
+        raise UserError(problem, key="data.files", hint="is the file whole?") from error

@@ -25,8 +25,8 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
             elif isinstance(value, dict):
                 yield value
             else:
-                mend = 'write each record as {"text": "…"}, on a line of its own'
-                raise UserError(f"{document.path.name}:{line} is no record", key="data.files", mend=mend)
+                hint = 'write each record as {"text": "…"}, on a line of its own'
+                raise UserError(f"{document.path.name}:{line} is no record", key="data.files", hint=hint)
 
 
 def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
@@ -52,8 +52,8 @@ def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
             if at == len(text) and not depth:
                 return
             what = "ends too early" if at == len(text) else f"is no JSON ({error.msg})"
-            mend = "is the file whole? Each record is written as {…}, with double quotes"
-            raise UserError(f"{name}:{line} {what}", key="data.files", mend=mend) from None
+            hint = "is the file whole? Each record is written as {…}, with double quotes"
+            raise UserError(f"{name}:{line} {what}", key="data.files", hint=hint) from None
         yield line, value
         line += text.count("\n", at, stop)
         at, size = stop, CHUNK

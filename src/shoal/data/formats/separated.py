@@ -38,8 +38,8 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
                     continue
                 if any(row[len(names) :]):
                     problem = f"{name}:{rows.line_num} has {len(row)} cells, and the first row {len(names)}"
-                    mend = f'put cells that hold a {separator!r} into double quotes, as in "one, two"'
-                    raise UserError(problem, key="data.files", mend=mend)
+                    hint = f'put cells that hold a {separator!r} into double quotes, as in "one, two"'
+                    raise UserError(problem, key="data.files", hint=hint)
                 yield dict(zip(names, row, strict=False))
         except csv.Error as error:
             raise UserError(f"{name}:{rows.line_num} is no CSV ({error})", key="data.files") from None

@@ -39,7 +39,7 @@ def load(name: str) -> Recipe:
         UserError: there is none; offers the nearest.
     """
     if name not in names():
-        raise UserError("no such recipe", key="--recipe", value=name, mend=schema.nearest(name, names()))
+        raise UserError("no such recipe", key="--recipe", value=name, hint=schema.nearest(name, names()))
     raw: dict[str, Any] = tomllib.loads((FOLDER / f"{name}.toml").read_text(encoding="utf-8"))
     about = raw.pop(ABOUT)
     return Recipe(name=name, overrides=tuple(f"{table}={toml.inline(keys)}" for table, keys in raw.items()), **about)

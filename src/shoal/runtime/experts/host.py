@@ -15,7 +15,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from shoal.core.priority_scheduler import Turns
+from shoal.core.priority_scheduler import PriorityScheduler
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Tag, Work, World, dense, only_bytes
 from shoal.errors import BadMessage, Late
@@ -127,7 +127,7 @@ class Host:
     ) -> None:
         self._world, self.experts = world, experts
         self._rate, self._clip, self._within = rate, clip, within
-        self.turns = Turns(world)
+        self.turns = PriorityScheduler(world)
         """One computation after another, my own training's among them: an expert's next answer hangs on their order."""
 
     def still(self) -> AbstractAsyncContextManager[None]:

@@ -210,7 +210,7 @@ class _StandIn(nn.Module):
         with suppress(_Called):
             loss(self, batch)
         if self._inputs is None:
-            raise UserError("the loss does not call the model", key="model.loss", mend="call it once for every batch")
+            raise UserError("the loss does not call the model", key="model.loss", hint="call it once for every batch")
         return self._inputs
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:

@@ -116,7 +116,7 @@ class Router:
 
     def act(self, temperature: float | None) -> None:
         """My turn: mend, take more, tell, and improve; None for `temperature`: propose nothing more."""
-        self._mend()
+        self._hint()
         self._extend()
         if temperature is not None and 0 < self.me[1] < self._last and self.around.beside:
             beside = sorted(self.around.beside)

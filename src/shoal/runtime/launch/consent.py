@@ -74,11 +74,11 @@ def _refuse(named: Mapping[str, str], allowed: Collection[str], folder: Path) ->
         place = f"put {', '.join(missing)} into {folder}, and " if missing else ""
         names = ", ".join(f"{key} = {name!r}" for name, key in asked.items())
         raise UserError(
-            f"this run uses what is not part of Shoal: {names}", mend=f"if you trust it, {place}join again with {flags}"
+            f"this run uses what is not part of Shoal: {names}", hint=f"if you trust it, {place}join again with {flags}"
         )
     for name, key in named.items():
         if missing := _missing(name, folder):
-            raise UserError("it is not on this machine", key=key, value=name, mend=f"put {missing} into {folder}")
+            raise UserError("it is not on this machine", key=key, value=name, hint=f"put {missing} into {folder}")
 
 
 def _names(table: Any, key: str = "") -> Iterator[tuple[str, str]]:

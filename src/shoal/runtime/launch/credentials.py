@@ -31,7 +31,7 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.runtime.launch.time_breakdown import Spent
-from shoal.transport.peering.invitation import MOST_CONTACTS, Charter, Contact, Invitation
+from shoal.transport.peering.invitation import MOST_CONTACTS, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part
 from shoal.utils.files import locked, write_whole
 
@@ -85,7 +85,7 @@ class Network:
         self.reach = self.root / "reach.json"
         self._views = self.root / "peers"
 
-    def make(self, charter: Charter) -> Network:
+    def make(self, charter: RunCredentials) -> Network:
         """Create the folder, unless it is there."""
         self.root.mkdir(mode=0o700, exist_ok=True)
         self._views.mkdir(exist_ok=True)
@@ -94,18 +94,18 @@ class Network:
         return self
 
     @property
-    def charter(self) -> Charter:
+    def charter(self) -> RunCredentials:
         """Raises:
         UserError: this is no open run, or others may read its secrets.
         """
         path = self.root / "charter"
         try:
             if self.root.stat().st_mode & 0o077:
-                raise UserError("others may look into it", file=str(self.root), mend=f"type: chmod 700 {self.root}")
-            return Charter(bytes.fromhex(path.read_text(encoding="ascii")))
+                raise UserError("others may look into it", file=str(self.root), hint=f"type: chmod 700 {self.root}")
+            return RunCredentials(bytes.fromhex(path.read_text(encoding="ascii")))
         except (OSError, ValueError):
-            mend = "`shoal host` begins an open run, `shoal join` joins one"
-            raise UserError("this is no open run", file=str(self.root.parent), mend=mend) from None
+            hint = "`shoal host` begins an open run, `shoal join` joins one"
+            raise UserError("this is no open run", file=str(self.root.parent), hint=hint) from None
 
     def know(self, contacts: Iterable[Contact]) -> None:
         """Remember where others are, ahead of those known before. The workers of this machine keep seeking them."""
@@ -159,7 +159,7 @@ class Network:
         """
         views = self.views()
         if not views:
-            raise UserError("nobody here takes part in this run", file=str(self.root.parent), mend="join it again")
+            raise UserError("nobody here takes part in this run", file=str(self.root.parent), hint="join it again")
         contacts = [Contact(peer=view.me, address=view.address) for view in views]
         others = {seen.peer: seen for view in views for seen in view.others if seen.part != "guest" and seen.address}
         ordered = sorted(others.values(), key=lambda seen: (seen.part != "relay", seen.round_trip_s or 0.0, seen.peer))
@@ -302,8 +302,8 @@ def refuse_twice(run: bytes) -> None:
         except UserError:
             continue
         if same:
-            mend = "`shoal peers` shows it; for more workers here, type `shoal leave` and join again with --workers N"
-            raise UserError("this machine is in that run already", file=str(each.folder), mend=mend)
+            hint = "`shoal peers` shows it; for more workers here, type `shoal leave` and join again with --workers N"
+            raise UserError("this machine is in that run already", file=str(each.folder), hint=hint)
 
 
 def is_going_on(run: Path) -> bool:
@@ -326,9 +326,9 @@ def find(run: Path | None) -> Going:
         return there[0]
     names = ", ".join(str(each.folder) for each in there)
     if there:
-        raise UserError(f"several open runs go on here: {names}", key="RUN", mend="name one of them")
-    mend = "`shoal host JOB` begins one, `shoal join INVITATION` joins one"
-    raise UserError("no such open run goes on here", key="RUN", value=run and str(run), mend=mend)
+        raise UserError(f"several open runs go on here: {names}", key="RUN", hint="name one of them")
+    hint = "`shoal host JOB` begins one, `shoal join INVITATION` joins one"
+    raise UserError("no such open run goes on here", key="RUN", value=run and str(run), hint=hint)
 
 
 def state_folder() -> Path:

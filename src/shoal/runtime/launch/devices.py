@@ -99,11 +99,11 @@ def check_devices(cluster: Cluster) -> None:
 
 def _missing(device: Device, available: int) -> UserError:
     if device.kind not in KINDS:
-        mend = f"write {one_of(KINDS)}, or rehearse it with shoal simulate"
-        return UserError(f"no worker trains on device {device.name!r}", key="device.kind", value=device.kind, mend=mend)
+        hint = f"write {one_of(KINDS)}, or rehearse it with shoal simulate"
+        return UserError(f"no worker trains on device {device.name!r}", key="device.kind", value=device.kind, hint=hint)
     return UserError(
         f"device {device.name!r} is of kind {device.kind!r}, and this machine has {available} of those",
         key="device.kind",
         value=device.kind,
-        mend='write kind = "cpu", or start the workers where the devices are',
+        hint='write kind = "cpu", or start the workers where the devices are',
     )

@@ -12,7 +12,7 @@ from typing import Any
 from shoal.errors import ShoalError, UserError
 from shoal.models.partial import Copy, Extent, Wanted
 from shoal.runtime.worker.weights import WeightsUnavailable
-from shoal.transport.peering.downloads import WINDOW, Porter, Progress
+from shoal.transport.peering.downloads import WINDOW, Downloader, Progress
 from shoal.utils import pieces
 from shoal.utils.text import size
 
@@ -37,10 +37,10 @@ class Fetcher:
         self,
         copy: Copy,
         tensors: Mapping[str, Sequence[Extent]],
-        porter: Porter,
+        downloader: Downloader,
         log: Callable[..., Any] = lambda kind, **fields: None,
     ) -> None:
-        self._copy, self._tensors, self._porter, self._log = copy, tensors, porter, log
+        self._copy, self._tensors, self._porter, self._log = copy, tensors, downloader, log
         self._turn = asyncio.Lock()  # one download at a time
         self._wish: tuple[str, ...] = ()
         self._background: asyncio.Task[None] | None = None
@@ -90,8 +90,8 @@ class Fetcher:
                     patient = patient and bool(self._porter.sources)
                 why = await self._from_hub(wanted, arrived) if (wanted := self._copy.missing(extents)) else ""
             except OSError as error:
-                problem, mend = f"weights cannot be stored: {error.strerror}", "free some space, then join again"
-                raise UserError(problem, file=str(self._copy.folder), mend=mend) from error
+                problem, hint = f"weights cannot be stored: {error.strerror}", "free some space, then join again"
+                raise UserError(problem, file=str(self._copy.folder), hint=hint) from error
             finally:
                 hub = self.hub_bytes - hub_before
                 if nbytes := self._porter.received_bytes - members_before + hub:
@@ -102,8 +102,8 @@ class Fetcher:
     async def _from_members(
         self, name: str, numbers: Sequence[int], arrived: Callable[[int], None], *, background: bool, patient: bool
     ) -> None:
-        parcel = self._copy.files[name]
-        writer = await asyncio.to_thread(pieces.Writer, self._copy.folder / name, parcel.size)
+        artifact = self._copy.files[name]
+        writer = await asyncio.to_thread(pieces.Writer, self._copy.folder / name, artifact.size)
 
         def put(number: int, piece: memoryview) -> None:
             writer.put(number, piece)
@@ -118,7 +118,7 @@ class Fetcher:
         committing = asyncio.create_task(commit(), name="commit pieces")
         try:
             window = BACKGROUND_WINDOW if background else WINDOW
-            await self._porter.fetch_pieces(parcel, numbers, put, window=window, patient=patient)
+            await self._porter.fetch_pieces(artifact, numbers, put, window=window, patient=patient)
         finally:
             committing.cancel()
             await asyncio.to_thread(writer.commit)

@@ -41,11 +41,11 @@ def check_extras(job: Job) -> None:
         "tokenizers": job.data.source == "tokens" and job.data.tokenizer != "bytes",
     }
     if job.run.tensorboard and not _is_installed("tensorboard"):
-        mend = "pip install 'shoal[tensorboard]', then repeat `shoal join`"
-        raise UserError("this run needs what is not installed here: tensorboard", mend=mend)
+        hint = "pip install 'shoal[tensorboard]', then repeat `shoal join`"
+        raise UserError("this run needs what is not installed here: tensorboard", hint=hint)
     if lacking := [name for name, needed in needs.items() if needed and not _is_installed(name)]:
-        mend = "pip install 'shoal[hf]', then repeat `shoal join`"
-        raise UserError(f"this run needs what is not installed here: {', '.join(lacking)}", mend=mend)
+        hint = "pip install 'shoal[hf]', then repeat `shoal join`"
+        raise UserError(f"this run needs what is not installed here: {', '.join(lacking)}", hint=hint)
 
 
 def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
@@ -76,8 +76,8 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
             need = f"up to {size(plan.costs.memory_bytes)} of memory, more"
         else:
             raise
-        mend = "make more available and repeat `shoal join`, or ask the host to split the model with plan.name"
-        raise TooSmall(f"this run needs {need} than the {size(memory)} of a worker here", mend=mend) from error
+        hint = "make more available and repeat `shoal join`, or ask the host to split the model with plan.name"
+        raise TooSmall(f"this run needs {need} than the {size(memory)} of a worker here", hint=hint) from error
     own, micro = found.plan.routes[-1].segments[0], found.job.batch.micro
     chosen = [f"micro-batches of {micro}"] * (micro != job.batch.micro)
     chosen += ["activation checkpointing"] * (own.recompute and not segment.recompute)

@@ -11,7 +11,7 @@ from datetime import timedelta
 from torch.distributed import DistError
 
 from shoal.errors import PeerLost
-from shoal.runtime.launch.ranks import Place
+from shoal.runtime.launch.ranks import RankInfo
 from shoal.runtime.worlds.process_addresses import ask_again_soon
 from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, keep_store
 from shoal.runtime.worlds.rounds import Round, join_round
@@ -28,7 +28,7 @@ _PAUSE = 0.02
 
 
 @contextmanager
-def gathered(here: Place, mine: str = "") -> Iterator[tuple[Coordinator, Round]]:
+def gathered(here: RankInfo, mine: str = "") -> Iterator[tuple[Coordinator, Round]]:
     """Meet all processes of this start. While it is entered, one of them keeps the store if no launcher does.
 
     Args:
@@ -49,7 +49,7 @@ def gathered(here: Place, mine: str = "") -> Iterator[tuple[Coordinator, Round]]
                 _leave(joined.store, here, keeps=keeps)
 
 
-def _leave(store: Store, here: Place, *, keeps: bool) -> None:
+def _leave(store: Store, here: RankInfo, *, keeps: bool) -> None:
     """Leave in an order in which nobody loses anything.
 
     The first process goes first: when one has failed, torchrun ends all others at once, and the first one's summary

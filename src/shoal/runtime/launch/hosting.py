@@ -17,7 +17,7 @@ from shoal.runtime.launch.prepare import Prepared, prepare, saved
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.visit import register, relays_of
-from shoal.transport.peering.invitation import Charter, Invitation
+from shoal.transport.peering.invitation import Invitation, RunCredentials
 
 
 def begin(
@@ -46,7 +46,7 @@ def begin(
     job = jobs.load(job_file, overrides)
     before = saved(runs, f"{job.name}-open") if resume else None
     stored = None if before is None else Network(before.root)
-    charter = Charter.new() if stored is None else stored.charter
+    charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
     names = names_here(charter, label, workers, before)
     contacts = [register(relay, charter, label_of(names[0]), stored.now if stored else time.time)] if relay else []

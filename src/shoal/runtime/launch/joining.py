@@ -32,7 +32,7 @@ from shoal.runtime.launch.visit import Brought, Guest, UnreachableError, relays_
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
-from shoal.transport.peering.invitation import Charter, Invitation
+from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 
 RETURN_S = 6.0
@@ -40,7 +40,7 @@ RETURN_S = 6.0
 
 
 def names_here(
-    charter: Charter, label: str | None, workers: int | None, before: RunFolder | None = None
+    charter: RunCredentials, label: str | None, workers: int | None, before: RunFolder | None = None
 ) -> tuple[str, ...]:
     """What the workers of this machine are called in the run.
 
@@ -98,7 +98,7 @@ def move_in(
     prepared = _seated(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
     write(prepared.folder, texts(prepared))
     network = Network(prepared.folder.root).make(brought.charter)
-    keep(network.root, taken.luggage, taken.held, taken.downloaded_bytes)
+    keep(network.root, taken.manifest, taken.held, taken.downloaded_bytes)
     network.know(brought.contacts)
     network.note_invitation(brought.came_with)
     network.note_clock(brought.clock_offset)
@@ -153,7 +153,7 @@ def come_back(
         return move_in(
             brought, label=label_of(names[0]), workers=len(names), runs=runs, reach=reach, resources=resources
         )
-    keep(network.root, brought.taken.luggage, brought.taken.held, brought.taken.downloaded_bytes)
+    keep(network.root, brought.taken.manifest, brought.taken.held, brought.taken.downloaded_bytes)
     return _reopened(_seated(job, brought.taken.plan, folder, names, resources), reach)
 
 
@@ -178,7 +178,7 @@ def go_on_alone(
 def _updated(stored: Prepared, taken: Taken) -> Job | None:
     """The members' job with this machine's files; None if this machine's checkpoints are of no use for it."""
     mine = stored.job
-    if json.loads(taken.luggage)["corpus"] == loading.load_corpus(mine).digest():
+    if json.loads(taken.manifest)["corpus"] == loading.load_corpus(mine).digest():
         run = taken.job.run.model_copy(update={"threads": mine.run.threads})
         job = taken.job.model_copy(update={"folder": mine.folder, "data": mine.data, "model": mine.model, "run": run})
         with suppress(UserError):
@@ -190,14 +190,14 @@ def _updated(stored: Prepared, taken: Taken) -> Job | None:
 def _seated(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
     if resources.memory_bytes is None and is_pooled(job) and folder.cluster.is_file():  # as much as last time
         resources = replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
-    seats, cluster = on_this_machine(len(names)), resources.cluster(here(names))
+    slots, cluster = on_this_machine(len(names)), resources.cluster(here(names))
     cluster = offered(job, cluster, resources) if is_pooled(job) else cluster
     return Prepared(
-        job=with_threads(resources.job(job), seats),
+        job=with_threads(resources.job(job), slots),
         cluster=cluster,
         plan=plan,
         folder=folder,
-        numbers=tuple(seat.local for seat in numbered(seats, [device.kind for device in cluster.devices])),
+        numbers=tuple(slot.local for slot in numbered(slots, [device.kind for device in cluster.devices])),
         open=True,
         joined=True,
     )

@@ -39,7 +39,7 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker.handshake import torch_release
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.weights import LocalWeights, Weights, WeightsUnavailable
-from shoal.transport.peering.downloads import Parcel, Porter, Shelf
+from shoal.transport.peering.downloads import Downloader, Parcel, Shelf
 from shoal.utils import pieces
 from shoal.utils.files import Source, write_whole
 
@@ -55,7 +55,7 @@ Progress = Callable[[int, int, str], None]
 
 
 class Versions(BaseModel):
-    """The part of `Luggage` that has the same form in every version, and is read first. `shoal` is for messages."""
+    """The part of `RunManifest` that has the same form in every version, and is read first. `shoal` is for messages."""
 
     model_config = ConfigDict(strict=True, frozen=True)
     protocol: int = 1
@@ -63,7 +63,7 @@ class Versions(BaseModel):
     torch: str
 
 
-class Luggage(Versions):
+class RunManifest(Versions):
     """The list of all parcels.
 
     Args:
@@ -107,7 +107,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
     changes["plan"] = job.plan.model_copy(update={"profile": None})
     write_whole(held["job"], jobs.dump(job.model_copy(update={"folder": ".", "cluster": None, **changes})))
     write_whole(held["plan"], prepared.plan.to_json())
-    found = Luggage(
+    found = RunManifest(
         protocol=shoal.PROTOCOL,
         shoal=shoal.__version__,
         torch=torch_release(),
@@ -120,10 +120,10 @@ def pack(prepared: Prepared, folder: Path) -> None:
     keep(folder, found.model_dump_json().encode(), held)
 
 
-def keep(folder: Path, luggage: bytes, held: Mapping[str, Path], downloaded_bytes: int = 0) -> None:
+def keep(folder: Path, manifest: bytes, held: Mapping[str, Path], downloaded_bytes: int = 0) -> None:
     """Note in `folder` what there is to give, and where it lies; under ``pretrained``, the folder of the weights."""
     write_whole(folder / _HELD, json.dumps({label: str(path.absolute()) for label, path in held.items()}))
-    write_whole(folder / _LUGGAGE, luggage)
+    write_whole(folder / _LUGGAGE, manifest)
     if downloaded_bytes:
         write_whole(folder / _DOWNLOADED, str(downloaded_bytes))
 
@@ -131,17 +131,17 @@ def keep(folder: Path, luggage: bytes, held: Mapping[str, Path], downloaded_byte
 def shelf(folder: Path) -> tuple[Shelf, Parcel]:
     """What `keep` has noted, for newcomers to take; and the parcel that lists all others."""
     found, content = Shelf(), (folder / _LUGGAGE).read_bytes()
-    luggage = Luggage.model_validate_json(content)
+    manifest = RunManifest.model_validate_json(content)
     held = _held(folder)
-    for label in held.keys() & luggage.parcels.keys():
-        found.put(held[label], luggage.parcels[label])
+    for label in held.keys() & manifest.parcels.keys():
+        found.put(held[label], manifest.parcels[label])
     if (copy := _copy(held)) is not None:
-        for name, parcel in copy.files.items():
-            found.put(copy.folder / name, parcel)
+        for name, artifact in copy.files.items():
+            found.put(copy.folder / name, artifact)
     return found, found.put(content)
 
 
-def weights(folder: Path, porter: Porter, log: Callable[..., None]) -> Weights:
+def weights(folder: Path, downloader: Downloader, log: Callable[..., None]) -> Weights:
     """How a worker of the run whose luggage is in `folder` gets its weights. `log`: as `World.event`."""
     with suppress(FileNotFoundError):  # one worker logs what the launcher has downloaded
         nbytes = int((folder / _DOWNLOADED).read_text(encoding="ascii"))
@@ -149,7 +149,7 @@ def weights(folder: Path, porter: Porter, log: Callable[..., None]) -> Weights:
         log("fetched", bytes=nbytes, background=False)
     if (copy := _copy(_held(folder))) is None:
         return LocalWeights()
-    return Fetcher(copy, Luggage.model_validate_json((folder / _LUGGAGE).read_bytes()).tensors, porter, log)
+    return Fetcher(copy, RunManifest.model_validate_json((folder / _LUGGAGE).read_bytes()).tensors, downloader, log)
 
 
 def _held(folder: Path) -> dict[str, Path]:
@@ -167,13 +167,13 @@ class Taken:
 
     job: Job
     plan: Plan
-    luggage: bytes
+    manifest: bytes
     held: Mapping[str, Path]
     downloaded_bytes: int = 0
 
 
 async def take(
-    porter: Porter,
+    downloader: Downloader,
     catalogue: Parcel,
     host: str,
     *,
@@ -195,9 +195,9 @@ async def take(
         BadMessage: `host` has given what makes no sense.
         PeerLost: nobody is there any more.
     """
-    content = await porter.fetch_bytes(catalogue, most=MOST_BYTES["luggage"])
+    content = await downloader.fetch_bytes(catalogue, most=MOST_BYTES["luggage"])
     _check_versions(_sense(host, lambda: Versions.model_validate_json(content)))
-    luggage = _sense(host, lambda: Luggage.model_validate_json(content))
+    manifest = _sense(host, lambda: RunManifest.model_validate_json(content))
     cache, held = tokens.cache_folder(), dict[str, Path]()
     cache.mkdir(parents=True, exist_ok=True)
 
@@ -205,26 +205,26 @@ async def take(
         """Where a parcel is kept. Those labelled ``FOLDER/NAME`` share a folder that is named by all their contents."""
         group, _, name = label.partition("/")
         if not name:
-            return cache / f"{luggage.parcels[label].name}.{label}"
-        labels = sorted(other for other in luggage.parcels if other.startswith(f"{group}/"))
-        named = [(published_files.name_of(other), luggage.parcels[other].name) for other in labels]
+            return cache / f"{manifest.parcels[label].name}.{label}"
+        labels = sorted(other for other in manifest.parcels if other.startswith(f"{group}/"))
+        named = [(published_files.name_of(other), manifest.parcels[other].name) for other in labels]
         return cache / f"{hashlib.sha256(repr(named).encode()).hexdigest()}.{group}" / published_files.name_of(label)
 
     def locate(label: str) -> Path:
-        _sense(host, lambda: luggage.parcels[label].hashes)
-        known = _known(cache, luggage.rows) if label == "tokens" else None
+        _sense(host, lambda: manifest.parcels[label].hashes)
+        known = _known(cache, manifest.rows) if label == "tokens" else None
         return held.setdefault(label, known or _sense(host, lambda: place(label)))
 
     async def get(label: str) -> Path:
         if not (path := held.get(label) or locate(label)).exists():
-            parcel, most = luggage.parcels[label], MOST_BYTES.get(label, SETTINGS_BYTES)
-            pieces.check_room(cache, min(parcel.size, most))
+            artifact, most = manifest.parcels[label], MOST_BYTES.get(label, SETTINGS_BYTES)
+            pieces.check_room(cache, min(artifact.size, most))
             path.parent.mkdir(exist_ok=True)
-            await porter.fetch(parcel, path, most=most, progress=lambda done, of: progress(done, of, label))
+            await downloader.fetch(artifact, path, most=most, progress=lambda done, of: progress(done, of, label))
         return path
 
     async def get_folder(group: str) -> Path:
-        paths = [await get(label) for label in luggage.parcels if label.startswith(f"{group}/")]
+        paths = [await get(label) for label in manifest.parcels if label.startswith(f"{group}/")]
         return _sense(host, lambda: paths[0].parent)
 
     async def get_weights(extents: list[Extent]) -> None:
@@ -246,25 +246,25 @@ async def take(
     pooled, fetcher, wanted, coming_bytes = is_pooled(job), None, list[Extent](), 0
     if job.model.pretrained is not None:
         held[published_files.PRETRAINED] = await get_folder(published_files.PRETRAINED)
-        copy = _sense(host, lambda: _checked_copy(held, luggage))
+        copy = _sense(host, lambda: _checked_copy(held, manifest))
         await asyncio.to_thread(copy.link_cached)
-        wanted = luggage.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
-        fetcher, coming_bytes = Fetcher(copy, {}, porter), copy.bytes_of(copy.missing(wanted))
+        wanted = manifest.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
+        fetcher, coming_bytes = Fetcher(copy, {}, downloader), copy.bytes_of(copy.missing(wanted))
         job = _changed(job, "model", pretrained=str(copy.folder))
     large = ["tokens"] * (job.data.source == "tokens") + [published_files.WEIGHTS] * (job.model.weights is not None)
     pieces.check_room(
-        cache, coming_bytes + sum(luggage.parcels[label].size for label in large if not locate(label).exists())
+        cache, coming_bytes + sum(manifest.parcels[label].size for label in large if not locate(label).exists())
     )
 
     if job.data.source == "tokens":
-        tokenizer, whole = job.data.tokenizer, "tokenizer" in luggage.parcels
+        tokenizer, whole = job.data.tokenizer, "tokenizer" in manifest.parcels
         if tokenizer != "bytes":
             tokenizer = str(await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER)))
         job = _changed(job, "data", files=[str(await get("tokens"))], tokenizer=tokenizer)
-    await get_weights(luggage.skeleton)
+    await get_weights(manifest.skeleton)
 
     def examine(job: Job) -> Plan:
-        _check(job, plan, luggage)
+        _check(job, plan, manifest)
         return plan if pooled else fit(job, plan)
 
     own = None
@@ -277,22 +277,22 @@ async def take(
     if job.model.weights is not None:
         job = _changed(job, "model", weights=str(await get(published_files.WEIGHTS)))
     own = own or await asyncio.to_thread(examine, job)
-    downloaded = porter.received_bytes + (fetcher.hub_bytes if fetcher else 0)
-    return Taken(job=job, plan=own, luggage=content, held=held, downloaded_bytes=downloaded)
+    downloaded = downloader.received_bytes + (fetcher.hub_bytes if fetcher else 0)
+    return Taken(job=job, plan=own, manifest=content, held=held, downloaded_bytes=downloaded)
 
 
 def _changed(job: Job, table: str, **values: Any) -> Job:
     return job.model_copy(update={table: getattr(job, table).model_copy(update=values)})
 
 
-def _checked_copy(held: Mapping[str, Path], luggage: Luggage) -> Copy:
+def _checked_copy(held: Mapping[str, Path], manifest: RunManifest) -> Copy:
     """Raises:
     LookupError, ValueError: manifest and luggage do not agree.
     """
     if (copy := _copy(held)) is None:
         raise LookupError(_MANIFEST)
-    sizes = {name: parcel.size for name, parcel in copy.files.items() if parcel.hashes}
-    for name, start, stop in chain(luggage.skeleton, *luggage.tensors.values()):
+    sizes = {name: artifact.size for name, artifact in copy.files.items() if artifact.hashes}
+    for name, start, stop in chain(manifest.skeleton, *manifest.tensors.values()):
         if not 0 <= start <= stop <= sizes[name]:
             raise ValueError(f"bytes {start} to {stop} of {name}")
     return copy
@@ -304,20 +304,20 @@ def _check_versions(there: Versions) -> None:
             f"this run is of shoal {there.shoal} (protocol {there.protocol}),"
             f" and here is {shoal.__version__} (protocol {shoal.PROTOCOL})"
         )
-        mend = f"in the environment of shoal: pip install 'shoal=={there.shoal}'"
+        hint = f"in the environment of shoal: pip install 'shoal=={there.shoal}'"
         if there.protocol < shoal.PROTOCOL:
-            mend = f"ask the host to update Shoal and go on with --resume, or {mend}"
-        raise UserError(problem, mend=mend)
+            hint = f"ask the host to update Shoal and go on with --resume, or {hint}"
+        raise UserError(problem, hint=hint)
     if there.torch != torch_release():
-        mend = f"in the environment of shoal: pip install 'torch=={there.torch}.*'"
-        raise UserError(f"this run is of torch {there.torch}, and here is {torch_release()}", mend=mend)
+        hint = f"in the environment of shoal: pip install 'torch=={there.torch}.*'"
+        raise UserError(f"this run is of torch {there.torch}, and here is {torch_release()}", hint=hint)
 
 
-def _check(job: Job, plan: Plan, luggage: Luggage) -> None:
+def _check(job: Job, plan: Plan, manifest: RunManifest) -> None:
     """Are model and data those of the run, where they are made by the person's own code?"""
-    if job.data.source != "tokens" and loading.load_corpus(job).digest() != luggage.corpus:
-        mend = "ask for the same data, or its newest version"
-        raise UserError("what it gives here is not what the run is trained on", key="data.source", mend=mend)
+    if job.data.source != "tokens" and loading.load_corpus(job).digest() != manifest.corpus:
+        hint = "ask for the same data, or its newest version"
+        raise UserError("what it gives here is not what the run is trained on", key="data.source", hint=hint)
     if job.model.factory in consent.HARMLESS:
         return
     here = loading.look(job, lambda found: {name: tuple(p.shape) for name, p in found.model.named_parameters()})
@@ -325,8 +325,8 @@ def _check(job: Job, plan: Plan, luggage: Luggage) -> None:
         if (shape := here.get(piece.name)) != piece.shape:
             is_ = "is not in it" if shape is None else f"has shape {shape} in it"
             problem = f"it makes another model here: {piece.name!r}, trained in shape {piece.shape}, {is_}"
-            mend = "ask for the newest version of the module"
-            raise UserError(problem, key="model.factory", value=job.model.factory, mend=mend)
+            hint = "ask for the newest version of the module"
+            raise UserError(problem, key="model.factory", value=job.model.factory, hint=hint)
 
 
 def _known(cache: Path, rows: str) -> Path | None:

@@ -46,7 +46,7 @@ class Member:
 
     def weights(self, world: World) -> Weights:
         assert self._home is not None
-        return manifest.weights(self._network.root, self._home.porter, world.event)
+        return manifest.weights(self._network.root, self._home.downloader, world.event)
 
     @property
     def turned_away(self) -> str:

@@ -6,17 +6,17 @@ from collections.abc import Sequence
 
 from shoal.cluster import Cluster
 from shoal.job import Job
-from shoal.runtime.launch.slots import Seat
+from shoal.runtime.launch.slots import Slot
 
 
-def with_precision(job: Job, cluster: Cluster, seats: Sequence[Seat]) -> Job:
-    """`job` with the precision that it leaves open chosen for workers on `seats`, one for each device of `cluster`."""
+def with_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> Job:
+    """`job` with the precision that it leaves open chosen for workers on `slots`, one for each device of `cluster`."""
     if "precision" in job.run.model_fields_set or job.model.pretrained is None:
         return job
-    if not all(_is_native(device.kind, seat) for device, seat in zip(cluster.devices, seats, strict=True)):
+    if not all(_is_native(device.kind, slot) for device, slot in zip(cluster.devices, slots, strict=True)):
         return job
     return job.model_copy(update={"run": job.run.model_copy(update={"precision": "bfloat16"})})
 
 
-def _is_native(kind: str, seat: Seat) -> bool:
-    return seat.bfloat16 if kind == "cpu" else kind == "cuda" and seat.gpu is not None and seat.gpu.bfloat16
+def _is_native(kind: str, slot: Slot) -> bool:
+    return slot.bfloat16 if kind == "cpu" else kind == "cuda" and slot.gpu is not None and slot.gpu.bfloat16

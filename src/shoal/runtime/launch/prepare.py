@@ -27,7 +27,7 @@ from shoal.runtime.launch.defaults import ample_pool, open_defaults, whole_or_po
 from shoal.runtime.launch.devices import check_devices
 from shoal.runtime.launch.precision import with_precision
 from shoal.runtime.launch.resources import Resources
-from shoal.runtime.launch.slots import Seat, cluster_for, numbered, on_this_machine, sharers, threads_each
+from shoal.runtime.launch.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
@@ -81,7 +81,7 @@ def prepare(
     world: World = "processes",
     elastic: bool = False,
     used: Callable[[Path], int] = lambda folder: 0,
-    seats: Sequence[Seat] | None = None,
+    slots: Sequence[Slot] | None = None,
     names: Sequence[str] = (),
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
     judge: planning.Judge | None = None,
@@ -101,7 +101,7 @@ def prepare(
         world: where the workers will live.
         elastic: a simulation of an open run, which gets the same defaults.
         used: the highest number that a run in a folder has on any machine, where not all share this one's.
-        seats: of the processes, where somebody else has started them; each is one device of the cluster.
+        slots: of the processes, where somebody else has started them; each is one device of the cluster.
         names: of the workers on this machine, where others come and go; then no cluster file counts.
         resources: of each of those.
         judge: predicts plans by the virtual world, to choose between the planner's last few.
@@ -114,19 +114,19 @@ def prepare(
     """
     elastic = elastic or world == "open"
     keep = partial(_as_stored, runs=runs, world=world, elastic=elastic) if resume else None
-    asked, cluster = load(job_file, overrides, cluster_file, workers, seats, names, keep=keep)
-    taken = seats or on_this_machine(len(cluster.peers))
+    asked, cluster = load(job_file, overrides, cluster_file, workers, slots, names, keep=keep)
+    taken = slots or on_this_machine(len(cluster.peers))
     if len(taken) != len(cluster.peers):
         raise UserError(
             f"{len(taken)} processes were started for a cluster of {len(cluster.peers)} devices",
             key="WORLD_SIZE",
             value=len(taken),
-            mend=f"start {len(cluster.peers)}",
+            hint=f"start {len(cluster.peers)}",
         )
     taken = numbered(taken, [device.kind for device in cluster.devices])
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
-        gpus = _gpus(cluster, taken, ours=not (seats or names) and _file(asked, cluster_file) is not None)
+        gpus = _gpus(cluster, taken, ours=not (slots or names) and _file(asked, cluster_file) is not None)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
     job = with_threads(resources.job(asked), taken)
     if world == "open":
@@ -151,11 +151,11 @@ def prepare(
     job, plan = fitted.job, fitted.plan
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)
-    if seats and len(seats) != len(plan.peers):
+    if slots and len(slots) != len(plan.peers):
         raise UserError(
-            f"the plan uses {len(plan.peers)} of {len(seats)} devices",
+            f"the plan uses {len(plan.peers)} of {len(slots)} devices",
             key="--cluster",
-            mend=f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}",
+            hint=f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}",
         )
     folder, resume = _folder(job, runs, resume=resume, world=world, used=used)
     if resume:
@@ -173,7 +173,7 @@ def prepare(
         folder=folder,
         resume=resume,
         before=before,
-        numbers=tuple(seat.local for seat in taken),
+        numbers=tuple(slot.local for slot in taken),
         gpus=gpus,
         open=world == "open",
     )
@@ -190,14 +190,14 @@ def _check_survivable(job: Job) -> None:
     UserError: the workers of `job` could not go on without one of them.
     """
     if job.run.collective != "ring":
-        raise job.error("run.collective", "it cannot continue without a failed worker", mend='write "ring"')
+        raise job.error("run.collective", "it cannot continue without a failed worker", hint='write "ring"')
     for part in job.by_mixing:
         topology, options = registry.split(part.mixing.topology or "")
         if topology in ("graph", "fmmd") or "links" in options:
-            mend = 'write one that fits any number, such as "one-peer-exponential"'
-            raise part.error("mixing.topology", "it is made for a fixed number of workers", mend=mend)
+            hint = 'write one that fits any number, such as "one-peer-exponential"'
+            raise part.error("mixing.topology", "it is made for a fixed number of workers", hint=hint)
     if job.plan.name == "manual":
-        raise job.error("plan.name", "it names devices, which may fail", mend='write "op-fence"')
+        raise job.error("plan.name", "it names devices, which may fail", hint='write "op-fence"')
     if job.plan.name == "experts":
         sync.check_open(job)
 
@@ -207,7 +207,7 @@ def load(
     overrides: Sequence[str],
     cluster_file: Path | None,
     workers: int | None,
-    seats: Sequence[Seat] | None = None,
+    slots: Sequence[Slot] | None = None,
     names: Sequence[str] = (),
     *,
     keep: Callable[[Job], Job] | None = None,
@@ -222,7 +222,7 @@ def load(
     """
     job = jobs.load(job_file, overrides)
     job = keep(job) if keep else job
-    cluster = here(names) if names else cluster_of(job, cluster_file, workers, seats)
+    cluster = here(names) if names else cluster_of(job, cluster_file, workers, slots)
     jobs.validate_options(job)
     job.check_peers(cluster.peers)
     return job, cluster
@@ -248,7 +248,7 @@ def read(folder: RunFolder) -> Prepared:
     for path in (folder.job, folder.cluster, folder.plan):
         if not path.is_file():
             raise UserError(
-                f"not a run: it has no {path.name}", file=str(folder.root), mend="name a folder like runs/job/1"
+                f"not a run: it has no {path.name}", file=str(folder.root), hint="name a folder like runs/job/1"
             )
     plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
     job, cluster, network = load_stored(folder.job), clusters.load(folder.cluster), Network(folder.root)
@@ -258,23 +258,23 @@ def read(folder: RunFolder) -> Prepared:
 
 
 def cluster_of(
-    job: Job, file: Path | None = None, workers: int | None = None, seats: Sequence[Seat] | None = None
+    job: Job, file: Path | None = None, workers: int | None = None, slots: Sequence[Slot] | None = None
 ) -> Cluster:
-    """The cluster in `file`, or the one that `job` names, or the processes that sit on `seats`, or `workers` on this
+    """The cluster in `file`, or the one that `job` names, or the processes that sit on `slots`, or `workers` on this
     machine.
 
     Raises:
         UserError: the file cannot be used, or `workers` contradicts what there is.
     """
     named = _file(job, file)
-    if named is None and seats and workers not in (None, len(seats)):
-        mend = "leave it out: each process that was started is a worker"
-        raise UserError(f"{len(seats)} processes were started", key="--workers", value=workers, mend=mend)
+    if named is None and slots and workers not in (None, len(slots)):
+        hint = "leave it out: each process that was started is a worker"
+        raise UserError(f"{len(slots)} processes were started", key="--workers", value=workers, hint=hint)
     if named is None:
-        return cluster_for(seats or on_this_machine(workers))
+        return cluster_for(slots or on_this_machine(workers))
     if workers is not None:
         raise UserError(
-            f"the cluster {named} says how many workers there are", key="--workers", value=workers, mend="leave it out"
+            f"the cluster {named} says how many workers there are", key="--workers", value=workers, hint="leave it out"
         )
     return clusters.load(named)
 
@@ -283,7 +283,7 @@ def _file(job: Job, file: Path | None) -> Path | None:
     return file or (job.base / job.cluster if job.cluster is not None else None)
 
 
-def _gpus(cluster: Cluster, seats: Sequence[Seat], *, ours: bool) -> int:
+def _gpus(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
     """How many GPUs there are for the workers.
 
     Args:
@@ -294,7 +294,7 @@ def _gpus(cluster: Cluster, seats: Sequence[Seat], *, ours: bool) -> int:
     """
     if ours:
         check_devices(cluster)
-    return len(sharers([seat for seat, device in zip(seats, cluster.devices, strict=True) if device.kind == "cuda"]))
+    return len(sharers([slot for slot, device in zip(slots, cluster.devices, strict=True) if device.kind == "cuda"]))
 
 
 def here(names: Sequence[str]) -> Cluster:
@@ -319,11 +319,11 @@ def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
     return replace(cluster, devices=devices)
 
 
-def with_threads(job: Job, seats: Sequence[Seat]) -> Job:
+def with_threads(job: Job, slots: Sequence[Slot]) -> Job:
     """`job` with its number of threads written down: the bits depend on it, and a replay needs the same."""
     if job.run.threads is not None:
         return job
-    return job.model_copy(update={"run": job.run.model_copy(update={"threads": threads_each(seats)})})
+    return job.model_copy(update={"run": job.run.model_copy(update={"threads": threads_each(slots)})})
 
 
 def located(job: Job, make: Callable[[], T]) -> T:
@@ -333,7 +333,7 @@ def located(job: Job, make: Callable[[], T]) -> T:
     except UserError as error:
         if error.file is not None or error.key is None:
             raise
-        raise job.error(error.key, error.problem, mend=error.mend) from error
+        raise job.error(error.key, error.problem, hint=error.hint) from error
 
 
 def _last_job(folder: RunFolder) -> Job | None:
@@ -409,4 +409,4 @@ def cut_off(before: RunFolder) -> int:
 
 def _cannot_write(error: OSError, folder: Path) -> UserError:
     where = str(error.filename or folder)
-    return UserError(f"cannot write here: {error.strerror}", file=where, key="--runs", mend="name another folder")
+    return UserError(f"cannot write here: {error.strerror}", file=where, key="--runs", hint="name another folder")

@@ -66,7 +66,7 @@ def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Ext
         named, source = published.origin(job), published.model_folder(job)
         manifest = Manifest(
             origin=named and Origin(name=named[0], commit=source.name, converted=folder != source),
-            files={file.name: pieces.Parcel.of(file) for file in files},
+            files={file.name: pieces.Artifact.of(file) for file in files},
             checkpoint=weight_files.digest(hugging_face.sources_in(folder)),
             digests={name: digest for file in files for name, digest in trained.digests(file).items()},
             equal=reads.equal,

@@ -11,7 +11,7 @@ from shoal.runtime.worlds.slurm import KEEPER, as_torchrun
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class RankInfo:
     """Which of the processes this one is.
 
     Args:
@@ -40,7 +40,7 @@ class Place:
         return self.leads if self.keeps is None else self.keeps
 
 
-def as_started(command: str, here: Place | None, environment: Mapping[str, str] = os.environ) -> str:
+def as_started(command: str, here: RankInfo | None, environment: Mapping[str, str] = os.environ) -> str:
     """What starts ``shoal …`` again as this process and the others were started, as far as they can know."""
     if here is None:
         return command
@@ -52,7 +52,7 @@ def as_started(command: str, here: Place | None, environment: Mapping[str, str] 
     return f"torchrun {f'--nproc-per-node {here.size}' if alone else '…'} -m {command}"
 
 
-def place(environment: Mapping[str, str] = os.environ) -> Place | None:
+def place(environment: Mapping[str, str] = os.environ) -> RankInfo | None:
     """This process's place, if RANK and WORLD_SIZE, or what srun says, tell that others were started with it.
 
     Raises:
@@ -66,11 +66,11 @@ def place(environment: Mapping[str, str] = os.environ) -> Place | None:
     for key in ("RANK", "WORLD_SIZE", local):
         text = environment[key]
         if not text.isdigit():
-            raise UserError("not a number", key=key, value=text, mend="start the workers with torchrun, or unset it")
+            raise UserError("not a number", key=key, value=text, hint="start the workers with torchrun, or unset it")
         numbers[key] = int(text)
     if numbers["RANK"] >= numbers["WORLD_SIZE"]:
-        mend = f"ranks go from 0 to WORLD_SIZE - 1, which is {numbers['WORLD_SIZE'] - 1}"
-        raise UserError("no such rank", key="RANK", value=numbers["RANK"], mend=mend)
+        hint = f"ranks go from 0 to WORLD_SIZE - 1, which is {numbers['WORLD_SIZE'] - 1}"
+        raise UserError("no such rank", key="RANK", value=numbers["RANK"], hint=hint)
     keeps = environment[KEEPER] == "True" if KEEPER in environment else None
     rank, size = numbers["RANK"], numbers["WORLD_SIZE"]
-    return Place(rank=rank, size=size, local=numbers[local], keeps=keeps, by_hand=local == "RANK")
+    return RankInfo(rank=rank, size=size, local=numbers[local], keeps=keeps, by_hand=local == "RANK")

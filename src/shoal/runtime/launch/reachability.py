@@ -32,7 +32,7 @@ class Reach:
         """
         if self.address is not None and self.port is None:
             problem = "which of its ports is forwarded to this machine?"
-            raise UserError(problem, key="--address", value=self.address, mend="add --port N")
+            raise UserError(problem, key="--address", value=self.address, hint="add --port N")
 
     def note(self, path: Path) -> None:
         """Write it down for the workers, and a port that is free, if none is chosen or was used before. A port
@@ -72,7 +72,7 @@ def _places(address: str, port: int) -> tuple[str, ...]:
         found = socket.getaddrinfo(address, port, type=socket.SOCK_DGRAM)
     except OSError as error:
         problem = f"nobody knows it ({error.strerror})"
-        raise UserError(problem, key="--address", value=address, mend="write the IP address") from None
+        raise UserError(problem, key="--address", value=address, hint="write the IP address") from None
     return tuple(dict.fromkeys(f"[{at[0]}]:{port}" if ":" in str(at[0]) else f"{at[0]}:{port}" for *_, at in found))
 
 

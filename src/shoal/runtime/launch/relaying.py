@@ -27,7 +27,7 @@ from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.downloads import Shelf
 from shoal.transport.peering.endpoint import Endpoint
-from shoal.transport.peering.invitation import Charter, Contact, Invitation
+from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.transport.peering.lobby import Lobby
 from shoal.transport.peering.relay import Relay
@@ -65,7 +65,7 @@ def serve(
     """
     if invitation:
         refuse_twice(invitation.admits.run)
-    charter, contacts, offset = charter_of(invitation, label) if invitation else (Charter.new(), (), None)
+    charter, contacts, offset = charter_of(invitation, label) if invitation else (RunCredentials.new(), (), None)
     folder = RunFolder(state_folder() / "relay" / (charter.run.hex() if invitation else "own")).make()
     with folder.claimed(), noted(folder.root), StopSignals(patience=1) as signals:
         network = Network(folder.root).make(charter)
@@ -83,7 +83,7 @@ class Serving:
         secret = worker_secret(machine_secret(), network.charter.run)
         self._network, self._folder, self._key = network, network.root.parent / "runs", public_key(secret)
         self._me = peer_name(label, self._key)
-        self._issuer = Charter(hmac.digest(secret, b"shoal relay", "sha256"))
+        self._issuer = RunCredentials(hmac.digest(secret, b"shoal relay", "sha256"))
         self._main = self._door(network)
         earlier = [] if network.joined else [network.charter]  # signed the lines of earlier versions
         self._relay = Relay(self._main, [self._issuer, *earlier], self._register)
@@ -119,7 +119,7 @@ class Serving:
         door.expel(network.expelled())
         return door
 
-    def _register(self, charter: Charter, now: float | None) -> None:
+    def _register(self, charter: RunCredentials, now: float | None) -> None:
         if len(self._runs) >= MOST_RUNS:
             idle = next((door for door, lobby in self._runs.items() if not lobby.here), None)
             if idle is None or idle.charter is None:

@@ -109,7 +109,7 @@ def run_session(
         )
     if through.turned_away:
         raise UserError(
-            through.turned_away, mend="ask a member; what this machine has trained is in its last checkpoint"
+            through.turned_away, hint="ask a member; what this machine has trained is in its last checkpoint"
         )
     return outcome
 

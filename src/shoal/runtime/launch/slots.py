@@ -20,7 +20,7 @@ DEFAULT_WORKERS = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seat:
+class Slot:
     """Args:
     machine: equal for workers on one machine, and only for them.
     local: the worker's number among those of its machine.
@@ -40,7 +40,7 @@ class Seat:
     bfloat16: bool = False
 
     @classmethod
-    def here(cls, local: int = 0) -> Seat:
+    def here(cls, local: int = 0) -> Slot:
         """That of a worker of this process."""
         memory = cgroups.memory_bytes()
         return cls(
@@ -54,7 +54,7 @@ class Seat:
         )
 
     @classmethod
-    def from_json(cls, text: str) -> Seat:
+    def from_json(cls, text: str) -> Slot:
         """What `to_json` wrote."""
         raw = json.loads(text)
         return cls(**{**raw, "processors": tuple(raw["processors"]), "gpus": tuple(Card(**gpu) for gpu in raw["gpus"])})
@@ -68,43 +68,43 @@ class Seat:
         return self.gpus[self.local % len(self.gpus)] if self.gpus else None
 
 
-def on_this_machine(workers: int | None = None) -> list[Seat]:
+def on_this_machine(workers: int | None = None) -> list[Slot]:
     """Seats of `workers` on this machine: by default one for each GPU, or `DEFAULT_WORKERS`."""
-    here = Seat.here()
+    here = Slot.here()
     count = workers or len(here.gpus) or DEFAULT_WORKERS
     return [replace(here, local=n) for n in range(count)]
 
 
-def numbered(seats: Sequence[Seat], kinds: Sequence[str]) -> list[Seat]:
+def numbered(slots: Sequence[Slot], kinds: Sequence[str]) -> list[Slot]:
     """The same seats, `local` counting the workers on each kind of device: the order in which they take their GPUs."""
     seen: Counter[tuple[str, str]] = Counter()
     out = []
-    for seat, kind in zip(seats, kinds, strict=True):
-        out.append(replace(seat, local=seen[seat.machine, kind]))
-        seen[seat.machine, kind] += 1
+    for slot, kind in zip(slots, kinds, strict=True):
+        out.append(replace(slot, local=seen[slot.machine, kind]))
+        seen[slot.machine, kind] += 1
     return out
 
 
-def cluster_for(seats: Sequence[Seat]) -> Cluster:
+def cluster_for(slots: Sequence[Slot]) -> Cluster:
     """A worker for each seat, on its GPU where it has one. All have as much main memory as there is for each."""
-    seats = numbered(seats, [""] * len(seats))
-    machines = list(dict.fromkeys(seat.machine for seat in seats))
-    sharing = sharers(seats)
-    memory = [seat.gpu.memory_bytes / sharing[seat.machine, seat.gpu.name] if seat.gpu else None for seat in seats]
-    workers = Counter(seat.machine for seat in seats)
-    least = min(seat.memory_bytes / workers[seat.machine] for seat in seats)
-    return gathered([machines.index(seat.machine) for seat in seats], memory, main_bytes=least)
+    slots = numbered(slots, [""] * len(slots))
+    machines = list(dict.fromkeys(slot.machine for slot in slots))
+    sharing = sharers(slots)
+    memory = [slot.gpu.memory_bytes / sharing[slot.machine, slot.gpu.name] if slot.gpu else None for slot in slots]
+    workers = Counter(slot.machine for slot in slots)
+    least = min(slot.memory_bytes / workers[slot.machine] for slot in slots)
+    return gathered([machines.index(slot.machine) for slot in slots], memory, main_bytes=least)
 
 
-def sharers(seats: Sequence[Seat]) -> Counter[tuple[str, str]]:
+def sharers(slots: Sequence[Slot]) -> Counter[tuple[str, str]]:
     """Machine and GPU → how many workers use it."""
-    return Counter((seat.machine, seat.gpu.name) for seat in seats if seat.gpu)
+    return Counter((slot.machine, slot.gpu.name) for slot in slots if slot.gpu)
 
 
-def threads_each(seats: Sequence[Seat]) -> int:
+def threads_each(slots: Sequence[Slot]) -> int:
     """How many each worker can have without taking another one's processors; one number, for the bits depend on it."""
-    workers = Counter(seat.machine for seat in seats)
-    users = Counter((seat.machine, processor) for seat in seats for processor in seat.processors)
-    shares = [sum(1 / users[seat.machine, processor] for processor in seat.processors) for seat in seats]
-    granted = [seat.quota / workers[seat.machine] for seat in seats if seat.quota is not None]
+    workers = Counter(slot.machine for slot in slots)
+    users = Counter((slot.machine, processor) for slot in slots for processor in slot.processors)
+    shares = [sum(1 / users[slot.machine, processor] for processor in slot.processors) for slot in slots]
+    granted = [slot.quota / workers[slot.machine] for slot in slots if slot.quota is not None]
     return max(1, int(min([*shares, *granted]) + 1e-9))

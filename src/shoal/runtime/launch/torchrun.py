@@ -27,10 +27,10 @@ from shoal.runtime.launch.gather import gathered
 from shoal.runtime.launch.messages import failure
 from shoal.runtime.launch.prepare import Prepared, read, texts, write
 from shoal.runtime.launch.processes import Ending
-from shoal.runtime.launch.ranks import Place
+from shoal.runtime.launch.ranks import RankInfo
 from shoal.runtime.launch.session import run_session
 from shoal.runtime.launch.signals import StopSignals
-from shoal.runtime.launch.slots import Seat
+from shoal.runtime.launch.slots import Slot
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.rounds import heard
@@ -42,7 +42,7 @@ ANSWER_SECONDS = 30.0
 """How long the first process waits for each of the others to name its protocol, or to look into its folder."""
 _FOLDER, _RUN, _PROTOCOL = "folder", "run", "protocol"
 
-Make = Callable[[Sequence[Seat], Callable[[Path], int]], Prepared]
+Make = Callable[[Sequence[Slot], Callable[[Path], int]], Prepared]
 """Prepares the run of those who sit on the seats; the function tells the highest number that a run in a folder has on
 any of their machines."""
 
@@ -51,7 +51,7 @@ any of their machines."""
 class Team:
     """The run that all processes have agreed on, as one of them holds it."""
 
-    place: Place
+    place: RankInfo
     prepared: Prepared
     coordinator: Coordinator
     voices: Voices
@@ -89,7 +89,7 @@ class Team:
 
 
 @contextmanager
-def assemble(here: Place, make: Make, home: Path) -> Iterator[Team]:
+def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[Team]:
     """Agree with the other processes on the run. While it is entered, one of them keeps the store if nobody else does.
 
     Args:
@@ -101,14 +101,14 @@ def assemble(here: Place, make: Make, home: Path) -> Iterator[Team]:
         SystemExit: likewise, in the others; those whose terminal does not have it yet say it before.
         PeerLost: some process has not come, or the first one does not answer.
     """
-    seat = Seat.here(here.local)
-    with gathered(here, seat.to_json()) as (coordinator, start):
-        terminal = seat.machine if here.keeps is None else ""  # srun brings all output to one
+    slot = Slot.here(here.local)
+    with gathered(here, slot.to_json()) as (coordinator, start):
+        terminal = slot.machine if here.keeps is None else ""  # srun brings all output to one
         terminal = f"of rank {here.rank}" if here.by_hand else terminal
         voices = Voices(start.store, terminal, leads=here.leads)
         if here.leads:
-            seats = [Seat.from_json(start.said[rank]) for rank in range(here.size)]
-            prepared = _prepare(start.store, partial(make, seats), voices, here.size, home)
+            slots = [Slot.from_json(start.said[rank]) for rank in range(here.size)]
+            prepared = _prepare(start.store, partial(make, slots), voices, here.size, home)
         else:
             prepared = _receive(start.store, here, voices, home)
         yield Team(place=here, prepared=prepared, coordinator=coordinator, voices=voices)
@@ -160,10 +160,10 @@ def check_protocols(store: Store, size: int) -> None:
         there = heard(store, f"{_PROTOCOL}/{rank}", ANSWER_SECONDS)
         if there != str(PROTOCOL):
             uses = f"uses protocol version {there}" if there else "names no protocol version, like Shoal 0.1.0"
-            raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", mend="install one version of Shoal")
+            raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", hint="install one version of Shoal")
 
 
-def _receive(store: Store, here: Place, voices: Voices, home: Path) -> Prepared:
+def _receive(store: Store, here: RankInfo, voices: Voices, home: Path) -> Prepared:
     """The run that the first process prepared, from the folder on this machine, which is filled if it is not shared.
 
     The job's own modules and files are where they are on the first machine, seen from the job file.

@@ -17,7 +17,7 @@ from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.dialing import NOT_ADMITTED
 from shoal.transport.peering.downloads import Parcel, Shelf
 from shoal.transport.peering.endpoint import Endpoint
-from shoal.transport.peering.invitation import MOST_PLACES, Charter, Contact, Invitation
+from shoal.transport.peering.invitation import MOST_PLACES, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.transport.peering.lobby import Lobby
 
@@ -38,7 +38,7 @@ class Brought:
         clock_offset: seconds by which the run's clock is ahead of this machine's.
     """
 
-    charter: Charter
+    charter: RunCredentials
     came_with: str
     contacts: tuple[Contact, ...]
     taken: Taken
@@ -62,7 +62,7 @@ class Guest:
         invitation: Invitation | None,
         label: str,
         *,
-        charter: Charter | None = None,
+        charter: RunCredentials | None = None,
         contacts: Sequence[Contact] = (),
         patience: float | None = None,
         now: Callable[[], float] = time.time,
@@ -101,7 +101,7 @@ class Guest:
         await self._lobby.close(1.0)
 
     @property
-    def charter(self) -> Charter:
+    def charter(self) -> RunCredentials:
         assert self._door.charter is not None, "who lets a guest in tells it the charter"
         return self._door.charter
 
@@ -122,7 +122,7 @@ class Guest:
         Raises:
             UnreachableError: there is none.
         """
-        await self._wait(lambda: self._door.catalogue is not None and bool(self._lobby.porter.sources))
+        await self._wait(lambda: self._door.catalogue is not None and bool(self._lobby.downloader.sources))
         assert self._door.catalogue is not None
         return self._door.catalogue
 
@@ -130,8 +130,10 @@ class Guest:
         """Take over what there is from whoever trains. Arguments and errors as of
         `shoal.runtime.launch.manifest.take`."""
         catalogue = await self.catalogue()
-        host = min(self._lobby.porter.sources)
-        taken = await take(self._lobby.porter, catalogue, host, allowed=allowed, home=home, progress=progress, **more)
+        host = min(self._lobby.downloader.sources)
+        taken = await take(
+            self._lobby.downloader, catalogue, host, allowed=allowed, home=home, progress=progress, **more
+        )
         return Brought(
             charter=self.charter,
             came_with=self._invitation.admits.name if self._invitation else "",
@@ -147,8 +149,8 @@ class Guest:
             if told := next(filter(None, map(self._links.told, self._lobby.addresses)), None):
                 raise UserError(told, key=self._key)
             if self._to_relay and NOT_ADMITTED in map(self._links.trouble, self._lobby.addresses):
-                mend = "update Shoal there: before 0.2.0 a relay served only one run"
-                raise UserError("the relay does not accept this run", key=self._key, mend=mend)
+                hint = "update Shoal there: before 0.2.0 a relay served only one run"
+                raise UserError("the relay does not accept this run", key=self._key, hint=hint)
             if asyncio.get_running_loop().time() > self._end:
                 raise self._unreachable()
             await asyncio.sleep(LOOK_S)
@@ -163,15 +165,15 @@ class Guest:
         problem = f"{'the relay could not' if self._to_relay else 'no member could'} be reached"
         problem += f" within {self._patience:g} s" + (f" ({'; '.join(said)})" if said else "")
         if self._to_relay:
-            mend = "is `shoal relay` running there, and is that UDP port open in its firewall?"
+            hint = "is `shoal relay` running there, and is that UDP port open in its firewall?"
         elif relays := [peer for peer in sorted(here) if self._lobby.part(peer) == "relay"]:
-            mend = f"the relay {relays[0]} answers, but none of them is connected to it: ask whether the run is over"
+            hint = f"the relay {relays[0]} answers, but none of them is connected to it: ask whether the run is over"
         else:
-            mend = (
+            hint = (
                 "if they are still in the run, a firewall or router drops these packets: they can open that UDP port"
                 " (--port, --address) or host with --relay, and send you a new invitation"
             )
-        return UnreachableError(problem, mend=mend)
+        return UnreachableError(problem, hint=hint)
 
 
 def relays_of(contacts: Iterable[Contact]) -> tuple[str, ...]:
@@ -183,17 +185,17 @@ def relays_of(contacts: Iterable[Contact]) -> tuple[str, ...]:
     return tuple(found)
 
 
-def charter_of(invitation: Invitation, label: str) -> tuple[Charter, tuple[Contact, ...], float | None]:
+def charter_of(invitation: Invitation, label: str) -> tuple[RunCredentials, tuple[Contact, ...], float | None]:
     """Be a guest for a moment: the run's secret, whom I have heard of, and `Guest.clock_offset`."""
 
-    async def go() -> tuple[Charter, tuple[Contact, ...], float | None]:
+    async def go() -> tuple[RunCredentials, tuple[Contact, ...], float | None]:
         async with Guest(invitation, label) as guest:
             return guest.charter, guest.contacts, guest.clock_offset
 
     return asyncio.run(go())
 
 
-def register(line: Invitation, charter: Charter, label: str, now: Callable[[], float] = time.time) -> Contact:
+def register(line: Invitation, charter: RunCredentials, label: str, now: Callable[[], float] = time.time) -> Contact:
     """Ask the relay that has printed `line` to serve the run of `charter`. Returns where the relay is.
 
     Raises:
@@ -205,6 +207,6 @@ def register(line: Invitation, charter: Charter, label: str, now: Callable[[], f
             pass
 
     if not line.contacts:
-        raise UserError("this line names no relay", key="--relay", mend="paste the line that `shoal relay` prints")
+        raise UserError("this line names no relay", key="--relay", hint="paste the line that `shoal relay` prints")
     asyncio.run(go())
     return line.contacts[0]

@@ -72,9 +72,9 @@ class Saver:
         found = checkpoint.offers(self._folder, peers=self._world.peers, mine=self._world.me)
         if not found and checkpoint.committed(self._folder):
             why = "; ".join(checkpoint.damages(self._folder))
-            mend = "put back what is missing, or start a new run without --resume"
+            hint = "put back what is missing, or start a new run without --resume"
             raise checkpoint.DamagedError(
-                f"no whole checkpoint to resume from: {why}", file=str(self._folder), mend=mend
+                f"no whole checkpoint to resume from: {why}", file=str(self._folder), hint=hint
             )
         return found
 
@@ -258,9 +258,9 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     before, after = saved.get("mixing", {}), now.get("mixing", {})
     name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
     if before.get("name") != name and traits_of(name, None).owns_optimizer:
-        mend = f"write {before.get('name')!r} back, or start a new run without --resume"
+        hint = f"write {before.get('name')!r} back, or start a new run without --resume"
         raise UserError(
-            "its own optimizer cannot begin in mid-run", file=where, key="mixing.name", value=name, mend=mend
+            "its own optimizer cannot begin in mid-run", file=where, key="mixing.name", value=name, hint=hint
         )
     free = {
         "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
@@ -276,7 +276,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
                     file=where,
                     key=f"{table}.{key}",
                     value=after.get(key),
-                    mend="write it back, or start a new run without --resume",
+                    hint="write it back, or start a new run without --resume",
                 )
     return alike
 
@@ -299,8 +299,8 @@ def refuse_to_resume(folder: Path, job: Job) -> None:
     if "trained_by" in found.meta:
         refuse_other_job(found.meta["trained_by"], trained_by(job), where=str(folder))
     if found.step >= job.run.steps:
-        problem, mend = f"the run has done {found.step} steps already", "write how many there are to be, with --steps"
-        raise UserError(problem, key="run.steps", value=job.run.steps, mend=mend)
+        problem, hint = f"the run has done {found.step} steps already", "write how many there are to be, with --steps"
+        raise UserError(problem, key="run.steps", value=job.run.steps, hint=hint)
 
 
 def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job) -> None:
@@ -315,9 +315,9 @@ def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job
     """
     for name, digest in saved.get("frozen", {}).items():
         if now.get(name, digest) != digest:
-            mend = "put back what was there when the run began, or start a new run without --resume"
+            hint = "put back what was there when the run began, or start a new run without --resume"
             key = "model.weights" if job.model.pretrained is None else "model.pretrained"
-            raise job.error(key, f"{name} is not what the checkpoint's adapter was trained for", mend=mend)
+            raise job.error(key, f"{name} is not what the checkpoint's adapter was trained for", hint=hint)
 
 
 def _shards(said: Mapping[str, Any], peer: Peer, step: int) -> list[checkpoint.ShardInfo]:

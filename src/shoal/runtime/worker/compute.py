@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
-from shoal.core.loading import DTYPES, Ingredients
+from shoal.core.loading import DTYPES, LoadedJob
 from shoal.job import Job
 
 
@@ -23,7 +23,7 @@ def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
 
 
 def fetch(
-    ingredients: Ingredients, job: Job, device: torch.device, samples: Sequence[int], *, train: bool
+    ingredients: LoadedJob, job: Job, device: torch.device, samples: Sequence[int], *, train: bool
 ) -> tuple[Tensor, ...]:
     """The batch of these samples on `device`, floating-point inputs in the parameters' dtype."""
     source = ingredients.corpus.train if train else ingredients.corpus.held_out

@@ -144,8 +144,8 @@ class MeanValues:
             if not grown:
                 raise
             problem = f"buffer {' or '.join(grown)} has another shape at {error.peer!r}: there is no mean of them"
-            mend = "let it grow alike in all processes, or keep it as a plain attribute of the module"
-            raise UserError(problem, mend=mend) from error
+            hint = "let it grow alike in all processes, or keep it as a plain attribute of the module"
+            raise UserError(problem, hint=hint) from error
 
         def place() -> None:
             parts = {name: real(buffer) for name, buffer in mine.items()}
@@ -259,8 +259,8 @@ def drifted(share: float, unlike: Mapping[str, float], *, alarm: float) -> str |
             f"workers hold unlike values in buffer {far[0]!r}{more}, and their mean may be nobody's: set it before "
             "training or from the same data everywhere, or keep it as a plain attribute if each is to have its own"
         )
-    mend = "lower the learning rate, or choose a topology that mixes faster (`shoal list topology`) or all-reduce"
-    return f"workers have drifted apart by {share:.0%} of the parameters' norm: {mend}" if share > alarm else None
+    hint = "lower the learning rate, or choose a topology that mixes faster (`shoal list topology`) or all-reduce"
+    return f"workers have drifted apart by {share:.0%} of the parameters' norm: {hint}" if share > alarm else None
 
 
 def _square(x: torch.Tensor) -> float:

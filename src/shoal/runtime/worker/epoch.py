@@ -17,7 +17,7 @@ from shoal.runtime.worker.weights import Weights
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wishes:
+class RunOptions:
     """The arguments of `shoal.runtime.worker.work`; see there."""
 
     folder: RunFolder | None

@@ -23,8 +23,8 @@ from shoal.errors import BadMessage, UserError
 from shoal.runtime.experts.placement import Home, Lodging, Name, homes
 from shoal.runtime.worker.expert_trainer import ExpertTrainer
 from shoal.runtime.worker.group import Group
-from shoal.runtime.worker.local_experts import Residents
-from shoal.runtime.worker.member_state import Course
+from shoal.runtime.worker.local_experts import LocalExperts
+from shoal.runtime.worker.member_state import RecoveryPlan
 from shoal.runtime.worker.setup import Parts
 
 LODGING, MOVES = "expert-lodging", "expert-moves"
@@ -39,7 +39,7 @@ class ExpertGroup(Group):
     async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
         assert parts.residents is not None and self._first_plan.experts is not None
         if not self._world.numeric:
-            raise UserError("members cannot come and go in timing mode", mend="leave out --timing")
+            raise UserError("members cannot come and go in timing mode", hint="leave out --timing")
         if self._came and not self._housed:
             parts.residents.move_out([*parts.residents.experts])
         self._housed = True
@@ -64,12 +64,12 @@ class ExpertGroup(Group):
         homes = {spec: (self._experts.home(name),) for spec in plan.blocks if (name := plan.expert_of(spec))}
         return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
 
-    async def _begin(self, parts: Parts, found: Course, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
+    async def _begin(self, parts: Parts, found: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
         assert isinstance(parts.trainer, ExpertTrainer)
         parts.trainer.serve()
         return await super()._begin(parts, found, sends)
 
-    async def _hear(self, residents: Residents, done: int) -> dict[Peer, Lodging]:
+    async def _hear(self, residents: LocalExperts, done: int) -> dict[Peer, Lodging]:
         members = self._world.members
         copies = tuple((name, message.tag.step) for name, message in sorted(residents.copies.items()))
         mine = Lodging(done=done, lives=tuple(sorted(residents.experts)), copies=copies)
@@ -81,7 +81,7 @@ class ExpertGroup(Group):
         except (KeyError, ValueError, ValidationError) as error:
             raise BadMessage(members.leader, members.since, f"{LODGING}: not readable") from error
 
-    async def _move(self, residents: Residents, found: Mapping[Name, Home]) -> None:
+    async def _move(self, residents: LocalExperts, found: Mapping[Name, Home]) -> None:
         """Send and take what changes its home. Who gives an expert away forgets it once it has left."""
         world, me = self._world, self._world.me
         sends = list[Task[None]]()
@@ -113,7 +113,7 @@ class ExpertGroup(Group):
         return Tag(MOVES, members.since, (members.epoch, *name))
 
 
-def _move_in(residents: Residents, name: Name, message: Message | None, anew: Any) -> None:
+def _move_in(residents: LocalExperts, name: Name, message: Message | None, anew: Any) -> None:
     if message is None:
         residents.move_in(name, None, anew)
         return

@@ -20,7 +20,7 @@ from shoal.runtime.experts import Asking, Host
 from shoal.runtime.worker.compute import precision
 from shoal.runtime.worker.evaluate import batches
 from shoal.runtime.worker.expert_pass import ExpertPass
-from shoal.runtime.worker.local_experts import Residents
+from shoal.runtime.worker.local_experts import LocalExperts
 from shoal.runtime.worker.meter import Tally
 from shoal.runtime.worker.pipeline import Pipeline
 from shoal.runtime.worker.step import Ready
@@ -96,7 +96,7 @@ class ExpertTrainer(Trainer):
         residents: the experts that live here.
     """
 
-    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, *, residents: Residents, **more: Any) -> None:
+    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, *, residents: LocalExperts, **more: Any) -> None:
         super().__init__(world, plan, pipeline, **more)
         assert plan.experts is not None
         job, wanted, self._ahead = pipeline.job, plan.experts, plan.experts.ahead

@@ -50,11 +50,11 @@ def newest(folder: Path, step: int | None) -> Found:
         UserError: there is none, or it is damaged.
     """
     if step is not None and step not in (there := checkpoint.committed(folder)):
-        mend = f"write one of {', '.join(map(str, there))}" if there else "write run.checkpoint_every"
-        raise UserError("there is no checkpoint of this step", file=str(folder), key="--step", value=step, mend=mend)
+        hint = f"write one of {', '.join(map(str, there))}" if there else "write run.checkpoint_every"
+        raise UserError("there is no checkpoint of this step", file=str(folder), key="--step", value=step, hint=hint)
     found = checkpoint.find(folder, step) if step is not None else checkpoint.newest(folder)
     if found is None:
-        raise UserError("no checkpoint was ever finished", file=str(folder), mend="write run.checkpoint_every")
+        raise UserError("no checkpoint was ever finished", file=str(folder), hint="write run.checkpoint_every")
     return found
 
 
@@ -74,17 +74,17 @@ def export(
             no such layout.
     """
     if peer is not None and peer not in found.shards:
-        mend = f"name one of {', '.join(sorted(found.shards))}"
-        raise UserError("no worker of that name", key="--peer", value=peer, mend=mend)
+        hint = f"name one of {', '.join(sorted(found.shards))}"
+        raise UserError("no worker of that name", key="--peer", value=peer, hint=hint)
     peers = tuple(sorted(found.shards)) if peer is None else (peer,)
     for part in job.by_mixing if len(peers) > 1 else ():
         name = part.mixing.name
         if not traits_of(name, part.options.get("mixing")).agrees:
             problem = f"with mixing {name!r} each worker trains a model of its own: a mean of them is no model"
-            raise UserError(problem, key="--peer", mend=f"name one of {', '.join(peers)}")
+            raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
     adapted = job.model.adapt.name != "none"
     if merge_adapter and not adapted:
-        raise UserError("the run trained no adapter", key="--merge", mend="leave it out")
+        raise UserError("the run trained no adapter", key="--merge", hint="leave it out")
     adapter_only = adapted and layout == "huggingface" and not merge_adapter
     embeddings = "vocab_size" in job.model.args and job.model.pretrained is not None
     embeddings |= any(name in saving.EMBEDDINGS for name in job.model.adapt.targets or ())
@@ -149,7 +149,7 @@ def _hugging_face(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path
     inner: Any = next((m for m in model.modules() if hasattr(m, "save_pretrained")), None)
     if inner is None:
         problem = f"{type(model).__name__} is no Hugging Face model: it has no save_pretrained"
-        raise UserError(problem, key="--layout", value="huggingface", mend="write --layout plain")
+        raise UserError(problem, key="--layout", value="huggingface", hint="write --layout plain")
     if inner.save_pretrained.__module__ == "transformers.modeling_utils":
         saving.save_transformers(inner, out, about)
     else:

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from shoal.core.loading import DTYPES
 from shoal.core.plan import Edge
-from shoal.core.priority_scheduler import Room, Turns
+from shoal.core.priority_scheduler import PriorityScheduler, Room
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import Late, PeerLost
@@ -73,7 +73,7 @@ class FlowStep:
         self._records = records
         self._crossing = crossing(pipeline.route)
         self._last = len(self._crossing) - 1
-        self._turns, self._rooms = Turns(self.world), {k: Room(free) for k, free in rooms.items()}
+        self._turns, self._rooms = PriorityScheduler(self.world), {k: Room(free) for k, free in rooms.items()}
         self._events: dict[Made, asyncio.Event] = {}
         self._jobs: dict[Job, Task[None]] = {}
         self._busy = 0

@@ -65,8 +65,8 @@ class RunFolder:
         """
         with locked(self.root) as ours:
             if not ours:
-                mend = "wait for its end, or start another run without --resume"
-                raise UserError("this run is going on already", file=str(self.root), mend=mend)
+                hint = "wait for its end, or start another run without --resume"
+                raise UserError("this run is going on already", file=str(self.root), hint=hint)
             yield
 
     @classmethod

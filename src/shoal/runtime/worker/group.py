@@ -33,7 +33,16 @@ from shoal.mixing._protocol import Lagging
 from shoal.runtime.worker.handshake import align_members, brief, refuse_unlike
 from shoal.runtime.worker.links import LinkMeter
 from shoal.runtime.worker.lora_phases import rest_a, turns_of
-from shoal.runtime.worker.member_state import NEW, Course, Standing, Take, course, heads_of, keeps_local_steps, owed
+from shoal.runtime.worker.member_state import (
+    NEW,
+    MemberState,
+    RecoveryPlan,
+    Transfer,
+    course,
+    heads_of,
+    keeps_local_steps,
+    owed,
+)
 from shoal.runtime.worker.replanning import remaining
 from shoal.runtime.worker.setup import Parts, assemble, hello
 from shoal.runtime.worker.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
@@ -50,7 +59,7 @@ STATE_VECTORS = 3
 """Like its parameters, in the state of a block; for timing mode."""
 REMEMBERED = 64
 """Lines that a state knows to come from."""
-_STANDINGS = TypeAdapter(Standing)
+_STANDINGS = TypeAdapter(MemberState)
 
 
 class Group:
@@ -66,7 +75,7 @@ class Group:
         self._world, self._job, self._first_plan = world, job, plan
         self.plan = plan
         """Of the present members."""
-        self._mine = Standing()
+        self._mine = MemberState()
         self._came = world.members.mark == 0
         """Do I come to a run that is there?"""
         self._first: dict[Peer, int] = {}
@@ -101,7 +110,7 @@ class Group:
         """Take nothing from `peer` that somebody else has."""
         self._distrusted.add(peer)
 
-    async def mend(self, parts: Parts, t: int) -> int:
+    async def recover(self, parts: Parts, t: int) -> int:
         """Step `t`, or what follows on it, was broken off, and nothing of it runs. Returns how many steps are done."""
         if parts.mixing.traits.lags:
             return await cast(Lagging, parts.mixing).rewind(t)
@@ -116,7 +125,7 @@ class Group:
         Args:
             parts: what I had.
             done: my steps.
-            more: of `Standing`.
+            more: of `MemberState`.
 
         Raises:
             UserError: the others train something else, or nobody who is left has the model.
@@ -140,8 +149,8 @@ class Group:
         self.owes = owed([one.done == since > one.seen_to for one in half] for half in halves)
         self.owes_checkpoint = owed([one.unsaved for one in half] for half in halves)
         if not found.lines and world.numeric and (since or not any(one.founder for one in said.values())):
-            mend = "join another one, or go on from a checkpoint with --resume"
-            raise UserError("the run is over: nobody who is left has its model", mend=mend)
+            hint = "join another one, or go on from a checkpoint with --resume"
+            raise UserError("the run is over: nobody who is left has its model", hint=hint)
         example = min((peer for peer, one in said.items() if one.line != NEW), default=members.leader)
         refuse_unlike(said[world.me].hello, said[example].hello, example)
         briefs = {peer: one.hello for peer, one in said.items()}
@@ -167,7 +176,7 @@ class Group:
         self.doing = since
         return new, await self._begin(new, found, sends)
 
-    async def _hear_all(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, Standing]:
+    async def _hear_all(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
         """What all members say. They say it again if links had to be measured, or halves meet."""
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         said = await self._exchange(parts, replace(self._say(parts, done), starts={}, unmeasured=unmeasured, **more), 0)
@@ -177,7 +186,7 @@ class Group:
         await self._links.measure(wanted)
         return await self._exchange(parts, replace(self._say(parts, done), **more), 1)
 
-    async def _exchange(self, parts: Parts, mine: Standing, turn: int) -> dict[Peer, Standing]:
+    async def _exchange(self, parts: Parts, mine: MemberState, turn: int) -> dict[Peer, MemberState]:
         world, members = self._world, self._world.members
         tag = Tag(STANDING, members.since, (members.epoch, turn))
         if world.numeric:
@@ -186,7 +195,7 @@ class Group:
             told = {"said": await _gathered_in_tags(world, tag, asdict(mine))}
         return _read(members, told, len(parts.blocks))
 
-    def _tuner(self, said: Mapping[Peer, Standing]) -> Tuner:
+    def _tuner(self, said: Mapping[Peer, MemberState]) -> Tuner:
         """Knows what all have said of their speeds and links."""
         tuner = Tuner(
             plan=self._first_plan,
@@ -223,7 +232,7 @@ class Group:
             parts.trainer.drawn = Drawn(
                 leases=Leases(done * self._job.batch.size), since=done, shares=((done, shares),)
             )
-            self._mine = Standing(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
+            self._mine = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
             return
         self._mine = one = _STANDINGS.validate_python(meta["standing"])
         assert one.drawn is not None
@@ -233,7 +242,7 @@ class Group:
 
     # ------------------------------------------------------------------------------------------- what I say of myself
 
-    def _say(self, parts: Parts, done: int) -> Standing:
+    def _say(self, parts: Parts, done: int) -> MemberState:
         links = self._links.links()
         near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
         near |= dict.fromkeys(self._distrusted & near.keys(), FAR)
@@ -269,14 +278,14 @@ class Group:
             return done
         return block.met if traits.common and self._topology[block.spec.name] is None else -1
 
-    def _adopt(self, members: Members, found: Course, *, local: bool) -> None:
+    def _adopt(self, members: Members, found: RecoveryPlan, *, local: bool) -> None:
         """All go on with one state, on a line of their own."""
         self._cut_short = False
         name = f"{self.since}.{members.epoch}.{members.leader}"
         while name in found.lines:  # a run that went on from a checkpoint counts its epochs anew
             name += "'"
         lines = dict([*found.lines.items(), (name, found.leases.seen)][-REMEMBERED:])
-        self._mine = Standing(
+        self._mine = MemberState(
             line=name,
             lines=lines,
             starts={line: start for line, start in self._mine.starts.items() if line in lines} | {name: found.leases},
@@ -290,7 +299,7 @@ class Group:
 
     # -------------------------------------------------------------------------------------------------- giving, taking
 
-    async def _give(self, parts: Parts, found: Course) -> dict[Peer, list[Task[None]]]:
+    async def _give(self, parts: Parts, found: RecoveryPlan) -> dict[Peer, list[Task[None]]]:
         """Copy what others need of me; it travels while I go on."""
         copies, sends = dict[tuple[int | None, bool], Payload](), dict[Peer, list[Task[None]]]()
         for take in found.takes:
@@ -306,7 +315,7 @@ class Group:
             sends.setdefault(take.to, []).append(self._world.spawn(send, STATE))
         return sends
 
-    async def _take(self, parts: Parts, found: Course, said: Mapping[Peer, Standing]) -> None:
+    async def _take(self, parts: Parts, found: RecoveryPlan, said: Mapping[Peer, MemberState]) -> None:
         """Go on with what others have. It takes effect at once, when all of it is there."""
         mine = [take for take in found.takes if take.to == self._world.me]
         messages: list[list[Message | None]] = []
@@ -322,13 +331,13 @@ class Group:
     async def _recv(self, tag: Tag, source: Peer) -> Message:
         return await self._world.recv(tag, source=source)
 
-    def _tag(self, take: Take) -> Tag:
+    def _tag(self, take: Transfer) -> Tag:
         members = self._world.members
         return Tag(STATE, members.since, (members.epoch, -1 if take.block is None else take.block))
 
     # -------------------------------------------------------------------------------------------------- who comes late
 
-    async def _begin(self, parts: Parts, found: Course, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
+    async def _begin(self, parts: Parts, found: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
         """The first step that I do. While somebody new waited for the model, others may have gone on."""
         world, since = self._world, self.since
         self._first = {}
@@ -368,10 +377,10 @@ def _refuse(job: Job, plan: Plan) -> None:
     for sync in plan.sync:
         name, _ = registry.split(sync.mixing)
         for reason in unfit(name, traits_of(name, registry.options("mixing", sync.mixing)), Setting(open=True)):
-            raise UserError(reason.why, key=reason.key, value=name, mend=reason.mend)
+            raise UserError(reason.why, key=reason.key, value=name, hint=reason.mend)
     if job.batch.drop_after == "auto":
-        why, mend = "it is found out by workers who are there all the time", "write seconds"
-        raise UserError(why, key="batch.drop_after", value="auto", mend=mend)
+        why, hint = "it is found out by workers who are there all the time", "write seconds"
+        raise UserError(why, key="batch.drop_after", value="auto", hint=hint)
 
 
 async def _gathered_in_tags(world: World, tag: Tag, mine: Mapping[str, Any]) -> list[Any]:
@@ -395,13 +404,13 @@ async def _gathered_in_tags(world: World, tag: Tag, mine: Mapping[str, Any]) -> 
     return said
 
 
-def _read(members: Members, told: Mapping[str, Any], blocks: int) -> dict[Peer, Standing]:
+def _read(members: Members, told: Mapping[str, Any], blocks: int) -> dict[Peer, MemberState]:
     """What all have said.
 
     Raises:
         BadMessage: it is not readable.
     """
-    said = dict[Peer, Standing]()
+    said = dict[Peer, MemberState]()
     for peer, raw in zip(members.peers, told.get("said", ()), strict=True):
         try:
             said[peer] = one = _STANDINGS.validate_python(raw)
@@ -415,14 +424,14 @@ def _read(members: Members, told: Mapping[str, Any], blocks: int) -> dict[Peer, 
     return said
 
 
-def _told(parts: Parts, take: Take) -> Payload:
+def _told(parts: Parts, take: Transfer) -> Payload:
     if take.block is None:
         assert parts.ingredients is not None
         return transfer.pack(transfer.buffers(parts.ingredients.model))
     return transfer.pack(_state(parts, take))
 
 
-def _state(parts: Parts, take: Take) -> transfer.State:
+def _state(parts: Parts, take: Transfer) -> transfer.State:
     assert take.block is not None
     block = parts.blocks[take.block]
     traits = _traits(parts, block, take)
@@ -430,7 +439,10 @@ def _state(parts: Parts, take: Take) -> transfer.State:
 
 
 def _install(
-    parts: Parts, takes: Sequence[Take], messages: Sequence[Sequence[Message | None]], said: Mapping[Peer, Standing]
+    parts: Parts,
+    takes: Sequence[Transfer],
+    messages: Sequence[Sequence[Message | None]],
+    said: Mapping[Peer, MemberState],
 ) -> None:
     """My state becomes what `takes` say.
 
@@ -452,16 +464,16 @@ def _install(
             raise BadMessage(next(iter(take.givers)), said[take.to].done, f"{STATE}: {error}") from error
 
 
-def _count(parts: Parts, take: Take, said: Mapping[Peer, Standing]) -> None:
+def _count(parts: Parts, take: Transfer, said: Mapping[Peer, MemberState]) -> None:
     if take.block is not None:
         parts.blocks[take.block].met = max(0, *(said[giver].met[take.block] for giver in take.givers))
 
 
-def _traits(parts: Parts, block: Block, take: Take) -> Traits:
+def _traits(parts: Parts, block: Block, take: Transfer) -> Traits:
     return mixing_of(parts.mixing, block).traits if take.mixing is None else traits_of(take.mixing, None)
 
 
-def _touched(parts: Parts, takes: Sequence[Take]) -> float:
+def _touched(parts: Parts, takes: Sequence[Transfer]) -> float:
     return sum(parts.blocks[take.block].update_bytes for take in takes if take.block is not None)
 
 

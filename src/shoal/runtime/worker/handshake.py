@@ -66,7 +66,7 @@ def refuse_unlike(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer
     Raises:
         UserError: I would train something else.
     """
-    mends = {
+    hints = {
         "plan": "take the job and the plan from the invitation",
         "data": "give it the files that the others have",
         "version": "install the version that the others have",
@@ -77,7 +77,7 @@ def refuse_unlike(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer
     }
     for name, here in mine.items():
         if name in others and not alike(others[name], here):
-            raise UserError(f"{peer!r} trains with another {name}: {others[name]} there, {here} here", mend=mends[name])
+            raise UserError(f"{peer!r} trains with another {name}: {others[name]} there, {here} here", hint=hints[name])
 
 
 async def align_members(
@@ -115,7 +115,7 @@ async def agree(world: World, mine: Hello) -> int | None:
     told = {each.name: getattr(mine, each.name) for each in fields(mine) if each.name != "held"}
     verdict = await settle(world, peers, Tag(HELLO), told, decide)
     if verdict["problem"]:
-        raise UserError(verdict["problem"], mend=verdict["mend"])
+        raise UserError(verdict["problem"], hint=verdict["mend"])
     if verdict.get("rounded"):
         await align(world, mine.held, first=peers[0], trained=verdict["resume"] is None)
     return verdict["resume"]
@@ -126,14 +126,14 @@ def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
     leader = min(hellos)
     mine = hellos[leader]
     for peer in sorted(hellos):
-        problem, mend = _difference(leader, mine, peer, hellos[peer])
+        problem, hint = _difference(leader, mine, peer, hellos[peer])
         if problem:
-            return {"problem": problem, "mend": mend, "resume": None}
+            return {"problem": problem, "mend": hint, "resume": None}
     common = set(mine.checkpoints).intersection(*(h.checkpoints for h in hellos.values()))
     if not common and any(hello.checkpoints for hello in hellos.values()):
         newest = ", ".join(f"{peer}: {max(hello.checkpoints, default='none')}" for peer, hello in hellos.items())
-        mend = "copy the run's checkpoints to the machines that lack them, or start a new run without --resume"
-        return {"problem": f"no checkpoint that all peers hold (newest steps: {newest})", "mend": mend, "resume": None}
+        hint = "copy the run's checkpoints to the machines that lack them, or start a new run without --resume"
+        return {"problem": f"no checkpoint that all peers hold (newest steps: {newest})", "mend": hint, "resume": None}
     return {"problem": "", "mend": "", "resume": max(common, default=None)}
 
 
@@ -145,8 +145,8 @@ def _difference(leader: str, mine: Hello, peer: str, other: Hello) -> tuple[str,
         if name != their_name:
             return f"{who} hold different models: {name!r} here, {their_name!r} there", "start all peers from one job"
         if not alike(here, there):
-            mend = "give all peers the same weights, and draw initial values from torch's default generator alone"
-            return f"{who} differ in {name!r}: {here} here, {there} there", mend
+            hint = "give all peers the same weights, and draw initial values from torch's default generator alone"
+            return f"{who} differ in {name!r}: {here} here, {there} there", hint
     if len(mine.model) != len(other.model):
         return f"{who} hold {len(mine.model)} and {len(other.model)} tensors", "start all peers from one job"
     if mine.plan != other.plan:

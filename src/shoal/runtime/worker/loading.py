@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from shoal.core import loading
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.world import World
 from shoal.job import Job
 from shoal.memory import unspill
 from shoal.runtime.worker.local_experts import elsewhere, let_go
-from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.partition import partition
 from shoal.utils.placeholders import materialize
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 
 def load_part(
-    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], keeping: Keeping
-) -> tuple[Ingredients, list[tuple[str, str]], Captured | None]:
+    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], keeping: OffloadManager
+) -> tuple[LoadedJob, list[tuple[str, str]], Captured | None]:
     """The ingredients with only my tensors, in their places; a description of the whole model; and the graph, if my
     stages need it.
 
@@ -33,7 +33,7 @@ def load_part(
         UserError: the model cannot be loaded, or the plan is of another one.
     """
     if plan.experts is not None and any(keeping.home(spec) is not None for spec in specs):
-        raise job.error("memory.name", "experts on many machines stay on their devices", mend='write "resident"')
+        raise job.error("memory.name", "experts on many machines stay on their devices", hint='write "resident"')
     mine = plan.segments_of(world.me)
     cut = bool(mine[0].ops)
     spills = (cut or plan.experts is not None) and not keeping.on_disk

@@ -22,7 +22,7 @@ Optimizer = Callable[[nn.Parameter, bool], torch.optim.Optimizer]
 """Of a flat vector, with weight decay or without."""
 
 
-class Residents:
+class LocalExperts:
     """Args:
     plan: that the run began with; its blocks say what an expert consists of.
     blocks: of the experts that live here.

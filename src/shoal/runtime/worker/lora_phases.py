@@ -20,7 +20,7 @@ from shoal.runtime.worker.tuning import is_adaptive
 MEET = "factors-meet"
 
 
-class Turns:
+class AlternatingPhases:
     """Args: steps: of a turn."""
 
     def __init__(self, world: World, steps: int) -> None:
@@ -66,7 +66,7 @@ def rest_a(job: Job, parts: Parts, *, rests: bool) -> None:
             parameter.requires_grad_(not rests)
 
 
-def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> Turns | None:
+def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPhases | None:
     """None where nothing has to take turns: without LoRA, or where all hold the same after every step anyway.
 
     Raises:
@@ -78,6 +78,6 @@ def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> Turns | None:
     if world.open and is_adaptive(job):  # see `rest_a`
         return None
     if plan.pipelined:
-        mend = 'write "frozen-a", or mixing.name = "all-reduce"'
-        raise job.error("model.adapt.average", "factors take turns only where devices hold the whole model", mend=mend)
-    return Turns(world, adapt.turn)
+        hint = 'write "frozen-a", or mixing.name = "all-reduce"'
+        raise job.error("model.adapt.average", "factors take turns only where devices hold the whole model", hint=hint)
+    return AlternatingPhases(world, adapt.turn)

@@ -8,7 +8,7 @@ apart are one case.
 others while he lives goes on by himself, on another line. A state knows all lines that it comes from. So when two meet,
 one comes from the other and is ahead; or they have parted, and all go on with their mean, weighted by the samples that
 each has seen since. From one such mean to the next, states of one line and of those that it comes from are one
-sequence, so `Standing.met` says what of them differs.
+sequence, so `MemberState.met` says what of them differs.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Learnt = tuple[tuple[int, int, int], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class MemberState:
     """What one member says of itself.
 
     Args:
@@ -52,7 +52,7 @@ class Standing:
         near: its ways to others: (latency in seconds, bytes per second).
         unmeasured: the members to which it wants to measure its link.
         hello: what it is about to train: name → digest.
-        alone, again, twice: as of `Course`.
+        alone, again, twice: as of `RecoveryPlan`.
     """
 
     line: str = NEW
@@ -80,7 +80,7 @@ class Standing:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Take:
+class Transfer:
     """A peer takes a block from others, and goes on with the mean of what they have, weighted.
 
     Args:
@@ -98,7 +98,7 @@ class Take:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Course:
+class RecoveryPlan:
     """How the members go on.
 
     Args:
@@ -113,7 +113,7 @@ class Course:
         late: who has to wait for a whole state, so that others may be steps ahead when it begins.
     """
 
-    takes: tuple[Take, ...]
+    takes: tuple[Transfer, ...]
     leases: Leases
     lines: Mapping[str, int]
     trunk: str | None
@@ -124,16 +124,18 @@ class Course:
     late: tuple[Peer, ...]
 
 
-def course(said: Mapping[Peer, Standing], sizes: Sequence[int], *, local: bool = False) -> Course:
+def course(said: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: bool = False) -> RecoveryPlan:
     """What follows from what all members have `said`.
 
     Args:
         sizes: bytes of each block, which say how long it travels.
-        local: as of `Standing`, from now on. Where local steps end, all go on with the mean of their models.
+        local: as of `MemberState`, from now on. Where local steps end, all go on with the mean of their models.
     """
     heads = heads_of(said)
     if not heads:
-        return Course(takes=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=())
+        return RecoveryPlan(
+            takes=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
+        )
     halves = {line: {p: one for p, one in said.items() if one.line == line} for line in heads}
     if len(heads) == 1:
         (half,) = halves.values()
@@ -148,7 +150,7 @@ def course(said: Mapping[Peer, Standing], sizes: Sequence[int], *, local: bool =
     leases = Leases()
     for each in left.values():
         leases |= each.leases
-    return Course(
+    return RecoveryPlan(
         takes=tuple(_takes(said, halves, weights, sizes, averaged)),
         leases=leases,
         lines={name: start for half in halves.values() for one in half.values() for name, start in one.lines.items()},
@@ -172,13 +174,13 @@ def owed(halves: Iterable[Iterable[bool]]) -> bool:
     return bool(missing) and all(missing)
 
 
-def keeps_local_steps(said: Mapping[Peer, Standing]) -> bool:
+def keeps_local_steps(said: Mapping[Peer, MemberState]) -> bool:
     """Do all who have the newest state take local steps?"""
     heads = heads_of(said)
     return bool(heads) and all(one.local for one in said.values() if one.line in heads)
 
 
-def heads_of(said: Mapping[Peer, Standing]) -> list[str]:
+def heads_of(said: Mapping[Peer, MemberState]) -> list[str]:
     """The lines from which no other one that is there comes."""
     there = {one.line for one in said.values()} - {NEW}
     behind = {line for one in said.values() for line in one.lines if line != one.line}
@@ -187,7 +189,7 @@ def heads_of(said: Mapping[Peer, Standing]) -> list[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Left:
-    """What those of one line have left to do; the rest as of `Course`."""
+    """What those of one line have left to do; the rest as of `RecoveryPlan`."""
 
     leases: Leases
     alone: Mapping[Peer, Learnt]
@@ -195,7 +197,7 @@ class _Left:
     again: int
 
 
-def _left(line: str, half: Mapping[Peer, Standing]) -> _Left:
+def _left(line: str, half: Mapping[Peer, MemberState]) -> _Left:
     here = {peer: one for peer, one in half.items() if one.line == line}
     one = next(iter(here.values()))
     drawn, upto = one.drawn, max(one.done for one in half.values())
@@ -231,7 +233,7 @@ def _learnt(
             yield from ((t, start, stop) for start, stop in drawn.spans(t, peer))
 
 
-def _twice(halves: Mapping[str, Mapping[Peer, Standing]], left: Mapping[str, _Left]) -> int:
+def _twice(halves: Mapping[str, Mapping[Peer, MemberState]], left: Mapping[str, _Left]) -> int:
     """Samples that several lines have done, less those that they had in common when they parted."""
     lines = {line: next(iter(half.values())).lines for line, half in halves.items()}
     starts = {name: start for half in halves.values() for one in half.values() for name, start in one.starts.items()}
@@ -250,7 +252,7 @@ def _twice(halves: Mapping[str, Mapping[Peer, Standing]], left: Mapping[str, _Le
     return twice
 
 
-def _weights(halves: Mapping[str, Mapping[Peer, Standing]], seen: Mapping[str, int]) -> Mapping[str, float]:
+def _weights(halves: Mapping[str, Mapping[Peer, MemberState]], seen: Mapping[str, int]) -> Mapping[str, float]:
     """What each line counts: the samples that it has seen since they parted."""
     if len(halves) == 1:
         return dict.fromkeys(halves, 1.0)
@@ -263,12 +265,12 @@ def _weights(halves: Mapping[str, Mapping[Peer, Standing]], seen: Mapping[str, i
 
 
 def _takes(
-    said: Mapping[Peer, Standing],
-    halves: Mapping[str, Mapping[Peer, Standing]],
+    said: Mapping[Peer, MemberState],
+    halves: Mapping[str, Mapping[Peer, MemberState]],
     weights: Mapping[str, float],
     sizes: Sequence[int],
     averaged: Collection[str],
-) -> Iterator[Take]:
+) -> Iterator[Transfer]:
     """Args: averaged: the lines of which every member gives its model."""
     busy = dict.fromkeys(said, 0.0)
     """Seconds for which a peer's way out is taken."""
@@ -297,7 +299,7 @@ def _takes(
                 holders = [peer for peer, each in sorted(halves[line].items()) if each.met[k] == met]
                 givers[nearest(to, holders, size)] = weights[line]
             if [*givers] != [to]:
-                yield Take(to=to, block=k, givers=givers, whole=one.line == NEW)
+                yield Transfer(to=to, block=k, givers=givers, whole=one.line == NEW)
         if one.line == NEW:
             most = max(counting, key=lambda line: weights[line])
-            yield Take(to=to, block=None, givers={nearest(to, sorted(halves[most]), 0): 1.0}, whole=True)
+            yield Transfer(to=to, block=None, givers={nearest(to, sorted(halves[most]), 0): 1.0}, whole=True)

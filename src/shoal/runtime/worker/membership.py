@@ -18,7 +18,7 @@ from shoal.core.world import Members, Work, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.runtime.worker.checkpointing import Saver
-from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.expert_group import ExpertGroup
 from shoal.runtime.worker.group import Group
 from shoal.runtime.worker.handshake import agree
@@ -40,8 +40,8 @@ class Membership(ABC):
     reshards = False
     """May a worker hold other parts of the model in the next epoch?"""
 
-    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes, history: History) -> None:
-        self._world, self._job, self._plan, self._wishes, self._history = world, job, plan, wishes, history
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
+        self._world, self._job, self._plan, self._run_options, self._history = world, job, plan, run_options, history
         self._departing = False
 
     @abstractmethod
@@ -68,22 +68,24 @@ class Membership(ABC):
         self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
     ) -> Saver | None:
         """Writes the checkpoints of `epoch`; None where there is no folder or no values."""
-        folder = self._wishes.folder
+        folder = self._run_options.folder
         if folder is None or epoch.parts.ingredients is None:
             return None
         return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
         """Agrees on stops and checkpoints during `epoch`."""
-        wishes = self._wishes
+        run_options = self._run_options
         if before is not None:
             return before.anew(forget=self._world.open)
-        by_clock = wishes.folder is not None and epoch.parts.ingredients is not None and wishes.saves is None
+        by_clock = run_options.folder is not None and epoch.parts.ingredients is not None and run_options.saves is None
         every = self._job.run.checkpoint_interval or math.inf if by_clock else math.inf
-        return Stopping(epoch.world, self._stops_all, wishes.last_step, save_every=every, saves=wishes.saves or ())
+        return Stopping(
+            epoch.world, self._stops_all, run_options.last_step, save_every=every, saves=run_options.saves or ()
+        )
 
     def _stops_all(self) -> bool:
-        return self._wishes.should_stop()
+        return self._run_options.should_stop()
 
     def saves_on_change(self) -> bool:
         """Does an epoch end with a checkpoint?"""
@@ -103,7 +105,7 @@ class Membership(ABC):
 
     def _reader(self, parts: Parts) -> Saver | None:
         """Reads the checkpoint to resume from, if that is wanted."""
-        if not self._wishes.resume:
+        if not self._run_options.resume:
             return None
         return self.saver(Epoch(world=self._world, plan=self._plan, parts=parts), lambda *_: None, lambda *_: None)
 
@@ -156,7 +158,7 @@ class Replicas(Membership):
             await parts.trainer.measure()
 
     async def regroup(self) -> Members:
-        if self._wishes.should_stop() and len(self._world.peers) > 1 and not self._departing:
+        if self._run_options.should_stop() and len(self._world.peers) > 1 and not self._departing:
             self._departing = True
             self._world.depart()
         return await super().regroup()
@@ -181,7 +183,7 @@ class Replicas(Membership):
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         if not isinstance(error, PeerLost):
             self._group.distrust(error.peer)
-        self._history.done = await self._group.mend(last or self._first, self._history.done)
+        self._history.done = await self._group.recover(last or self._first, self._history.done)
 
     def saver(
         self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
@@ -194,7 +196,7 @@ class Replicas(Membership):
 
     def _stops_all(self) -> bool:
         """Whoever is not the last one leaves instead."""
-        return self._wishes.should_stop() and len(self._world.peers) == 1
+        return self._run_options.should_stop() and len(self._world.peers) == 1
 
     def stepping(self, t: int) -> None:
         self._group.doing = t

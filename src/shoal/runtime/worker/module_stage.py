@@ -15,11 +15,11 @@ from shoal.core.graph.deferred import Deferring
 from shoal.core.graph.export import weight_tensor
 from shoal.core.graph.loss import total_and_weight
 from shoal.core.graph.recomputing import own_statistics, recomputing
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.plan import Plan, Route
 from shoal.core.state import Block
 from shoal.errors import BadMessage
-from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.stage import Inputs, Kept, Stage
 
 
@@ -35,9 +35,9 @@ class ModuleStage(Stage):
         place: int,
         blocks: Sequence[Block],
         *,
-        ingredients: Ingredients,
+        ingredients: LoadedJob,
         device: torch.device,
-        keeping: Keeping | None,
+        keeping: OffloadManager | None,
     ) -> None:
         super().__init__(plan, route, place, blocks, model=ingredients.model, device=device, keeping=keeping)
         assert self.segment.span is not None

@@ -18,7 +18,7 @@ from shoal.memory import Keeper
 from shoal.utils.tensors import is_given
 
 
-class Keeping:
+class OffloadManager:
     """Segments of one choice share a keeper. A block that several segments hold is kept as the first of them says, and
     so are frozen parameters.
     """

@@ -12,7 +12,7 @@ from torch import nn
 from shoal.core import loading
 from shoal.core.graph.eager import keep_only
 from shoal.core.graph.slicing import sliced
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan, Segment
 from shoal.errors import UserError
 from shoal.job import Job
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 
 def partition(
-    job: Job, plan: Plan, whole: Ingredients, mine: Sequence[Segment], specs: Sequence[BlockSpec], device: torch.device
-) -> tuple[Ingredients, Captured | None]:
+    job: Job, plan: Plan, whole: LoadedJob, mine: Sequence[Segment], specs: Sequence[BlockSpec], device: torch.device
+) -> tuple[LoadedJob, Captured | None]:
     """`whole` with only the parameters and buffers of the segments `mine`, and the operator graph if they need it.
 
     What stays keeps its name; a tied parameter stays wherever it is used.
@@ -35,14 +35,14 @@ def partition(
     spans = [segment.span for segment in mine if segment.span is not None]
     if spans:
         if loading.model_digest(whole.model) != plan.model_digest:
-            raise UserError("the model is not the one that was planned", mend="make the plan from this model")
+            raise UserError("the model is not the one that was planned", hint="make the plan from this model")
         parameters = trained.union(*(span.parameters for span in spans))
         keep_only(whole.model, parameters, {name for span in spans for name in span.buffers}, device)
         return whole, None
     captured = loading.capture_operators(job, whole).split(plan.splits)
     if captured.graph.digest() != plan.graph_digest:
         hint = "install one version of torch everywhere"
-        raise UserError("the model's graph is not the one that was planned", mend=hint)
+        raise UserError("the model's graph is not the one that was planned", hint=hint)
     ops = [op for segment in mine for op in segment.ops]
     sent = {edge.value for route in plan.routes for edge in route.edges}  # older plans send frozen parameters too
     copies = {name for segment in mine for name in captured.graph.frozen_inputs(segment.ops)} - sent

@@ -13,7 +13,7 @@ from torch import Generator, Tensor
 
 from shoal.core import link_codecs
 from shoal.core.graph.capture import Captured
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan
 from shoal.core.state import Block
 from shoal.core.streaming import Passes
@@ -24,7 +24,7 @@ from shoal.runtime.worker.adaptive_codecs import Adapting
 from shoal.runtime.worker.compute import fetch
 from shoal.runtime.worker.drop_compute import DropCompute
 from shoal.runtime.worker.module_stage import ModuleStage
-from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.paths import Paths
 from shoal.runtime.worker.queues import Queues
 from shoal.runtime.worker.stage import Inputs, Stage, Whole
@@ -55,9 +55,9 @@ class Pipeline:
         plan: Plan,
         *,
         blocks: Sequence[Block],
-        ingredients: Ingredients | None,
+        ingredients: LoadedJob | None,
         captured: Captured | None,
-        keeping: Keeping | None = None,
+        keeping: OffloadManager | None = None,
         before: Pipeline | None = None,
     ) -> None:
         captured = captured if before is None else before.captured

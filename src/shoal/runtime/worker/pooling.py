@@ -36,7 +36,7 @@ from shoal.planners.sync import traits_of
 from shoal.runtime.worker import replication, resharding
 from shoal.runtime.worker.census import Loaded, Order, Status, gather, interrupted, tag, valid
 from shoal.runtime.worker.checkpointing import Saver, manifest_meta
-from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.flow_trainer import FlowTrainer
 from shoal.runtime.worker.group import finish_step
 from shoal.runtime.worker.handshake import agree, brief, refuse_unlike
@@ -80,19 +80,19 @@ def is_pooled(job: Job) -> bool:
 class Pool(Membership):
     reshards = True
 
-    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes, history: History) -> None:
-        super().__init__(world, job, plan, wishes, history)
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
+        super().__init__(world, job, plan, run_options, history)
         if not world.numeric:
-            raise UserError("members that hold stages cannot come and go in timing mode", mend="leave out --timing")
-        self._own = wishes.cluster or assumed({*plan.peers, world.me})
+            raise UserError("members that hold stages cannot come and go in timing mode", hint="leave out --timing")
+        self._own = run_options.cluster or assumed({*plan.peers, world.me})
         self._links, self._chooser = LinkMeter(world), Chooser(job)
-        self._store = None if wishes.folder is None else Store(wishes.folder, world.me, job)
+        self._store = None if run_options.folder is None else Store(run_options.folder, world.me, job)
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Is all that workers keep between steps their parameters and optimizer state, the same at all replicas?"""
         given = plan.pipelined and {*plan.peers} <= {*self._own.peers}
         self._placement = Placement(plan, self._own) if given else None
-        self._number = 0 if wishes.folder is None else wishes.folder.last_number(wishes.folder.epochs)
+        self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._names: list[str] = []  # of the parameters, where weights are downloaded
         self._parts: Parts | None = None
         self._live: tuple[Held, Shard | None] | None = None  # the shard, if `_parts` do not hold it any more
@@ -104,16 +104,18 @@ class Pool(Membership):
         self._move_s, self._waiting_since, self._leaving = 0.0, None, False
 
     async def prepare(self) -> None:
-        if not isinstance(self._wishes.weights, LocalWeights):
+        if not isinstance(self._run_options.weights, LocalWeights):
             self._names = [name for name, _ in loading.skeleton(self._job).model.named_parameters()]
         if self._store is not None:
-            self._store.open(resume=self._wishes.resume)
+            self._store.open(resume=self._run_options.resume)
 
     # ---------------------------------------------------------------------------------------------- while training
 
     async def regroup(self) -> Members:
         if self._version is not None:
-            if self._wishes.should_stop() and not self._leaving:  # the next epoch saves my state, and then I depart
+            if (
+                self._run_options.should_stop() and not self._leaving
+            ):  # the next epoch saves my state, and then I depart
                 self._leaving = True
                 self._world.renew()
             self._poll_downloads()
@@ -150,7 +152,9 @@ class Pool(Membership):
             self._stopping.save_in(min(interval, max(REPLICATE_S, at_least_s)))
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
-        self._stopping = Stopping(epoch.world, lambda: False, self._wishes.last_step, saves=self._wishes.saves or ())
+        self._stopping = Stopping(
+            epoch.world, lambda: False, self._run_options.last_step, saves=self._run_options.saves or ()
+        )
         self._schedule_checkpoint(0.0)
         return self._stopping
 
@@ -175,7 +179,7 @@ class Pool(Membership):
                 history.done = await finish_step(self._world, parts, history.done)
         self._keep_live()
         if "has finished" in error.why and not self._held():
-            raise UserError("the run is over: its members have finished", mend="join another one") from error
+            raise UserError("the run is over: its members have finished", hint="join another one") from error
 
     def _keep_live(self) -> None:
         """Training has stopped at a step's boundary."""
@@ -212,9 +216,9 @@ class Pool(Membership):
         return None
 
     async def _meet(self) -> dict[Peer, Status]:
-        world, weights = self._world, self._wishes.weights
+        world, weights = self._world, self._run_options.weights
         await self._links.measure(await gather(world, "links", self._links.unmeasured(), list[Peer]))
-        self._leaving = self._leaving or self._wishes.should_stop()
+        self._leaving = self._leaving or self._run_options.should_stop()
         trainer = None if self._parts is None else self._parts.trainer
         book = trainer.begun if isinstance(trainer, FlowTrainer) else None
         mine = Status(
@@ -266,7 +270,7 @@ class Pool(Membership):
         plan = valid(world.members.leader, "plan", Plan, partial(Plan.from_json, order.plan), checked=True)
         if not {*plan.peers} <= {*world.peers}:
             raise BadMessage(world.members.leader, history.done, "plan: it is for other members")
-        self._wishes.check_plan(plan)
+        self._run_options.check_plan(plan)
         placement = Placement(plan, cluster_of({peer: status.machine for peer, status in said.items()}))
         step, active = 0 if state is None else state.step, among(world, plan.peers)
         current = await self._set_aside(plan, state)
@@ -381,12 +385,12 @@ class Pool(Membership):
         def progress(done: int, total: int) -> None:
             self._tell("waiting", text=f"downloading this member's layers: {size(done)} of {size(total)}")
 
-        wishes, parameters = self._wishes, self._expanded(parameters_of(plan, self._world.me))
-        return await download(self._world, wishes.weights, parameters, progress, wishes.should_stop)
+        run_options, parameters = self._run_options, self._expanded(parameters_of(plan, self._world.me))
+        return await download(self._world, run_options.weights, parameters, progress, run_options.should_stop)
 
     async def _begin(self, placement: Placement, version: Version, step: int, order: Order) -> None:
         """All members have their part of the new plan."""
-        world, history, plan, folder = self._world, self._history, placement.plan, self._wishes.folder
+        world, history, plan, folder = self._world, self._history, placement.plan, self._run_options.folder
         spares = [peer for peer in world.peers if peer not in plan.peers]
         rolled_back = max(0, history.done - step)
         if step != history.done:
@@ -396,11 +400,11 @@ class Pool(Membership):
         self._offset, self._notices = world.members.since - step, Notices(world, plan.peers[0], spares)
         self._replicator = self._replicating(version, plan.peers, placement.cluster)
         wanted = self._expanded((order.upcoming or {}).get(world.me, ()))
-        self._upcoming = wanted if self._wishes.weights.missing_bytes(wanted) else ()
+        self._upcoming = wanted if self._run_options.weights.missing_bytes(wanted) else ()
         near = (
             {ANY} if world.me in spares else {n for p in neighbours_of(plan, world.me) for n in parameters_of(plan, p)}
         )
-        self._wishes.weights.prefetch(self._upcoming or self._expanded(near))
+        self._run_options.weights.prefetch(self._upcoming or self._expanded(near))
         layers = {peer: layers_of(plan, peer) for peer in plan.peers}
         world.event("epoch", number=self._number, step=step, peers=list(plan.peers), layers=layers.get(world.me, ""))
         fields = {"epoch": self._number, "layers": layers, "spares": spares, "rolled_back": rolled_back}
@@ -432,9 +436,9 @@ class Pool(Membership):
     def _replicated(self, step: int, result: Path | str) -> None:
         if isinstance(result, Path):
             self._history.checkpoint = str(result)
-            self._wishes.tell(Report(kind="checkpoint", fields={"step": step, "path": str(result)}))
+            self._run_options.tell(Report(kind="checkpoint", fields={"step": step, "path": str(result)}))
         else:
-            self._wishes.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {result}"}))
+            self._run_options.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {result}"}))
 
     def _wait(self, why: str) -> None:
         """Nobody trains in this epoch."""
@@ -453,28 +457,28 @@ class Pool(Membership):
             if notice.save is not None and self._replicator is not None:
                 self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
             elif notice.report is not None:
-                self._wishes.tell(notice.report)
+                self._run_options.tell(notice.report)
                 history.eval_loss = notice.report.fields["loss"] if notice.report.kind == "eval" else history.eval_loss
             history.done = history.done if notice.step is None else notice.step
             if notice.last:
                 return notice.over
 
     def _poll(self) -> None:
-        if (self._leaving or self._wishes.should_stop()) and not self._departing:
+        if (self._leaving or self._run_options.should_stop()) and not self._departing:
             self._departing = True
             self._world.depart()
         if self._waiting_since is not None and self._world.now() > self._waiting_since + WAIT_S:
-            mend = "bring more members, and go on with --resume"
-            raise UserError(f"waited {WAIT_S / 3600:g} hours in vain: {self._why}", mend=mend)
+            hint = "bring more members, and go on with --resume"
+            raise UserError(f"waited {WAIT_S / 3600:g} hours in vain: {self._why}", hint=hint)
         self._poll_downloads()
 
     def _poll_downloads(self) -> None:
-        if self._upcoming and not self._wishes.weights.missing_bytes(self._upcoming):
+        if self._upcoming and not self._run_options.weights.missing_bytes(self._upcoming):
             self._upcoming = ()
             self._world.renew()
 
     def _tell(self, kind: Any, **fields: Any) -> None:
-        self._wishes.tell(
+        self._run_options.tell(
             Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
         )
 

@@ -65,8 +65,8 @@ def reformed(plan: Plan, members: Members, holds: Mapping[Peer, Collection[int]]
     for k, pool in enumerate(found):
         if not pool:
             which = " to ".join(dict.fromkeys((template.segments[k].layers[0], template.segments[k].layers[-1])))
-            mend = "go on from a checkpoint with --resume"
-            raise UserError(f"the run is over: nobody is left who holds the part {which}", mend=mend)
+            hint = "go on from a checkpoint with --resume"
+            raise UserError(f"the run is over: nobody is left who holds the part {which}", hint=hint)
     together = _together(found)
     work = {
         ks: sum(sum(plan.work(template.segments[k]).cost(kind, 1)[0] for kind in "FB") for k in ks) for ks in together

@@ -13,7 +13,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Members, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
-from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.membership import Fixed, Replicas
 from shoal.runtime.worker.pooling import Pool, is_pooled
 from shoal.runtime.worker.reporting import Outcome, Report
@@ -23,11 +23,11 @@ from shoal.runtime.worker.training import Training
 
 
 class Run:
-    def __init__(self, world: World, job: Job, plan: Plan, wishes: Wishes) -> None:
-        self._world, self._job, self._wishes = world, job, wishes
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions) -> None:
+        self._world, self._job, self._run_options = world, job, run_options
         self._history = History(reported_at=world.now())
         kind = Fixed if not world.open else Pool if is_pooled(job) else Replicas
-        self._membership = kind(world, job, plan, wishes, self._history)
+        self._membership = kind(world, job, plan, run_options, self._history)
         self._training: Training | None = None
         self._stopping: Stopping | None = None
         self._members: Members | None = None
@@ -90,7 +90,7 @@ class Run:
         epoch = await self._membership.enter(self._parts)
         if epoch is None:
             return False
-        self._training = Training(self._job, epoch, self._membership, self._wishes, history, self._stopping)
+        self._training = Training(self._job, epoch, self._membership, self._run_options, history, self._stopping)
         self._stopping = self._training.stopping
         self._announce(self._training, epoch)
         await self._training.begin()
@@ -161,7 +161,7 @@ class Run:
         digest = "" if training is None else await training.digest(history.done)
         if world.open or world.me == world.members.leader:
             fields = {"step": history.done, "seconds": world.now(), "loss": history.eval_loss}
-            self._wishes.tell(Report(kind="done", fields=fields))
+            self._run_options.tell(Report(kind="done", fields=fields))
         outcome = Outcome(
             peer=world.me,
             step=history.done,

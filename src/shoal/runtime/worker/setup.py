@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from shoal import optim, topology
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Owners, Peer, World
@@ -23,8 +23,8 @@ from shoal.runtime.worker.flow_trainer import FlowTrainer
 from shoal.runtime.worker.handshake import Hello, engine
 from shoal.runtime.worker.initial import Held
 from shoal.runtime.worker.loading import load_part
-from shoal.runtime.worker.local_experts import Residents
-from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.local_experts import LocalExperts
+from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.pipeline import Pipeline
 from shoal.runtime.worker.trainer import Trainer
 from shoal.utils import registry
@@ -48,8 +48,8 @@ class Parts:
         residents: the experts that live here, where they are shared out.
     """
 
-    ingredients: Ingredients | None
-    keeping: Keeping | None
+    ingredients: LoadedJob | None
+    keeping: OffloadManager | None
     described: list[tuple[str, str]]
     corpus: str
     blocks: list[Block]
@@ -57,14 +57,14 @@ class Parts:
     mixing: Mixing
     trainer: Trainer
     replicas: tuple[Peer, ...]
-    residents: Residents | None = None
+    residents: LocalExperts | None = None
 
 
 class Loaded(NamedTuple):
     """My part of the model, as in `Parts`; `captured` is the operator graph, if my stages run it."""
 
-    keeping: Keeping | None
-    ingredients: Ingredients | None
+    keeping: OffloadManager | None
+    ingredients: LoadedJob | None
     described: list[tuple[str, str]]
     captured: Captured | None
     blocks: list[Block]
@@ -93,7 +93,7 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
     residents = None if before is None else before.residents
     if plan.experts is not None and residents is None:
         model = None if ingredients is None else ingredients.model
-        residents = Residents(plan, [b for b in blocks if plan.expert_of(b.spec)], model, partial(_optimizer, job))
+        residents = LocalExperts(plan, [b for b in blocks if plan.expert_of(b.spec)], model, partial(_optimizer, job))
         blocks = [block for block in blocks if plan.expert_of(block.spec) is None]
     pooled = plan.flows or plan.shared
     replicas = _replicas(plan, world.me) if route.segments[0].ops else world.peers
@@ -137,7 +137,7 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
 
 def _check_peers(world: World, plan: Plan) -> None:
     if plan.peers != world.peers:
-        raise UserError("the plan is of other devices", value=list(plan.peers), mend="make the plan anew")
+        raise UserError("the plan is of other devices", value=list(plan.peers), hint="make the plan anew")
 
 
 def load(world: World, job: Job, plan: Plan) -> Loaded:
@@ -150,7 +150,7 @@ def load(world: World, job: Job, plan: Plan) -> Loaded:
         specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
     if not world.numeric:
         return Loaded(None, None, [], None, _shapes(world, plan, specs))
-    keeping = Keeping(world, job, mine)
+    keeping = OffloadManager(world, job, mine)
     ingredients, described, captured = load_part(world, job, plan, specs, keeping)
     return Loaded(
         keeping, ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
@@ -170,7 +170,7 @@ def _shapes(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> list[Block]
 
 
 def _blocks(
-    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], model: nn.Module, keeping: Keeping
+    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], model: nn.Module, keeping: OffloadManager
 ) -> list[Block]:
     return make_blocks(
         model,

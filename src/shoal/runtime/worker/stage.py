@@ -21,10 +21,10 @@ from shoal.core.graph.capture import Captured
 from shoal.core.graph.deferred import Weights
 from shoal.core.graph.program import Pass, Program
 from shoal.core.graph.recomputing import recomputing
-from shoal.core.loading import Ingredients
+from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route, Segment
 from shoal.core.state import Block, Watch
-from shoal.runtime.worker.offloading import Keeping
+from shoal.runtime.worker.offloading import OffloadManager
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class Stage:
         captured: Captured | None = None,
         model: nn.Module | None = None,
         device: torch.device | None = None,
-        keeping: Keeping | None = None,
+        keeping: OffloadManager | None = None,
     ) -> None:
         self.route, self.place, segment = route, place, route.segments[place]
         self._model, self._device, self._keeping = model, device, keeping
@@ -244,9 +244,9 @@ class Whole(Stage):
         route: Route,
         blocks: Sequence[Block],
         *,
-        ingredients: Ingredients | None,
+        ingredients: LoadedJob | None,
         norm: float,
-        keeping: Keeping | None,
+        keeping: OffloadManager | None,
     ) -> None:
         super().__init__(plan, route, 0, blocks, keeping=keeping)
         self._model = None if ingredients is None else ingredients.model

@@ -17,7 +17,7 @@ from shoal.runtime.worker import sampling
 from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.codec_check import check_codecs, lossy_activation_codecs
 from shoal.runtime.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
-from shoal.runtime.worker.epoch import Epoch, History, Wishes
+from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.gathering import gather, parts_of, small
 from shoal.runtime.worker.lora_phases import turns_of
 from shoal.runtime.worker.membership import Membership
@@ -35,9 +35,21 @@ class Training:
     """
 
     def __init__(
-        self, job: Job, epoch: Epoch, membership: Membership, wishes: Wishes, history: History, before: Stopping | None
+        self,
+        job: Job,
+        epoch: Epoch,
+        membership: Membership,
+        run_options: RunOptions,
+        history: History,
+        before: Stopping | None,
     ) -> None:
-        self._job, self._epoch, self._membership, self._wishes, self._history = job, epoch, membership, wishes, history
+        self._job, self._epoch, self._membership, self._run_options, self._history = (
+            job,
+            epoch,
+            membership,
+            run_options,
+            history,
+        )
         self._world, self._plan, self.parts = epoch.world, epoch.plan, epoch.parts
         self._speaks = self._world.open or self._world.me == self._world.members.leader
         """In an open run every member has a user who watches."""
@@ -51,7 +63,7 @@ class Training:
 
     def tell(self, report: Report) -> None:
         if self._speaks:
-            self._wishes.tell(report)
+            self._run_options.tell(report)
             self._membership.reported(report)
 
     async def begin(self) -> None:
@@ -166,9 +178,9 @@ class Training:
         await saver.save(done)
         await saver.flush()
         if saver.problem:
-            folder, mend = self._wishes.folder, "make room there, and go on with --resume"
+            folder, hint = self._run_options.folder, "make room there, and go on with --resume"
             where = str(folder and folder.checkpoints)
-            raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=where, mend=mend)
+            raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=where, hint=hint)
 
     def _name_refused(self, done: int) -> None:
         """Say, once, whose contributions the mean does without. Every worker judges for itself."""
@@ -177,7 +189,7 @@ class Training:
                 self._history.named.add(peer)
                 text = f"{peer} sent what cannot be averaged, and is left out whenever it does: {why}"
                 fields = {"step": done, "source": peer, "by": self._world.me, "text": text}
-                self._wishes.tell(Report(kind="refused", fields=fields))
+                self._run_options.tell(Report(kind="refused", fields=fields))
 
     def _look_for_thawed(self, done: int, model: nn.Module) -> None:
         """Say so, once, if parameters have come to require gradients that no block holds: nothing trains them."""

@@ -8,7 +8,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.job import Job
-from shoal.runtime.worker.epoch import Wishes
+from shoal.runtime.worker.epoch import RunOptions
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.reporting import Outcome, Report
 from shoal.runtime.worker.run import Run
@@ -40,7 +40,7 @@ async def work(
 
     In timing mode only the training steps are rehearsed: evaluation, checkpoints and reports of losses are left out.
     """
-    wishes = Wishes(
+    run_options = RunOptions(
         folder=folder,
         resume=resume,
         tell=tell,
@@ -51,4 +51,4 @@ async def work(
         weights=weights or LocalWeights(),
         check_plan=check_plan,
     )
-    return await Run(world, job, plan, wishes).go()
+    return await Run(world, job, plan, run_options).go()

@@ -21,7 +21,7 @@ from shoal.runtime.worlds.pacing import Pace
 from shoal.runtime.worlds.peer import PeerWorld
 from shoal.runtime.worlds.process_lanes import Lanes
 from shoal.runtime.worlds.settings import WorldSettings
-from shoal.runtime.worlds.task_group import Crew
+from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.transport import Frame
 from shoal.transport.peering import Links
 from shoal.transport.staging import Staging
@@ -60,7 +60,7 @@ class MachineWorld(PeerWorld):
     ) -> None:
         loop = asyncio.get_running_loop()
         inbox = Inbox(loop, me, members, deadline=settings.wait_deadline, open=open)
-        super().__init__(me, members, inbox, trace, Crew(loop), settings.seed, {})
+        super().__init__(me, members, inbox, trace, TaskGroup(loop), settings.seed, {})
         self._all = self._crew
         self.device, self.gpu = device, gpu
         self.sent_bytes = self.received_bytes = 0

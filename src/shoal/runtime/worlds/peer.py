@@ -16,7 +16,7 @@ from shoal.errors import PeerLost, ShoalError
 from shoal.runtime.worlds.inbox import Inbox, Match
 from shoal.runtime.worlds.roster import Roster
 from shoal.runtime.worlds.seeds import generator
-from shoal.runtime.worlds.task_group import Crew
+from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.utils.trace import Span, Trace
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class PeerWorld(ABC):
     """The half of `shoal.core.world.World` that all worlds share."""
 
     def __init__(
-        self, me: Peer, members: Members, inbox: Inbox, trace: Trace, crew: Crew, seed: int, replay: Replay
+        self, me: Peer, members: Members, inbox: Inbox, trace: Trace, crew: TaskGroup, seed: int, replay: Replay
     ) -> None:
         self.me, self.members = me, members
         self._loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
@@ -119,7 +119,7 @@ class PeerWorld(ABC):
         return members
 
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
-        before, crew = (self._crew, self._attempt, self._lasting), Crew(self._loop, forgives=self._forgives)
+        before, crew = (self._crew, self._attempt, self._lasting), TaskGroup(self._loop, forgives=self._forgives)
         self._crew, self._lasting = crew, lasting
         main = self._attempt = crew.spawn(coro, "attempt")
         if self.roster is not None and self.roster.interrupted:
@@ -153,7 +153,7 @@ class PeerWorld(ABC):
         if self._attempt is not None and not self._lasting:
             self._fade(self._crew, PeerLost(peer, 0, why))
 
-    def _fade(self, crew: Crew, error: PeerLost, idle: int = 0) -> None:
+    def _fade(self, crew: TaskGroup, error: PeerLost, idle: int = 0) -> None:
         if crew.over.done() or self._crew is not crew:
             return
         idle = 0 if self._undisturbed or self._computes() else idle + 1

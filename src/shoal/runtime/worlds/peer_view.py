@@ -12,7 +12,7 @@ from shoal.runtime.worlds.ballot import rank
 
 
 @dataclass(slots=True)
-class Sight:
+class PeerView:
     """Args:
     members: the newest that I know to be one of; None before I am let in.
     here: whom I am connected to, and me.

@@ -380,7 +380,7 @@ def run_process(
     settings = replace(settings or WorldSettings(), **chosen)
     device = device or torch.device("cpu")
     if device.type not in KINDS:
-        raise UserError("nothing trains on it", key="device.kind", value=device.type, mend=f"write {one_of(KINDS)}")
+        raise UserError("nothing trains on it", key="device.kind", value=device.type, hint=f"write {one_of(KINDS)}")
     if me not in peers or len(set(peers)) != len(peers):
         raise ValueError(f"{me!r} must be one of distinct peers, got {list(peers)}")
 

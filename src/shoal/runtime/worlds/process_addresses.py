@@ -48,7 +48,7 @@ def offered_host(route: str, setting: str | None) -> str:
         "this machine has no such interface or address",
         key=INTERFACE,
         value=setting,
-        mend=f"write one name or address (no list, no exclusion) of: {have}",
+        hint=f"write one name or address (no list, no exclusion) of: {have}",
     )
 
 
@@ -158,7 +158,7 @@ def port_range(text: str | None) -> range | None:
     low, dash, high = text.partition("-")
     if not (dash and low.strip().isdigit() and high.strip().isdigit() and 0 < int(low) <= int(high) < 65536):
         raise UserError(
-            "not a range of ports", key=PORT_RANGE, value=text, mend='write the first and the last one: "40000-40050"'
+            "not a range of ports", key=PORT_RANGE, value=text, hint='write the first and the last one: "40000-40050"'
         )
     return range(int(low), int(high) + 1)
 
@@ -175,7 +175,7 @@ def listen(host: str, ports: range | None, *, needed: int) -> socket.socket:
     wider = f"{needed} ports are needed on this machine, one for each of its peers"
     if ports is not None and len(ports) < needed:
         raise UserError(
-            f"{len(ports)} ports are too few", key=PORT_RANGE, value=_said(ports), mend=f"{wider}; allow more"
+            f"{len(ports)} ports are too few", key=PORT_RANGE, value=_said(ports), hint=f"{wider}; allow more"
         )
     for port in ports or (0,):
         sock = socket.socket(family(host), socket.SOCK_STREAM)
@@ -189,10 +189,10 @@ def listen(host: str, ports: range | None, *, needed: int) -> socket.socket:
             if error.errno == errno.EADDRINUSE:
                 continue
             raise UserError(
-                f"cannot listen at {spoken(host, port)}: {error.strerror}", mend=f"set {INTERFACE}"
+                f"cannot listen at {spoken(host, port)}: {error.strerror}", hint=f"set {INTERFACE}"
             ) from None
         return sock
-    raise UserError("every port of it is taken", key=PORT_RANGE, value=_said(ports), mend=f"{wider}; allow more")
+    raise UserError("every port of it is taken", key=PORT_RANGE, value=_said(ports), hint=f"{wider}; allow more")
 
 
 def port_owner(port: int) -> str:

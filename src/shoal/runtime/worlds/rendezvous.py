@@ -83,10 +83,10 @@ def from_environment(env: Mapping[str, str] = os.environ) -> Coordinator:
         raise UserError(
             "not set",
             key="MASTER_ADDR",
-            mend="start workers with shoal train or torchrun, or set it to the first peer's address",
+            hint="start workers with shoal train or torchrun, or set it to the first peer's address",
         )
     if not port.isdigit() or not 0 < int(port) < 65536:
-        raise UserError("not a port", key="MASTER_PORT", value=port, mend="write a number from 1 to 65535")
+        raise UserError("not a port", key="MASTER_PORT", value=port, hint="write a number from 1 to 65535")
     kept = env.get("TORCHELASTIC_USE_AGENT_STORE", "").lower() == "true"
     return Coordinator(host=host, port=int(port), kept=kept, attempt=env.get("TORCHELASTIC_RUN_ID", ""))
 
@@ -144,8 +144,8 @@ async def _find(
         store: TCPStore | None = None
         if keeper == me:
             if allowed is not None and coordinator.port not in allowed:
-                mend = f"let {addresses.PORT_RANGE} include it, or choose another"
-                raise UserError("outside the allowed ports", key="MASTER_PORT", value=coordinator.port, mend=mend)
+                hint = f"let {addresses.PORT_RANGE} include it, or choose another"
+                raise UserError("outside the allowed ports", key="MASTER_PORT", value=coordinator.port, hint=hint)
             store = await lane.submit(partial(_serve, coordinator.host, coordinator.port, deadline))
         route = await _reach(coordinator, keeper, lane, deadline)
         host = addresses.offered_host(route, os.environ.get(addresses.INTERFACE))
@@ -198,14 +198,14 @@ class Rendezvous:
                 raise UserError(
                     f"the run at {self._where} is one of {', '.join(listed)}",
                     value=list(self.peers),
-                    mend="start all peers from the same cluster file, or give this run another MASTER_PORT",
+                    hint="start all peers from the same cluster file, or give this run another MASTER_PORT",
                 )
             claim = f"process {os.getpid()} on {socket.gethostname()} ({secrets.token_hex(4)})"
             owner = await self._settle(f"claim/{self._me}", claim)
             if owner != claim:
                 raise UserError(
                     f"{owner.rpartition(' ')[0]} already is peer {self._me!r} of the run at {self._where}",
-                    mend="start every peer once, or give this run another MASTER_PORT",
+                    hint="start every peer once, or give this run another MASTER_PORT",
                 )
             about = {"hello": asdict(self.hello), "host": self.host, "machine": addresses.machine_name()}
             told = await self.exchange("who", json.dumps(about))
@@ -244,7 +244,7 @@ class Rendezvous:
                 f"{who} chooses its ports itself",
                 key=addresses.PORT_RANGE,
                 value=os.environ.get(addresses.PORT_RANGE),
-                mend='use run.transport = "streams" and run.collective = "ring", or allow all ports',
+                hint='use run.transport = "streams" and run.collective = "ring", or allow all ports',
             )
 
     def close(self) -> None:
@@ -264,13 +264,13 @@ class Rendezvous:
             if addresses.is_loopback(about["host"]) and not alone:
                 raise UserError(
                     f"peer {peer!r} offers {about['host']}, which no other machine can reach",
-                    mend=f"on its machine, set {addresses.INTERFACE} to the interface that the others can reach, "
+                    hint=f"on its machine, set {addresses.INTERFACE} to the interface that the others can reach, "
                     "or MASTER_ADDR everywhere to an address that is no loopback address",
                 )
             if addresses.family(about["host"]) != addresses.family(self.host):
                 raise UserError(
                     f"{peer!r} offers {about['host']}, {self._me!r} {self.host}: IPv4 and IPv6 do not reach each other",
-                    mend=f"write MASTER_ADDR as an address of one family, or set {addresses.INTERFACE} to such a one",
+                    hint=f"write MASTER_ADDR as an address of one family, or set {addresses.INTERFACE} to such a one",
                 )
 
     async def _settle(self, key: str, mine: str) -> str:
@@ -299,7 +299,7 @@ def _serve(host: str, port: int, deadline: float) -> TCPStore:
             f"taken by {addresses.port_owner(port)}",
             key="MASTER_PORT",
             value=port,
-            mend="is another run going on here? Choose another port, or end it",
+            hint="is another run going on here? Choose another port, or end it",
         ) from None
 
 
@@ -342,6 +342,6 @@ async def _reach(coordinator: Coordinator, keeper: Peer | None, lane: Lane, dead
             f"nothing answered within {deadline:g} s ({said})",
             key="MASTER_ADDR, MASTER_PORT",
             value=str(coordinator),
-            mend="is whoever started this worker still alive, and is the address reachable from here?",
+            hint="is whoever started this worker still alive, and is the address reachable from here?",
         )
     raise PeerLost(keeper, 0, f"keeps the store, but nothing answered at {coordinator} within {deadline:g} s ({said})")

@@ -29,7 +29,7 @@ from typing import Any
 from shoal.core.world import Members, Peer
 from shoal.errors import Late, PeerLost
 from shoal.runtime.worlds.ballot import Ask, Ballot, Bell, listed, mark_of, members_of
-from shoal.runtime.worlds.peer_view import Notes, Sight
+from shoal.runtime.worlds.peer_view import Notes, PeerView
 
 NOBODY = ""
 """Is lost where an attempt has been interrupted although all members are there."""
@@ -68,7 +68,7 @@ class Roster:
     ) -> None:
         self._loop, self._me, self._on_broken = loop, me, on_broken
         self._patience, self._welcome = patience, welcome
-        self._sight = Sight(me, members, {me})
+        self._sight = PeerView(me, members, {me})
         self._notes = Notes(me, tell, address, on_address)
         self._current = members  # those of the step that is being done
         self._coming: list[Members] = []  # agreed on while all go on: each begins with a step of its own

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Crew:
+class TaskGroup:
     """Args:
     forgives: whether a task's failure concerns only those who await it.
     """

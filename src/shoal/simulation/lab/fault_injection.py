@@ -24,7 +24,7 @@ SIGNALS = {
 }
 
 
-class Mishaps:
+class FaultInjector:
     """Args:
     hosts: in the cluster's order, as `addresses`, where the others find each.
     clocks: the file with the hosts' clocks.

@@ -131,7 +131,7 @@ class Lab:
 
     def _known(self, host: str) -> None:
         if host not in self.nets:
-            raise UserError("no such host", value=host, mend=schema.nearest(host, list(self.nets)))
+            raise UserError("no such host", value=host, hint=schema.nearest(host, list(self.nets)))
 
 
 @contextmanager
@@ -171,16 +171,16 @@ def find(name: str | None = None, cluster: Cluster | None = None) -> Lab:
     """
     labs = {lab.name: lab for lab in running() if lab.alive()}
     if not labs:
-        raise UserError("no lab is up", mend="shoal lab up CLUSTER.toml")
+        raise UserError("no lab is up", hint="shoal lab up CLUSTER.toml")
     if name is None and len(labs) > 1:
-        raise UserError(f"{len(labs)} labs are up", mend=f"say which with --lab: {', '.join(labs)}")
+        raise UserError(f"{len(labs)} labs are up", hint=f"say which with --lab: {', '.join(labs)}")
     name = name or next(iter(labs))
     if name not in labs:
-        raise UserError("no such lab", value=name, mend=schema.nearest(name, list(labs)))
+        raise UserError("no such lab", value=name, hint=schema.nearest(name, list(labs)))
     found = labs[name]
     if absent := [host for host in (cluster.hosts if cluster else ()) if host not in found.nets]:
-        mend = "bring one up with the cluster file of the job"
-        raise UserError(f"the lab {name!r} has no host {absent[0]!r}", mend=mend)
+        hint = "bring one up with the cluster file of the job"
+        raise UserError(f"the lab {name!r} has no host {absent[0]!r}", hint=hint)
     return found
 
 
@@ -188,7 +188,7 @@ def _start(
     cluster: Cluster, settings: Settings, name: str | None, *, detached: bool
 ) -> tuple[Lab, subprocess.Popen[bytes]]:
     if sys.platform != "linux":
-        raise UserError("a lab needs Linux", value=sys.platform, mend="rehearse in virtual time (shoal simulate)")
+        raise UserError("a lab needs Linux", value=sys.platform, hint="rehearse in virtual time (shoal simulate)")
     at = addresses(cluster)
     names = "".join(f"{address} {host}\n" for host, both in at.items() for address in both)
     # Only a process with one thread may make a user namespace, and numpy starts more when it is imported.
@@ -241,7 +241,7 @@ def _root() -> Path:
     root = Path(base) / "shoal-labs" if base else Path(tempfile.gettempdir()) / f"shoal-labs-{os.getuid()}"
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     if root.stat().st_uid != os.getuid():
-        raise UserError("this folder belongs to somebody else", value=str(root), mend="set XDG_RUNTIME_DIR")
+        raise UserError("this folder belongs to somebody else", value=str(root), hint="set XDG_RUNTIME_DIR")
     return root
 
 
@@ -259,6 +259,6 @@ def _fresh_folder(cluster: str, name: str | None) -> Path:
                 old.down()
                 continue
             if name is not None:
-                mend = f"shoal lab down {name}, or another --name"
-                raise UserError("there is a lab of this name", value=name, mend=mend) from None
+                hint = f"shoal lab down {name}, or another --name"
+                raise UserError("there is a lab of this name", value=name, hint=hint) from None
             number += 1

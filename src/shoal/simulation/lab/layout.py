@@ -45,8 +45,8 @@ def addresses(cluster: Cluster) -> dict[str, tuple[str, str]]:
     """Host → its IPv4 and its IPv6 address."""
     hosts = list(cluster.hosts)
     if len(hosts) > MOST_HOSTS:
-        mend = "rehearse it in virtual time (shoal simulate)"
-        raise UserError(f"a lab has at most {MOST_HOSTS} hosts", value=len(hosts), mend=mend)
+        hint = "rehearse it in virtual time (shoal simulate)"
+        raise UserError(f"a lab has at most {MOST_HOSTS} hosts", value=len(hosts), hint=hint)
     return {host: (f"10.77.0.{n}", f"fd77::{n:x}") for n, host in enumerate(hosts, start=1)}
 
 
@@ -113,5 +113,5 @@ def _path(name: str) -> str:
     """Where a setting is under ``/proc/sys/net``."""
     first, *rest = name.split(".")
     if first != "net" or not all(rest) or not rest:
-        raise UserError("a lab has no such setting", value=name, mend="write one of sysctl's that begin with net.")
+        raise UserError("a lab has no such setting", value=name, hint="write one of sysctl's that begin with net.")
     return "/".join(rest)

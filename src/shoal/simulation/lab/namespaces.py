@@ -81,7 +81,7 @@ def own_user_namespace() -> None:
 def _refused(error: OSError) -> UserError:
     return UserError(
         f"this system does not let us make network namespaces: {error.strerror}",
-        mend="run as root, or allow user namespaces (sysctl user.max_user_namespaces, kernel.unprivileged_userns_clone,"
+        hint="run as root, or allow user namespaces (sysctl user.max_user_namespaces, kernel.unprivileged_userns_clone,"
         " kernel.apparmor_restrict_unprivileged_userns=0); in a container: --cap-add SYS_ADMIN --cap-add NET_ADMIN",
     )
 
@@ -126,7 +126,7 @@ def ip(commands: Sequence[str]) -> None:
             check=False,
         )
     except FileNotFoundError:
-        raise UserError("the command ip is not here", mend="install the package iproute2") from None
+        raise UserError("the command ip is not here", hint="install the package iproute2") from None
     if done.returncode:
         raise UserError(f"ip refuses to set up a namespace: {' '.join(done.stderr.split())}")
 
@@ -191,16 +191,16 @@ def _open_tun() -> int:
     try:
         tun = os.open(_TUN, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
-        mend = {
+        hint = {
             errno.ENOENT: "modprobe tun; in a container: --device /dev/net/tun",
             errno.EACCES: f"run as root, or let everybody open it: chmod 666 {_TUN}",
         }.get(error.errno or 0, "in a container: --device /dev/net/tun --cap-add NET_ADMIN")
-        raise UserError(f"cannot open {_TUN}: {error.strerror}", mend=mend) from None
+        raise UserError(f"cannot open {_TUN}: {error.strerror}", hint=hint) from None
     try:
         fcntl.ioctl(tun, _TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), _IFF_TUN | _IFF_NO_PI))
     except OSError as error:
         os.close(tun)
-        raise UserError(f"cannot make a TUN device: {error.strerror}", mend="run as root") from None
+        raise UserError(f"cannot make a TUN device: {error.strerror}", hint="run as root") from None
     return tun
 
 

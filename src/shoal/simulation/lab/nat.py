@@ -47,9 +47,9 @@ def routers(texts: list[str], hosts: list[str]) -> tuple[tuple[str, Kind], ...]:
         host, _, said = text.partition("=")
         kind = kinds.get(said or "home")
         if host not in hosts:
-            raise UserError("no such host", key="--router", value=host, mend=f"one of {', '.join(hosts)}")
+            raise UserError("no such host", key="--router", value=host, hint=f"one of {', '.join(hosts)}")
         if kind is None:
-            raise UserError("no such kind of router", key="--router", value=said, mend=f"one of {', '.join(KINDS)}")
+            raise UserError("no such kind of router", key="--router", value=said, hint=f"one of {', '.join(KINDS)}")
         found.append((host, kind))
     return tuple(found)
 

@@ -208,24 +208,24 @@ def load_script(path: str | Path, hosts: Sequence[str]) -> list[Change]:
 def _problems(source: Source, n: int, table: _EventTable, hosts: Sequence[str]) -> Iterator[UserError]:
     change = replace(table.change(), host=hosts[0]) if table.drawn else table.change()
     if found := change.problem():
-        key, problem, mend = found
-        yield source.error(("event", n, key), problem, mend=mend, shown=False)
+        key, problem, hint = found
+        yield source.error(("event", n, key), problem, hint=hint, shown=False)
     for key, place in table.change().hosts():
         if place not in hosts:
             text = "no such host" if key != "groups" else f"no such host as {place!r}"
-            yield source.error(("event", n, key), text, mend=schema.nearest(place, list(hosts)))
+            yield source.error(("event", n, key), text, hint=schema.nearest(place, list(hosts)))
     if (table.every is None) != (table.until is None):
         yield source.error(
-            ("event", n, "every"), "what is repeated has an end", mend='write every = "10 s" and until = "5 min"'
+            ("event", n, "every"), "what is repeated has an end", hint='write every = "10 s" and until = "5 min"'
         )
     elif table.every and table.until and (table.until - table.at) / table.every > MOST_EVENTS:
         yield source.error(
-            ("event", n, "every"), f"that is more than {MOST_EVENTS:,} times", mend="write a longer time"
+            ("event", n, "every"), f"that is more than {MOST_EVENTS:,} times", hint="write a longer time"
         )
     if table.for_ is not None and table.do not in ENDINGS:
-        yield source.error(("event", n, "for"), f"{table.do} does not last", mend="leave it out")
+        yield source.error(("event", n, "for"), f"{table.do} does not last", hint="leave it out")
     if table.back and table.by is None:
-        yield source.error(("event", n, "back"), "back is about a clock", mend="leave it out")
+        yield source.error(("event", n, "back"), "back is about a clock", hint="leave it out")
 
 
 def _written_out(tables: Sequence[_EventTable], hosts: Sequence[str], source: Source) -> Iterator[Change]:
@@ -249,8 +249,8 @@ def _written_out(tables: Sequence[_EventTable], hosts: Sequence[str], source: So
         change = replace(change, at=at)
         if change.do == "join":
             if change.host in there:
-                mend = "let it leave or die before"
-                raise source.error(("event", n, "host"), f"it takes part already at {at:g} s", mend=mend)
+                hint = "let it leave or die before"
+                raise source.error(("event", n, "host"), f"it takes part already at {at:g} s", hint=hint)
             there.add(str(change.host))
         elif change.do in ("kill", "crash", "leave"):
             there.discard(str(change.host))

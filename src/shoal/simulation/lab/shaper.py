@@ -33,7 +33,7 @@ Flow = Hashable
 
 
 @dataclass(slots=True)
-class Way:
+class ShapedLink:
     """From one host to another, in this direction; may be changed at any time.
 
     Args:
@@ -202,7 +202,7 @@ class Shaper:
         *,
         up: Mapping[int, float],
         down: Mapping[int, float],
-        ways: Mapping[tuple[int, int], Way],
+        ways: Mapping[tuple[int, int], ShapedLink],
         pipes: Mapping[str, float],
         depth_s: float = 0.2,
         seed: int = 0,
@@ -224,10 +224,10 @@ class Shaper:
             return
         self.up[src].accept(now, flow, packet, size, now, (way, dst, flow))
 
-    def _left_host(self, now: float, packet: Packet, size: int, end: float, note: tuple[Way, int, Flow]) -> None:
+    def _left_host(self, now: float, packet: Packet, size: int, end: float, note: tuple[ShapedLink, int, Flow]) -> None:
         self.pipes[note[0].pipe].accept(now, note[2], packet, size, end, note)
 
-    def _left_pipe(self, now: float, packet: Packet, size: int, end: float, note: tuple[Way, int, Flow]) -> None:
+    def _left_pipe(self, now: float, packet: Packet, size: int, end: float, note: tuple[ShapedLink, int, Flow]) -> None:
         way = note[0]
         if not way.up or (way.loss and self._random.random() < way.loss):
             self.lost += 1
@@ -238,16 +238,18 @@ class Shaper:
         way.tail_s = max(way.tail_s, end + (way.head_s - now))
         self.agenda.at(way.head_s, self._came_through, packet, size, way.tail_s, note)
 
-    def _came_through(self, now: float, packet: Packet, size: int, end: float, note: tuple[Way, int, Flow]) -> None:
+    def _came_through(
+        self, now: float, packet: Packet, size: int, end: float, note: tuple[ShapedLink, int, Flow]
+    ) -> None:
         if note[0].up:
             self.down[note[1]].accept(now, note[2], packet, size, end, note)
         else:
             self.lost += 1
 
-    def _arrived(self, now: float, packet: Packet, size: int, end: float, note: tuple[Way, int, Flow]) -> None:
+    def _arrived(self, now: float, packet: Packet, size: int, end: float, note: tuple[ShapedLink, int, Flow]) -> None:
         self.agenda.at(end, self._hand_over, packet, note)
 
-    def _hand_over(self, now: float, packet: Packet, note: tuple[Way, int, Flow]) -> None:
+    def _hand_over(self, now: float, packet: Packet, note: tuple[ShapedLink, int, Flow]) -> None:
         if note[0].up:
             self._deliver(note[1], packet)
         else:

@@ -25,12 +25,12 @@ from typing import Any
 from shoal.cluster import Cluster, parse
 from shoal.errors import UserError
 from shoal.simulation.lab import clocks, namespaces
-from shoal.simulation.lab.fault_injection import Mishaps
+from shoal.simulation.lab.fault_injection import FaultInjector
 from shoal.simulation.lab.layout import Settings, addresses, commands, sysctls
 from shoal.simulation.lab.namespaces import Namespace, kill_all
 from shoal.simulation.lab.nat import Kind, Router, outside
 from shoal.simulation.lab.script import Change
-from shoal.simulation.lab.shaper import Shaper, Way
+from shoal.simulation.lab.shaper import ShapedLink, Shaper
 
 BURST = 32
 """Packets taken from one host before others have their turn, and timers theirs."""
@@ -70,14 +70,16 @@ class Switch:
             self._deliver,
             up={n: host.up_bytes_per_s for n, host in enumerate(cluster.hosts.values())},
             down={n: host.down_bytes_per_s for n, host in enumerate(cluster.hosts.values())},
-            ways={pair: Way(link.pipe, link.latency_s, link.jitter_s, link.loss) for pair, link in links.items()},
+            ways={
+                pair: ShapedLink(link.pipe, link.latency_s, link.jitter_s, link.loss) for pair, link in links.items()
+            },
             pipes={link.pipe: link.bandwidth_bytes_per_s for link in links.values()},
             depth_s=settings.queue_s,
             seed=settings.seed,
             spoil=spoil,
         )
         clocks.make(folder / CLOCKS, len(self.names))
-        self._mishaps = Mishaps(
+        self._mishaps = FaultInjector(
             cluster,
             self.shaper,
             self.hosts,
@@ -303,7 +305,7 @@ def hurry() -> str:
 
 def _refusal(error: UserError) -> dict[str, Any]:
     """`error` as its maker's arguments, for whoever asked."""
-    return {"error": {"problem": error.problem, "mend": error.mend, "key": error.key, "value": error.value}}
+    return {"error": {"problem": error.problem, "hint": error.hint, "key": error.key, "value": error.value}}
 
 
 def main(folder: Path, *, detached: bool) -> int:

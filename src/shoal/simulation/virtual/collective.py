@@ -24,7 +24,7 @@ from shoal.core.world import Peer, Tag
 from shoal.errors import BadMessage, Late, PeerLost, Race
 from shoal.runtime.worlds.ring import chunk_nbytes, position, ring_sum
 from shoal.simulation.virtual.clock import VirtualLoop, tell
-from shoal.simulation.virtual.delivery import Address, Post, version
+from shoal.simulation.virtual.delivery import Address, Delivery, version
 from shoal.simulation.virtual.ring_time import RingTraffic, Vector, ring_alone, ring_bytes, ring_times
 from shoal.utils.trace import Span
 
@@ -50,7 +50,7 @@ class _Member:
 class Collectives:
     """All collectives of a run."""
 
-    def __init__(self, loop: VirtualLoop, post: Post, *, numeric: bool, deadline: float) -> None:
+    def __init__(self, loop: VirtualLoop, post: Delivery, *, numeric: bool, deadline: float) -> None:
         self.loop, self.post, self.numeric = loop, post, numeric
         self._deadline = deadline
         self._open: dict[Tag, list[_Collective]] = {}  # by tag; disjoint groups may use the same one

@@ -70,7 +70,7 @@ def version(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-class Post:
+class Delivery:
     """Carries messages between addresses over the cluster's network, on the loop's clock.
 
     Messages of one sender with the same tag arrive in the order of sending; others may overtake each other.

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 FaultT = TypeVar("FaultT", Partition, Strain)
 
 
-class Ruptures:
+class LinkFailures:
     """Args:
     united: called when a partition is over.
     """

@@ -18,7 +18,7 @@ CONNECT_S = 0.05
 """Seconds until two who can reach each other are connected."""
 
 
-class Company:
+class SimulatedMembership:
     """Args:
     run: whose workers they are.
     peers: who begin the run together.

@@ -28,7 +28,7 @@ from shoal.cluster import Cluster
 from shoal.core.network import FluidNetwork, ring_rounds
 from shoal.core.world import Peer
 from shoal.simulation.virtual.clock import VirtualLoop
-from shoal.simulation.virtual.delivery import Post
+from shoal.simulation.virtual.delivery import Delivery
 
 Vector = NDArray[np.float64]
 
@@ -131,7 +131,7 @@ class RingTraffic:
     def __init__(
         self,
         loop: VirtualLoop,
-        post: Post,
+        post: Delivery,
         peers: Sequence[Peer],
         ring: Ring,
         costs: Vector,

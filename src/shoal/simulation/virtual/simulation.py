@@ -25,11 +25,11 @@ from shoal.runtime.worlds.inbox import Inbox
 from shoal.runtime.worlds.peer import Replay, Take, replay_of
 from shoal.runtime.worlds.seeds import derive
 from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
-from shoal.runtime.worlds.task_group import Crew
+from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.collective import Collectives
 from shoal.simulation.virtual.computations import Lanes
-from shoal.simulation.virtual.delivery import Address, Post
+from shoal.simulation.virtual.delivery import Address, Delivery
 from shoal.simulation.virtual.faults import (
     DETECTION_S,
     Crash,
@@ -43,8 +43,8 @@ from shoal.simulation.virtual.faults import (
     Strain,
     epochs,
 )
-from shoal.simulation.virtual.link_failures import Ruptures
-from shoal.simulation.virtual.membership import Company
+from shoal.simulation.virtual.link_failures import LinkFailures
+from shoal.simulation.virtual.membership import SimulatedMembership
 from shoal.simulation.virtual.speed import Seconds, Speed
 from shoal.simulation.virtual.world import Shared, VirtualWorld
 from shoal.utils.trace import SPAN_LIMIT, Event, Trace
@@ -167,7 +167,7 @@ class _Worker(Generic[T]):
     def __init__(self, run: _Run[T], peer: Peer, members: Members) -> None:
         simulation, loop = run.simulation, run.loop
         device = simulation.cluster.device(peer)
-        self.peer, self.crew, self.crashed = peer, Crew(loop), False
+        self.peer, self.crew, self.crashed = peer, TaskGroup(loop), False
         self.trace = run.traces.setdefault(peer, Trace(span_limit=simulation.span_limit))
         self.sleep = Sleep([f for f in simulation.faults if isinstance(f, Freeze) and f.peer == peer])
         inbox = Inbox(
@@ -243,7 +243,7 @@ class _Run(Shared, Generic[T]):
         for peer in (*named, simulation.jitter.straggler):
             if peer is not None:
                 simulation.cluster.device(peer)  # refuses a misspelt name
-        self.post = Post(
+        self.post = Delivery(
             loop,
             simulation.cluster,
             delays,
@@ -267,8 +267,8 @@ class _Run(Shared, Generic[T]):
         self._epochs = epochs(peers, simulation.faults)
         self._epoch = self._epochs[0]  # the newest that somebody has come to
         self._verdict: asyncio.Future[None] = loop.create_future()
-        self._company = Company(self, self._epoch.peers) if simulation.open else None
-        Ruptures(self, self._company.united if self._company else lambda: None)
+        self._company = SimulatedMembership(self, self._epoch.peers) if simulation.open else None
+        LinkFailures(self, self._company.united if self._company else lambda: None)
         loop.on_stuck = self._stuck
 
     async def main(self) -> dict[Peer, T]:

@@ -23,11 +23,11 @@ from shoal.core.world import Key, Link, Members, Message, Payload, Peer, Tag, Wo
 from shoal.errors import PeerLost
 from shoal.runtime.worlds.peer import ROSTER, PeerWorld, Replay
 from shoal.runtime.worlds.ring import ring_all_reduce
-from shoal.runtime.worlds.task_group import Crew
+from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.collective import Collectives
 from shoal.simulation.virtual.computations import Computation, Lanes, Marks
-from shoal.simulation.virtual.delivery import Address, Post, Transfer
+from shoal.simulation.virtual.delivery import Address, Delivery, Transfer
 from shoal.utils.trace import Event
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ class Shared(ABC):
     """
 
     loop: VirtualLoop
-    post: Post
+    post: Delivery
     addresses: dict[Peer, Address]
     collectives: Collectives | None
     numeric: bool
@@ -66,7 +66,7 @@ class VirtualWorld(PeerWorld):
         shared: Shared,
         address: Address,
         lanes: Lanes,
-        crew: Crew,
+        crew: TaskGroup,
         *,
         members: Members,
         replay: Replay,

@@ -12,7 +12,17 @@ from shoal.transport.peering import handshake
 from shoal.transport.peering._protocol import Admitted, Door, Refused
 from shoal.transport.peering.connection import Connection
 from shoal.transport.peering.engine import STRANGER, hang_up, iroh, path, seen
-from shoal.transport.peering.handshake import ADMITTED, CROSSED, REFUSED, Agreed, Answer, Calls, Hello, NoPeer, Standing
+from shoal.transport.peering.handshake import (
+    ADMITTED,
+    CROSSED,
+    REFUSED,
+    Agreed,
+    Answer,
+    Calls,
+    Hello,
+    NoPeer,
+    PeerStatus,
+)
 
 GREETING_SECONDS = 5.0
 """A caller that has not been let in by then is hung up on."""
@@ -137,7 +147,7 @@ class Answering:
                 at, bulk = await handshake.agreed(engine, stream.recv())
             finally:
                 self._calls.end(key)
-            standing = Standing(mine=False, instance=hello.instance, number=number)
+            standing = PeerStatus(mine=False, instance=hello.instance, number=number)
             return Agreed(
                 peer=verdict.peer, key=key, standing=standing, engine=engine, urgent=[stream], bulk=bulk, seen=at
             )

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from shoal.core.world import Peer
 from shoal.transport.peering._protocol import Admitted, Refused
 from shoal.transport.peering.downloads import Parcel
-from shoal.transport.peering.invitation import Charter, Invitation, Pass
+from shoal.transport.peering.invitation import Invitation, Pass, RunCredentials
 from shoal.transport.peering.keys import fits, key_part
 from shoal.utils.text import clock
 
@@ -93,7 +93,7 @@ class Doorkeeper:
         key: bytes,
         *,
         part: Part = "member",
-        charter: Charter | None = None,
+        charter: RunCredentials | None = None,
         invitation: Invitation | None = None,
         catalogue: Parcel | None = None,
         came_with: str = "",
@@ -189,7 +189,7 @@ class Doorkeeper:
             return hmac.compare_digest(bytes.fromhex(it.ticket), self.charter.ticket(key))
         return it.admits is not None and it.admits.read().run == self.charter.run
 
-    def _judge(self, key: bytes, it: Greeting, charter: Charter) -> Refused | None:
+    def _judge(self, key: bytes, it: Greeting, charter: RunCredentials) -> Refused | None:
         """Is this a member, or somebody with an invitation?"""
         if it.ticket:
             if not self.is_for(key, it):
@@ -217,7 +217,7 @@ class Doorkeeper:
         assert self._invitation is not None, "a peer without a charter has an invitation"
         if it.name not in [contact.peer for contact in self._invitation.contacts]:
             return Refused(f"{it.name} is not named in the invitation")
-        charter = Charter(bytes.fromhex(it.charter))
+        charter = RunCredentials(bytes.fromhex(it.charter))
         if charter.run != self._invitation.admits.run:
             return Refused(f"{it.name} is in another run than the one of this invitation")
         self.charter = charter

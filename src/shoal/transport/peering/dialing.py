@@ -15,7 +15,7 @@ from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import Connection
 from shoal.transport.peering.engine import BYE, PROTOCOL, hang_up, iroh, said, seen, target
 from shoal.transport.peering.forwarding import Forwarding
-from shoal.transport.peering.handshake import CROSSED, REFUSED, Agreed, Calls, NoPeer, Standing
+from shoal.transport.peering.handshake import CROSSED, REFUSED, Agreed, Calls, NoPeer, PeerStatus
 from shoal.transport.peering.striping import needed
 
 CALL_SECONDS = 10.0
@@ -145,7 +145,7 @@ class Calling:
             raise Unreached(f"who answers there is {verdict.peer!r}")
         strands = needed((engine.rtt() or 0) / 1000)
         bulk = await handshake.agree(engine, stream.send(), seen(engine), strands)
-        standing = Standing(mine=True, instance=answer.instance, number=answer.number)
+        standing = PeerStatus(mine=True, instance=answer.instance, number=answer.number)
         return Agreed(
             peer=peer, key=key, standing=standing, engine=engine, urgent=[stream], bulk=bulk, seen=answer.seen
         )

@@ -2,7 +2,7 @@
 
 A parcel is named by the SHA-256 of its pieces' SHA-256s, so whatever arrives is checked piece by piece, whoever sends
 it, and a download that was broken off goes on with the pieces that are there. Members hold parcels on a `Shelf`;
-`Porter` asks for pieces and hands them out, as frames that yield to all that training sends.
+`Downloader` asks for pieces and hands them out, as frames that yield to all that training sends.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from shoal.core.world import Payload, Peer, Tag
 from shoal.errors import PeerLost, UserError
 from shoal.transport import Frame
 from shoal.transport.frame import flat_bytes, view
-from shoal.utils.pieces import PIECE_BYTES, Parcel, open_range, pieces_of
+from shoal.utils.pieces import PIECE_BYTES, Artifact, open_range, pieces_of
 
 WINDOW = 16
 """Pieces that are asked of one member at a time: 4 MiB, as much as is on its way at 1 Gbit/s in 30 ms."""
@@ -51,11 +51,11 @@ class Shelf:
     def __init__(self) -> None:
         self._held: dict[str, bytes | Path] = {}
 
-    def put(self, content: bytes | Path, parcel: Parcel | None = None) -> Parcel:
+    def put(self, content: bytes | Path, artifact: Artifact | None = None) -> Artifact:
         """Args: parcel: of `content`, if it is known. Of a partial file the pieces that it has are handed out."""
-        parcel = parcel or Parcel.of(content)
-        self._held[parcel.name] = content
-        return parcel
+        artifact = artifact or Artifact.of(content)
+        self._held[artifact.name] = content
+        return artifact
 
     def piece(self, name: str, number: int) -> bytes:
         """Empty where there is none."""
@@ -114,7 +114,7 @@ class _Download:
             self.release(peer, number)
 
 
-class Porter:
+class Downloader:
     """Args:
     give: sends a frame.
     shelf: what others may ask for.
@@ -157,7 +157,7 @@ class Porter:
             self._serving[peer] += 1
             self._begin(self._serve(peer, name, number))
 
-    async def fetch(self, parcel: Parcel, path: Path, *, most: float, progress: Progress = _silent) -> None:
+    async def fetch(self, artifact: Artifact, path: Path, *, most: float, progress: Progress = _silent) -> None:
         """Write the parcel to `path`, which is whole or absent. What was there of it before is used.
 
         Args:
@@ -167,12 +167,12 @@ class Porter:
             UserError: it is larger.
             PeerLost: nobody has it, or nobody is there any more.
         """
-        _check_size(parcel.size, most)
+        _check_size(artifact.size, most)
         part = path.with_name(f"{path.name}.part")
         descriptor = os.open(part, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            os.ftruncate(descriptor, parcel.size)
-            hashes = parcel.hashes
+            os.ftruncate(descriptor, artifact.size)
+            hashes = artifact.hashes
             there = await asyncio.to_thread(_there, part, hashes)
 
             def put(number: int, piece: memoryview) -> None:
@@ -181,28 +181,28 @@ class Porter:
             missing = dict.fromkeys(number for number in range(len(hashes)) if number not in there)
 
             def count() -> None:
-                progress(min((len(hashes) - len(missing)) * PIECE_BYTES, parcel.size), parcel.size)
+                progress(min((len(hashes) - len(missing)) * PIECE_BYTES, artifact.size), artifact.size)
 
-            await self._download_all(_Download(parcel.name, hashes, put, missing), count)
+            await self._download_all(_Download(artifact.name, hashes, put, missing), count)
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
         _finish(part, path)
 
-    async def fetch_bytes(self, parcel: Parcel, *, most: float) -> bytes:
+    async def fetch_bytes(self, artifact: Artifact, *, most: float) -> bytes:
         """The parcel's content. Arguments and errors as of `fetch`."""
-        _check_size(parcel.size, most)
+        _check_size(artifact.size, most)
         pieces: dict[int, bytes] = {}
 
         def put(number: int, piece: memoryview) -> None:
             pieces[number] = bytes(piece)
 
-        hashes = parcel.hashes
-        await self._download_all(_Download(parcel.name, hashes, put, dict.fromkeys(range(len(hashes)))), lambda: None)
+        hashes = artifact.hashes
+        await self._download_all(_Download(artifact.name, hashes, put, dict.fromkeys(range(len(hashes)))), lambda: None)
         return b"".join(pieces[number] for number in sorted(pieces))
 
     async def fetch_pieces(
-        self, parcel: Parcel, numbers: Iterable[int], put: Put, *, window: int = WINDOW, patient: bool = False
+        self, artifact: Artifact, numbers: Iterable[int], put: Put, *, window: int = WINDOW, patient: bool = False
     ) -> None:
         """Call `put` with each of these pieces that some member has; the others are left out.
 
@@ -213,7 +213,7 @@ class Porter:
         Raises:
             OSError: what `put` raised.
         """
-        download = _Download(parcel.name, parcel.hashes, put, dict.fromkeys(numbers), window)
+        download = _Download(artifact.name, artifact.hashes, put, dict.fromkeys(numbers), window)
         await self._download(download, lambda: None, PATIENCE_S if patient else 0.0)
 
     async def close(self) -> None:
@@ -315,8 +315,8 @@ def _check_size(size: int, most: float) -> None:
     if size > most:
         from shoal.utils.text import size as spoken
 
-        mend = "make room, or ask who invited you whether it is right"
-        raise UserError(f"what comes with this run is {spoken(size)}, and there is room for {spoken(most)}", mend=mend)
+        hint = "make room, or ask who invited you whether it is right"
+        raise UserError(f"what comes with this run is {spoken(size)}, and there is room for {spoken(most)}", hint=hint)
 
 
 def _nobody(download: _Download) -> PeerLost:

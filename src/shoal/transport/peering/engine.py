@@ -31,7 +31,7 @@ def iroh() -> Any:
         import iroh
         from iroh import iroh_ffi
     except ImportError:
-        raise UserError("open runs need the iroh library", mend="pip install 'shoal[open]'") from None
+        raise UserError("open runs need the iroh library", hint="pip install 'shoal[open]'") from None
     hasten(iroh_ffi)
     return iroh
 
@@ -55,14 +55,14 @@ async def bind(secret: bytes, listen: str, relays: Sequence[str]) -> Any:
     try:
         mode = engine.RelayMode.custom_from_urls(list(relays)) if relays else engine.RelayMode.disabled()
     except engine.IrohError as error:
-        mend = "write https:// and its name"
-        raise UserError(f"this is no relay's URL: {said(error)}", value=", ".join(relays), mend=mend) from None
+        hint = "write https:// and its name"
+        raise UserError(f"this is no relay's URL: {said(error)}", value=", ".join(relays), hint=hint) from None
     builder.relay_mode(mode)
     try:
         builder.bind_addr(listen)
         return await builder.bind()
     except engine.IrohError as error:
-        raise UserError(f"no peer can listen at {listen}: {said(error)}", mend="choose another port") from None
+        raise UserError(f"no peer can listen at {listen}: {said(error)}", hint="choose another port") from None
 
 
 def target(address: Address, *places: str) -> Any:

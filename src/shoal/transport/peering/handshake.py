@@ -124,7 +124,7 @@ def _seen(place: bytes) -> str:
 
 
 @dataclass(slots=True, kw_only=True)
-class Standing:
+class PeerStatus:
     """The connection that stands between me and the holder of a key.
 
     Args:
@@ -149,7 +149,7 @@ class Agreed:
 
     peer: Peer
     key: bytes
-    standing: Standing
+    standing: PeerStatus
     engine: Any
     urgent: Sequence[Any]
     bulk: Sequence[Any]
@@ -182,7 +182,7 @@ class Calls:
         """My call has ended in one way or another."""
         self._said.discard(to)
 
-    def crosses(self, key: bytes, hello: Hello, standing: Standing | None) -> bool:
+    def crosses(self, key: bytes, hello: Hello, standing: PeerStatus | None) -> bool:
         """Whether this call must give way to mine."""
         if standing is not None and standing.mine and hello.instance == standing.instance:
             return hello.answered < standing.number

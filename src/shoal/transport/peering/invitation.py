@@ -1,7 +1,8 @@
 """An invitation is a word that can be pasted anywhere, ``shoal1…``: which run it is to, how to reach some of its
 members, and a proof that one of them has invited until a certain time.
 
-All members hold the run's `Charter`, a secret with which each of them can invite, and check what another has written.
+All members hold the run's `RunCredentials`, a secret with which each of them can invite, and check what another
+has written.
 Nobody else can, and nothing in an invitation tells what is trained.
 
     marker   "shoal1": "1" is the format, and no letter of what follows
@@ -95,8 +96,8 @@ class Invitation:
         plain = re.sub(r"[^a-z0-9]", "", text.lower())
         found = [match.end() for match in re.finditer(MARKER, plain)]
         if not found:
-            mend = f"an invitation is one long word that begins with {MARKER}; `shoal host` and `shoal invite` print it"
-            raise UserError("there is no invitation in this", key="INVITATION", value=_brief(text), mend=mend)
+            hint = f"an invitation is one long word that begins with {MARKER}; `shoal host` and `shoal invite` print it"
+            raise UserError("there is no invitation in this", key="INVITATION", value=_brief(text), hint=hint)
         for start in found[:-1]:
             try:
                 return cls._read(plain[start:])
@@ -123,13 +124,13 @@ class Invitation:
 
 
 @dataclass(frozen=True, slots=True)
-class Charter:
+class RunCredentials:
     """What makes a run's members: a secret that they share."""
 
     secret: bytes
 
     @classmethod
-    def new(cls) -> Charter:
+    def new(cls) -> RunCredentials:
         return cls(secrets.token_bytes(32))
 
     @property
@@ -206,7 +207,7 @@ def _sum(body: bytes) -> bytes:
 
 
 def _damaged(problem: str) -> UserError:
-    return UserError(problem, key="INVITATION", mend=_ANEW)
+    return UserError(problem, key="INVITATION", hint=_ANEW)
 
 
 def _brief(text: str) -> str:

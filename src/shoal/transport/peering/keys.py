@@ -53,11 +53,11 @@ def machine_secret(folder: Path | None = None) -> bytes:
         if not re.fullmatch(f"[0-9a-f]{{{2 * KEY_BYTES}}}", text):
             raise ValueError(text)
     except ValueError:
-        mend = "delete it: a new one is made, and with it a new name for this machine"
-        raise UserError("this is no key", file=str(path), mend=mend) from None
+        hint = "delete it: a new one is made, and with it a new name for this machine"
+        raise UserError("this is no key", file=str(path), hint=hint) from None
     except OSError as error:
-        mend = "set XDG_CONFIG_HOME to a folder of your own"
-        raise UserError(f"the key cannot be kept here: {error.strerror}", file=str(path), mend=mend) from None
+        hint = "set XDG_CONFIG_HOME to a folder of your own"
+        raise UserError(f"the key cannot be kept here: {error.strerror}", file=str(path), hint=hint) from None
     return bytes.fromhex(text)
 
 
@@ -80,7 +80,7 @@ def secret_of(peer: Peer, machine: bytes, run: bytes) -> bytes:
     for number in range(_MOST_WORKERS):
         if fits(peer, public_key(secret := worker_secret(machine, run, number))):
             return secret
-    raise UserError(f"{peer} is no worker of this machine", mend="has its key changed? Begin another run, or join anew")
+    raise UserError(f"{peer} is no worker of this machine", hint="has its key changed? Begin another run, or join anew")
 
 
 def public_key(secret: bytes) -> bytes:
@@ -92,7 +92,7 @@ def public_key(secret: bytes) -> bytes:
     try:
         import iroh
     except ImportError as error:
-        raise UserError("open runs need the iroh library", mend="pip install 'shoal[open]'") from error
+        raise UserError("open runs need the iroh library", hint="pip install 'shoal[open]'") from error
     return iroh.SecretKey.from_bytes(secret).public().to_bytes()
 
 
@@ -137,8 +137,8 @@ def _check_private(path: Path) -> None:
     found = path.stat()
     if hasattr(os, "getuid") and found.st_uid != os.getuid():
         raise UserError(
-            "this key is another user's", file=str(path), mend="set XDG_CONFIG_HOME to a folder of your own"
+            "this key is another user's", file=str(path), hint="set XDG_CONFIG_HOME to a folder of your own"
         )
     if stat.S_IMODE(found.st_mode) & 0o077:
-        mend = f"type: chmod 600 {path} (where that has no effect, set XDG_CONFIG_HOME to a folder on another disk)"
-        raise UserError("others may read this key", file=str(path), mend=mend)
+        hint = f"type: chmod 600 {path} (where that has no effect, set XDG_CONFIG_HOME to a folder on another disk)"
+        raise UserError("others may read this key", file=str(path), hint=hint)

@@ -19,7 +19,7 @@ from shoal.transport import Frame
 from shoal.transport._protocol import OnFrame, OnLost
 from shoal.transport.peering._protocol import Links, OnMet, Way
 from shoal.transport.peering.admission import Doorkeeper, Part, expelled_text
-from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, Porter, Shelf
+from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, Downloader, Shelf
 from shoal.transport.peering.keys import key_part
 
 _REVOKED, _EXPELLED, _DOING = "lobby/revoked", "lobby/expelled", "lobby/doing"
@@ -52,7 +52,7 @@ class Lobby:
         on_expelled: Callable[[dict[str, str]], None] = unheard,
     ) -> None:
         self.me = links.me
-        self.porter = Porter(partial(links.send, priority=PRIORITY), shelf)
+        self.downloader = Downloader(partial(links.send, priority=PRIORITY), shelf)
         self.doing: dict[Peer, Mapping[str, Any]] = {}
         """What each of the others says of itself."""
         self.here: set[Peer] = set()
@@ -107,7 +107,7 @@ class Lobby:
         return self._links.way(peer)
 
     async def close(self, grace: float) -> None:
-        await self.porter.close()
+        await self.downloader.close()
         for task in self._tasks:
             task.cancel()
         await self._links.close(grace)
@@ -194,7 +194,7 @@ class Lobby:
         self._spread()
         if part == "member":
             self._members.add(peer)
-            self.porter.met(peer)
+            self.downloader.met(peer)
             self._on_met(peer)
 
     def _lost(self, peer: Peer, why: str) -> None:
@@ -208,7 +208,7 @@ class Lobby:
         self._insiders.discard(peer)
         self.here.discard(peer)
         self.doing.pop(peer, None)
-        self.porter.lost(peer)
+        self.downloader.lost(peer)
         return was_member
 
     def _arrived(self, peer: Peer, frame: Frame) -> None:
@@ -225,7 +225,7 @@ class Lobby:
     def _take(self, peer: Peer, frame: Frame) -> None:
         kind, words = frame.tag.kind, frame.tag.part
         if kind in (ASK, GIVE):
-            self.porter.take(peer, frame)
+            self.downloader.take(peer, frame)
         elif peer not in self._insiders:
             raise ValueError(kind)
         elif kind == _REVOKED:

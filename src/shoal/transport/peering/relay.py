@@ -13,7 +13,7 @@ from shoal.core.world import Peer
 from shoal.transport import Frame, OnFrame, OnLost
 from shoal.transport.peering._protocol import Admitted, Links, OnMet, Refused, Way
 from shoal.transport.peering.admission import Doorkeeper, Greeting, read_greeting
-from shoal.transport.peering.invitation import Charter
+from shoal.transport.peering.invitation import RunCredentials
 from shoal.transport.peering.keys import KEY_BYTES
 
 
@@ -66,7 +66,10 @@ class Relay:
     """
 
     def __init__(
-        self, main: Doorkeeper, issuers: Sequence[Charter], register: Callable[[Charter, float | None], None]
+        self,
+        main: Doorkeeper,
+        issuers: Sequence[RunCredentials],
+        register: Callable[[RunCredentials, float | None], None],
     ) -> None:
         self._main, self._issuers, self._register = main, issuers, register
         self._shares: dict[Doorkeeper, Share] = {}
@@ -110,7 +113,7 @@ class Relay:
 
     def _take_run(self, it: Greeting) -> Refused | None:
         assert it.admits is not None
-        line, charter = it.admits.read(), Charter(bytes.fromhex(it.charter))
+        line, charter = it.admits.read(), RunCredentials(bytes.fromhex(it.charter))
         if len(charter.secret) != KEY_BYTES or not any(issuer.wrote(line) for issuer in self._issuers):
             return Refused(f"{it.name} has a line of another relay", told="this relay has not printed that line")
         if line.name in self._main.revoked or time.time() > line.expires:
@@ -122,7 +125,7 @@ class Relay:
             return Refused(f"no room for the run of {it.name}", told="this relay serves too many runs")
         return None
 
-    def _serves(self, charter: Charter) -> bool:
+    def _serves(self, charter: RunCredentials) -> bool:
         return any(door.charter == charter for door in self._shares)
 
     def _met(self, peer: Peer) -> None:

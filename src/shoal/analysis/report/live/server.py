@@ -64,8 +64,8 @@ class Server:
         try:
             self._http = _Http((HOST, port), self)
         except (OSError, OverflowError) as error:
-            mend = "name another one, or leave it out: then any free one is taken"
-            raise UserError("cannot be used", key="--port", value=port, mend=mend) from error
+            hint = "name another one, or leave it out: then any free one is taken"
+            raise UserError("cannot be used", key="--port", value=port, hint=hint) from error
         self._thread = threading.Thread(target=self._http.serve_forever, args=(0.1,), name="page", daemon=True)
 
     @property
