@@ -40,7 +40,7 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.launch.logs import last_session, read_events
 from shoal.simulation import lab as labs
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 COMPUTE_S = 0.32
 STEPS, WARMUP, ROUNDS = 20, 3, 3

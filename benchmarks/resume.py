@@ -27,7 +27,7 @@ from shoal import job as jobs
 from shoal.core.state.checkpoint import step_folder
 from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
 SETTINGS = (

@@ -21,7 +21,7 @@ from shoal.job.job import from_source
 from shoal.planners import planning
 from shoal.runtime.launch.defaults import open_defaults
 from shoal.runtime.worker import Report
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.speed import Seconds
 from shoal.utils.files import Source
 

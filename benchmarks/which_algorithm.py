@@ -42,7 +42,7 @@ from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker import Report
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
 EVALUATIONS = 12

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-FOLDERS = {"dropin", "integrations", "predict", "runs", "worker"}
+FOLDERS = {"dropin", "integrations", "predict", "jobs", "worker"}
 """Their tests are whole training runs of several workers, real or simulated."""
 FIXTURES = {"crowd", "loops", "machines", "own_labs", "steady", "tiny_job"}
 """They provide real processes or network namespaces, or a job for whole commands."""

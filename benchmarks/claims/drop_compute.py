@@ -31,7 +31,7 @@ from shoal import job as jobs
 from shoal.planners import planning
 from shoal.runtime.worker import Report
 from shoal.runtime.worker.drop_compute import select_threshold
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 JOB = Path(__file__).parent.parent.parent / "examples" / "first-light" / "job.toml"
 MEAN, DEVIATION, MICRO, COMMUNICATION = 0.45, 0.15, 12, 0.3

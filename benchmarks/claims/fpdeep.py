@@ -21,7 +21,7 @@ from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.core import loading
 from shoal.planners import planning
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 WIDTHS = 64, 64, 0, 128, 128, 0, 256, 256, 256, 0, 512, 512, 512, 0, 512, 512, 512, 0

@@ -30,7 +30,7 @@ from shoal.core import loading
 from shoal.errors import UserError
 from shoal.planners import planning
 from shoal.runtime.worker import Report
-from shoal.simulation.runs import judge, rehearse
+from shoal.simulation.jobs import judge, rehearse
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parent.parent / "examples"

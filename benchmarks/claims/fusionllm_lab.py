@@ -39,7 +39,7 @@ from shoal.models.gpt import GPT, rotations
 from shoal.planners import planning
 from shoal.runtime.launch.logs import last_session, read_events
 from shoal.simulation import lab as labs
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 HERE = Path(__file__).parent
 CLUSTER = HERE / "three-regions.toml"

@@ -27,7 +27,7 @@ from pathlib import Path
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 FOLDER = Path(__file__).parent.parent.parent / "examples" / "first-light"
 TUNING_SEED, SEEDS = 100, range(5)

@@ -18,7 +18,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core.network import NETWORKS
 from shoal.planners import planning
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 CLUSTER = """
 [defaults.within_island]

@@ -23,7 +23,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
 from shoal.runtime.worker import Report
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Freeze
 
 WORKERS, STEPS, TIMED = 8, 150, 40

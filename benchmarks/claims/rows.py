@@ -24,7 +24,7 @@ from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.runs import Rehearsal, rehearse
+from shoal.simulation.jobs import Rehearsal, rehearse
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 JOB = EXAMPLES / "first-light" / "job.toml"

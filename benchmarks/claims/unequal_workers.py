@@ -16,7 +16,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
 from shoal.runtime.worker import Report
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 JOB = Path(__file__).parent.parent.parent / "examples" / "first-light" / "job.toml"
 CLUSTER = """

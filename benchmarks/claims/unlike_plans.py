@@ -22,7 +22,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
 from shoal.runtime.launch.logs import last_session, read_events
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 HERE = Path(__file__).parent
 CLUSTER = HERE / "campus.toml"

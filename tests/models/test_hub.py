@@ -20,7 +20,7 @@ from shoal.models import hugging_face
 from shoal.runtime.launch import published_files
 from shoal.runtime.launch.prepare import prepare, read
 from shoal.runtime.worker.export import export, newest
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.utils import hub
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")

@@ -18,7 +18,7 @@ from shoal.job import Job
 from shoal.memory import Part
 from shoal.planners import planning
 from shoal.planners._fit import Hold, cheapest
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 SMALL = ("model.args={layers=4, width=128, heads=4}", "data.sequence=64", "batch={size=8, micro=4}",
          'mixing={name="all-reduce", bucket="300 kB"}')  # fmt: skip

@@ -21,7 +21,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.planners._profile import Timing, choose, nearest, read, shapes_of
-from shoal.simulation.runs.evaluator import judge
+from shoal.simulation.jobs.evaluator import judge
 
 SPEED = 1e9
 JOB = """

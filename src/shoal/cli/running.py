@@ -32,8 +32,8 @@ from shoal.runtime.launch.torchrun import Make, assemble
 from shoal.runtime.worker import Outcome, Report
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
+from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change
-from shoal.simulation.runs import Rehearsal, planned, rehearse
 from shoal.utils import registry
 
 

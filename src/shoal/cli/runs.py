@@ -17,7 +17,7 @@ from shoal.errors import UserError
 
 if TYPE_CHECKING:
     from shoal.runtime.worker import RunFolder
-    from shoal.simulation.runs import Recording
+    from shoal.simulation.jobs import Recording
 
 REPLAY_EXAMPLES = "\b\nExample:\n  shoal replay runs/job/1"
 EXPORT_EXAMPLES = """\
@@ -68,8 +68,8 @@ def replay(
     from shoal.runtime.launch.prepare import read
     from shoal.runtime.launch.signals import StopSignals
     from shoal.runtime.worker import RunFolder
-    from shoal.simulation.runs import Recording
-    from shoal.simulation.runs import replay as run_again
+    from shoal.simulation.jobs import Recording
+    from shoal.simulation.jobs import replay as run_again
 
     prepared = read(RunFolder(run))
     logs = {peer: read_events(prepared.folder.events(peer)) for peer in prepared.plan.peers}

@@ -214,7 +214,7 @@ class _Asked:
         started."""
         with waiting(PLANNING, silent=self.as_json, silence=self.silence) as tell:
             from shoal.runtime.launch.prepare import prepare
-            from shoal.simulation.runs import judge
+            from shoal.simulation.jobs import judge
 
             made = prepare(
                 self.job,

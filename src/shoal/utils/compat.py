@@ -25,7 +25,7 @@ MOVED = {name: f"{package}.{name}" for package, names in _GROUPED.items() for na
     "coded": "core.encoded",
     "ingredients": "core.loading",
     "plain": "utils.deserialize",
-    "rehearse": "simulation.runs",
+    "rehearse": "simulation.jobs",
     "settle": "core.decisions",
     "turns": "core.priority_scheduler",
     "worlds.faults": "simulation.virtual.faults",

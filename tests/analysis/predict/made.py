@@ -12,7 +12,7 @@ from shoal.analysis.predict.choices import Choice
 from shoal.cluster import Cluster
 from shoal.core.plan import BlockSpec, Costs, ParamSlice, Plan, Route, Segment, split
 from shoal.job import Job
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 SIZES = ((20_000, 5_000), (300_000,) * 4, (1_000_000, 50_000, 700_000), (4_000_000,) * 3)
 """Elements of the blocks of small and larger models."""

@@ -16,7 +16,7 @@ from shoal.analysis.predict.choices import Choice, plan_of
 from shoal.analysis.predict.formula import formula
 from shoal.analysis.predict.workload import Workload
 from shoal.core.plan import Page, Plan, Segment
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from soak import some
 
 WINDOW = "shoal.memory.window:Window"

@@ -19,7 +19,7 @@ from shoal.analysis.predict.step import formula_of
 from shoal.core.plan import Sync
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.simulation.runs.steady_state import measured_steps
+from shoal.simulation.jobs.steady_state import measured_steps
 
 TEXT = """
 defaults.within_island = { latency = "0.2 ms", bandwidth = "1 Gbps" }

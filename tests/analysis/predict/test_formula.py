@@ -17,8 +17,8 @@ from shoal.analysis.predict.choices import Choice, plan_of, shape_of
 from shoal.analysis.predict.formula import Formula, formula
 from shoal.analysis.predict.workload import Workload
 from shoal.errors import UserError
-from shoal.simulation.runs.simulate import jitter
-from shoal.simulation.runs.steady_state import measured_steps
+from shoal.simulation.jobs.simulate import jitter
+from shoal.simulation.jobs.steady_state import measured_steps
 from shoal.utils import registry
 from soak import some
 

@@ -18,7 +18,7 @@ from shoal.core.durations.sizes import spread
 from shoal.errors import Notice, UserError
 from shoal.planners import planning
 from shoal.planners._profile import Profile, read
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 FLOPS, BYTES = 1e12, 1e11
 LOW, HIGH = Sizes(16.0, 16.0, 16.0), Sizes(4096.0, 1024.0, 1024.0)

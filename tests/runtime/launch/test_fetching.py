@@ -30,7 +30,7 @@ from shoal.runtime.launch.fitting import fitted
 from shoal.runtime.launch.prepare import Prepared, here, prepare
 from shoal.runtime.worker.export import export, newest
 from shoal.runtime.worker.weights import Weights, WeightsUnavailable
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.transport.peering.downloads import Parcel
 from shoal.transport.peering.lobby import Lobby
 from shoal.utils import pieces, placeholders

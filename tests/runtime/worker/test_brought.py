@@ -17,7 +17,7 @@ from shoal.errors import UserError
 from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.export import export, newest
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 JOB = """
 [model]

@@ -14,7 +14,7 @@ from shoal.job import load
 from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.export import export, newest
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 SETS = ("run.eval_every=2", "run.eval_batches=1", "batch={size=4, micro=2}", "run.checkpoint_every=2")
 GOSSIP = 'mixing={name="gossip", topology="ring"}'

@@ -15,7 +15,7 @@ from shoal.core import loading
 from shoal.job import load
 from shoal.planners import planning
 from shoal.runtime.worker import Report
-from shoal.simulation.runs import Rehearsal, rehearse
+from shoal.simulation.jobs import Rehearsal, rehearse
 
 CUT = 'plan={name="manual", devices=["pc-0", "pc-1"], cuts=["base_model.model.model.layers.1"]}'
 

@@ -13,7 +13,7 @@ from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 BASE = ("model.args={layers=1, width=16, heads=2}", "run.steps=4", "run.eval_every=2", "run.eval_batches=1")
 GOSSIP = 'mixing={name="gossip", topology="ring"}'

@@ -22,7 +22,7 @@ from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.export import export, newest
 from shoal.runtime.worker.setup import assemble
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Delay, Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some

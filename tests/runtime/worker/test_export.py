@@ -23,7 +23,7 @@ from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.export import FILE, export, newest
 from shoal.runtime.worker.gathering import gather
 from shoal.runtime.worlds.seeds import generator
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
 
 SETS = ("run.eval_batches=3", "batch={size=6, micro=2}", 'run.precision="float64"', "run.steps=3")

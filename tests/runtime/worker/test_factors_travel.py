@@ -14,7 +14,7 @@ from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.job import Job, load
 from shoal.planners import Draft, planning
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 CLUSTER = clusters.local(3)
 COPIES = [(4, [0], []), (2, [1], []), (1, [2], [])]

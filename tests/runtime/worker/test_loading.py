@@ -24,7 +24,7 @@ from shoal.planners import planning
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.consensus import MeanModel
 from shoal.runtime.worker.export import export, newest
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.utils import placeholders
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")

@@ -19,7 +19,7 @@ from shoal.job import load
 from shoal.planners import Draft, planning
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.export import export, newest
-from shoal.simulation.runs import judge, rehearse
+from shoal.simulation.jobs import judge, rehearse
 from shoal.simulation.virtual.simulation import Simulation
 
 PARTS = ("model.args={layers=4, width=16, heads=2}", "model.local.parts=3")

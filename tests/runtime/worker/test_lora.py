@@ -28,7 +28,7 @@ from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.export import ADAPTER, export, newest
 from shoal.runtime.worker.handshake import brief, refuse_unlike
 from shoal.runtime.worker.setup import assemble, hello
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")

@@ -14,7 +14,7 @@ from shoal.core import link_codecs, loading
 from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import Draft, planning
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 SIZES = "layers=4, width={width}, heads=2"
 NARROW = 'model={{factory="shoal.models.subspace:SubspaceGPT", args={{rank=4, {sizes}}}}}'

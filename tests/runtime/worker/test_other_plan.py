@@ -19,7 +19,7 @@ from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import Draft, planning
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 GPT = "model.args={layers=2, width=16, heads=2}"
 MODELS = {"gpt": (*BASE, GPT), "residual": (*BASE, *NET)}

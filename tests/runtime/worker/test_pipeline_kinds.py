@@ -17,7 +17,7 @@ from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.planners import Draft
 from shoal.runtime.worker.setup import assemble
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Delay
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some

@@ -17,7 +17,7 @@ from shoal.core import loading
 from shoal.job import Job, load
 from shoal.planners import Draft
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 GPT = "model.args={layers=2, width=16, heads=2, dropout=0.1}"
 STEADY = 'schedule={name="constant", warmup=0}'

@@ -10,7 +10,7 @@ from runtime.worker.pipelines import BASE, planned, route, trained
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import Draft, planning
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 SGD = 'optimizer={name="sgd", lr=0.05, clip=0.5}'
 BARE = 'optimizer={name="sgd", lr=0.05}'

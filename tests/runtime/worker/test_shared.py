@@ -15,7 +15,7 @@ from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import Draft
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.runs import judge, rehearse
+from shoal.simulation.jobs import judge, rehearse
 from soak import some
 
 LAYERS = 7

@@ -16,7 +16,7 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.export import export, newest
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 

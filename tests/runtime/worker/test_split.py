@@ -25,7 +25,7 @@ from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, Stage, planning
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.export import export
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.utils import slices
 from soak import some
 

@@ -14,7 +14,7 @@ from shoal import cluster as clusters
 from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import planning
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Leave
 
 ZERO, DIRECT = "mixing.name=zero", "mixing.name=direct-all-reduce"

@@ -16,7 +16,7 @@ from shoal.errors import UserError
 from shoal.runtime.launch.log_reader import Logs
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker import RunFolder
-from shoal.simulation.runs.steady_state import measured_steps
+from shoal.simulation.jobs.steady_state import measured_steps
 from shoal.utils.intervals import Interval
 from shoal.utils.trace import WINDOW, Event, Span
 

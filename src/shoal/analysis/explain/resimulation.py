@@ -19,7 +19,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Work
 from shoal.job import Job
-from shoal.simulation.runs import rehearse
+from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.speed import Seconds
 from shoal.utils.trace import Trace
 

@@ -14,7 +14,7 @@ from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning, sync
-from shoal.simulation.runs.steady_state import linked
+from shoal.simulation.jobs.steady_state import linked
 from shoal.topology import Topology
 from shoal.utils import registry
 from shoal.utils.registry import Chosen

@@ -15,8 +15,8 @@ from shoal.cluster import Cluster, Link
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.simulation.runs.simulate import jitter
-from shoal.simulation.runs.steady_state import measured_steps
+from shoal.simulation.jobs.simulate import jitter
+from shoal.simulation.jobs.steady_state import measured_steps
 from shoal.utils.units import show_bandwidth, show_seconds
 
 BANDWIDTHS = tuple(bits / 8 for bits in (10e6, 30e6, 100e6, 300e6, 1e9, 3e9, 10e9))

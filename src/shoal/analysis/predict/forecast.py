@@ -33,7 +33,7 @@ from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.planners import planning
-from shoal.simulation.runs.steady_state import LONGEST, rhythm, rhythm_of
+from shoal.simulation.jobs.steady_state import LONGEST, rhythm, rhythm_of
 from shoal.utils.units import show_seconds
 
 Objective = Literal["time", "dollars"]

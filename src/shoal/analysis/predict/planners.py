@@ -15,7 +15,7 @@ from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.planners import planning, tried
 from shoal.planners._experience import Guess, guesses
-from shoal.simulation.runs import judge
+from shoal.simulation.jobs import judge
 
 ASKING = (AUTO, "metainf")
 """Planners whose plan is another one's."""

@@ -17,9 +17,9 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Load, Plan, Prediction
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.simulation.runs.evaluator import rehearsed
-from shoal.simulation.runs.simulate import jitter
-from shoal.simulation.runs.steady_state import CROWDED, MOST_MESSAGES, measured_steps, messages
+from shoal.simulation.jobs.evaluator import rehearsed
+from shoal.simulation.jobs.simulate import jitter
+from shoal.simulation.jobs.steady_state import CROWDED, MOST_MESSAGES, measured_steps, messages
 
 How = Literal["rehearsal", "formula"]
 

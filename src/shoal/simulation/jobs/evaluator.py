@@ -1,0 +1,63 @@
+"""How long a step of a plan takes, by the virtual world: what a planner's estimate is checked with."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Load, Plan, Prediction
+from shoal.job import Job
+from shoal.simulation.jobs.simulate import rehearse
+from shoal.simulation.jobs.steady_state import measured_steps
+from shoal.utils.intervals import length, union
+from shoal.utils.trace import Span
+
+FOREVER_S = 1e9
+"""Longer than any transfer whose time is worth knowing. A wait that nothing can end is a deadlock, which is noticed."""
+
+
+def judge(job: Job, cluster: Cluster, plan: Plan) -> Plan:
+    """`plan` with the prediction of `rehearsed`, whose errors these are."""
+    return replace(plan, prediction=rehearsed(job, cluster, plan))
+
+
+def rehearsed(job: Job, cluster: Cluster, plan: Plan) -> Prediction:
+    """Rehearse a few steps of `plan` in timing mode (`measured_steps`); memory stays as it was estimated.
+
+    A step time is a mean over the workers, from the step after the warm-up on; where parts of the model learn by losses
+    of their own, it is that of the slowest, whom the others run ahead of. However long a transfer takes, it is
+    waited for: that is what is asked.
+
+    Raises:
+        ShoalError: the rehearsal failed.
+    """
+    steps, warmup = measured_steps(job, plan)
+    run = job.run.model_copy(update={"steps": warmup + steps, "threads": 1, "wait_deadline": FOREVER_S})
+    rehearsal = rehearse(job.model_copy(update={"run": run}), cluster, plan, timing=True).or_raise()
+    loads, seconds, ways, computed = {}, [], Counter[tuple[str, str]](), list[Span]()
+    for peer, trace in rehearsal.traces.items():
+        ends = [event.at for event in trace.events if event.kind == "step"]
+        seconds.append((ends[-1] - ends[warmup - 1]) / steps)
+        spans = [span for span in trace.spans if span.stop > ends[warmup - 1]]
+        computing = [span for span in spans if span.lane == "compute"]
+        sent = [s for s in trace.spans if s.lane == "send" and warmup <= s.args["step"] < warmup + steps]
+        for span in sent:
+            ways[peer, span.args["to"]] += span.args["bytes"]
+        estimated = plan.prediction.loads.get(peer) if plan.prediction else None
+        loads[peer] = Load(
+            compute_s=sum(s.stop - s.start for s in computing) / steps,
+            send_s=length(union((s.start, s.stop) for s in spans if s.lane == "send")) / steps,
+            sent_bytes=sum(s.args["bytes"] for s in sent) / steps,
+            memory_bytes=estimated.memory_bytes if estimated else plan.costs.memory_of(peer),
+        )
+        if plan.pipelined:
+            computed += [span for span in computing if span.start >= ends[-2]]
+    ahead = any(edge.local for route in plan.routes for edge in route.edges)
+    return Prediction(
+        step_s=max(seconds) if ahead else sum(seconds) / len(seconds),
+        source="rehearsal",
+        loads=loads,
+        link_bytes={way: nbytes / steps for way, nbytes in ways.items()},
+        spans=tuple(computed),
+    )
