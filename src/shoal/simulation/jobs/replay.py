@@ -121,17 +121,17 @@ def replay(
         UserError: no step was logged, or the checkpoint that the run resumed from is gone.
     """
     if recording.steps_done <= recording.first_step:
-        mend = "replay a run that has done a step"
-        raise UserError("nothing to replay: no worker has logged a step", file=str(recording.folder.root), mend=mend)
+        hint = "replay a run that has done a step"
+        raise UserError("nothing to replay: no worker has logged a step", file=str(recording.folder.root), hint=hint)
     if not any(e.fields.get("weight", 1.0) for e in recording.events_of("step")):
-        mend = "replay a run that was not in timing mode"
-        raise UserError("nothing to compare: no values were computed", file=str(recording.folder.root), mend=mend)
+        hint = "replay a run that was not in timing mode"
+        raise UserError("nothing to compare: no values were computed", file=str(recording.folder.root), hint=hint)
     if recording.job.compress.every:
-        mend = "train with compress.every = 0 to keep to the plan's codecs"
-        raise UserError("its codecs followed measured times", key="compress.every", mend=mend)
+        hint = "train with compress.every = 0 to keep to the plan's codecs"
+        raise UserError("its codecs followed measured times", key="compress.every", hint=hint)
     if recording.job.run.on_failure == "continue":
-        mend = 'train with run.on_failure = "stop"'
-        raise UserError("its workers' shares followed measured speeds", key="run.on_failure", mend=mend)
+        hint = 'train with run.on_failure = "stop"'
+        raise UserError("its workers' shares followed measured speeds", key="run.on_failure", hint=hint)
     with tempfile.TemporaryDirectory(prefix="shoal-replay-") as scratch:
         folder = _with_start(recording, RunFolder(Path(scratch)).make())
         traces, error, ended_early = _run(recording, folder, tell, should_stop)
@@ -186,7 +186,7 @@ def _with_start(recording: Recording, scratch: RunFolder) -> RunFolder:
             raise UserError(
                 f"the run went on from step {recording.first_step}, and that checkpoint is gone",
                 file=str(start),
-                mend="keep more checkpoints (run.keep) in runs that shall be replayed",
+                hint="keep more checkpoints (run.keep) in runs that shall be replayed",
             )
         shutil.copytree(start, scratch.checkpoints / start.name)
     return scratch
