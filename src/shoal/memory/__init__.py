@@ -1,22 +1,22 @@
-"""Where a block or an activation is between its uses (seam ``memory``): on the device, or one level below it.
+"""Memory strategies: whether parameters and activations stay on the device or are offloaded between uses.
 
-Below a GPU is the memory of its host; below a CPU device, whose memory that is, a disk. Each answer is one file,
-listed by ``shoal list memory``; a job names one in ``[memory]``, and a plan in every `Segment.memory`. What a device
-forgets and computes a second time is another question, `Segment.recompute`, and goes with each of them.
+A GPU offloads to host memory and a CPU device to disk; names with ``below`` refer to this offload storage. Each public
+module is one strategy, listed by ``shoal list memory`` and chosen in a job's ``[memory]`` table or a plan's
+`Segment.memory`. All give bit-identical results and combine with activation checkpointing (`Segment.recompute`).
 
-`cost` says what a choice comes to in bytes, on the device and below it. `Streams` says what its passes move, and `Bus`
-how long they take then; plans (`times`), predictions, rehearsals and their pictures all ask these two. `make` gives a
-worker what holds its tensors in that way.
+`cost` gives a strategy's memory use, `Streams` its transfers and `Bus` their timing; planners (through `times`) and
+simulations share these models. `make` constructs the strategy.
 """
 
 from shoal.memory._gradients import Gradients
 from shoal.memory._keeper import Keeper
 from shoal.memory._moves import Bus, Move, Streams, Times, times
 from shoal.memory._place import Place, is_large
-from shoal.memory._protocol import Below, Cost, Memory, Part, cost, make
+from shoal.memory._protocol import Memory, cost, make
 from shoal.memory._spill import evict as evict
 from shoal.memory._spill import spilling as spilling
 from shoal.memory._spill import unspill as unspill
+from shoal.memory._types import Below, Cost, Part
 
 __all__ = [
     "Below",

@@ -1,4 +1,4 @@
-"""Gradients on their way down: one leaves the device as soon as autograd has it, while others are computed."""
+"""Gradient offloading: each gradient leaves the device as soon as autograd produces it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from shoal.memory._protocol import Beside
+from shoal.memory._types import Beside
 
 AHEAD = 4
-"""Gradients that are on the device at a time because they have not left yet. Then the backward pass waits."""
+"""Gradient transfers that may be pending before the backward pass waits."""
 
 
 class Gradients:
@@ -21,14 +21,14 @@ class Gradients:
         self._leaving: deque[tuple[Callable[[], None], Callable[[], None]]] = deque()
 
     def add(self, total: Tensor, found: Tensor, then: Callable[[], None]) -> None:
-        """``total += found``, where `total` is below, and then call `then`; both in the order of calls."""
+        """Add `found` to the offloaded `total` in the background, then call `then`; both in call order."""
         wait = self._beside(partial(_add, total, found), "store", "to_host", found.nbytes)
         self._leaving.append((wait, then))
         while len(self._leaving) > AHEAD:
             self._finish()
 
     def settle(self) -> None:
-        """Returns when all have arrived."""
+        """Wait for all pending transfers."""
         while self._leaving:
             self._finish()
 

@@ -1,4 +1,4 @@
-"""What a worker holds of one choice of `shoal.memory`: a place for blocks, and what its passes are surrounded by."""
+"""Offload managers: the storage for a worker's buckets, and the contexts in which its passes run."""
 
 from __future__ import annotations
 
@@ -12,44 +12,44 @@ from torch import Tensor, nn
 from shoal.memory._gradients import Gradients
 from shoal.memory._pages import Pages
 from shoal.memory._place import Place
-from shoal.memory._protocol import Beside
 from shoal.memory._saved import Offloading
+from shoal.memory._types import Beside
 
 
 class Keeper:
-    """This one leaves everything on the device.
+    """An offload manager. This base class leaves everything on the device.
 
-    `place` and `gradients` are for blocks that live below; None: they live on the device.
+    `place` and `gradients` serve offloaded buckets, and are None if buckets stay on the device.
     """
 
     place: Place | None = None
     gradients: Gradients | None = None
 
     def take(self, model: nn.Module, names: Collection[str]) -> None:
-        """These parameters of `model` live below."""
+        """Register the parameters of `model` that are offloaded."""
 
     def note_writing(self, parameter: Tensor) -> None:
-        """A parameter has changed below, and all others in its memory."""
+        """Record a write to the offloaded storage of `parameter`, which invalidates its copy on the device."""
 
     def present(self, model: nn.Module, kind: Hashable) -> AbstractContextManager[object]:
-        """For computations with those parameters, of the model or of a copy.
+        """Context in which `model`, or a copy of it, can compute with its offloaded parameters.
 
         Args:
-            kind: those of one kind use parameters in the same order.
+            kind: passes of the same kind use parameters in the same order.
         """
         return nullcontext()
 
     def saving(self, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
-        """For a forward pass whose backward pass is still to come, within `present`.
+        """Context, inside `present`, for a forward pass that saves activations.
 
         Args:
-            lasting: tensors that are on the device anyway.
+            lasting: tensors that stay on the device anyway.
         """
         return nullcontext()
 
 
 class Offloader(Keeper):
-    """Activations live below."""
+    """Offloads activations."""
 
     def __init__(self, offloading: Offloading) -> None:
         self._offloading = offloading
@@ -59,11 +59,11 @@ class Offloader(Keeper):
 
 
 class Streamer(Keeper):
-    """Blocks live below, and pass through the device.
+    """Offloads buckets and streams their parameters through the device.
 
     Args:
-        room: bytes of parameters on the device; None: twice the largest piece.
-        offloading: of activations; None: they stay.
+        room: bytes of parameters on the device; None for twice the largest page.
+        offloading: offloads activations; None keeps them on the device.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Streamer(Keeper):
             yield
             self._settle()
         if copied:
-            pages.leave()  # nobody tells when it is written
+            pages.leave()  # writes to a copy are not reported
 
     def saving(self, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
         return nullcontext() if self._offloading is None else self._offloading.saving(lasting)

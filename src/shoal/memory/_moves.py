@@ -1,4 +1,4 @@
-"""What passes between a device and the level below it while something is computed, and how long that takes then."""
+"""A timing model of the transfers between a device and its offload storage."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from itertools import accumulate, groupby
 from typing import Literal, NamedTuple
 
 from shoal.memory._order import Order
-from shoal.memory._protocol import Below, Part
+from shoal.memory._types import Below, Part
 
 Direction = Literal["to_device", "to_host"]
 
 AGAIN = 1 / 3
-"""Of a backward pass that makes the forward pass again, what that takes."""
+"""Share of a backward pass with activation checkpointing that is spent on recomputation."""
 
 
 class Move(NamedTuple):
-    """Bytes on their way beside a computation.
+    """A transfer that overlaps a computation.
 
     Args:
-        start: share of the computing after which they may set out.
-        needed: share of the computing after which it waits for their arrival.
+        start: fraction of the computation after which the transfer may start.
+        needed: fraction of the computation at which it must have finished.
     """
 
     lane: Direction
@@ -32,7 +32,7 @@ class Move(NamedTuple):
 
 
 class Transfer(NamedTuple):
-    """A `Move` that was made, from `start` to `stop` in seconds."""
+    """A scheduled `Move`, with `start` and `stop` in seconds."""
 
     lane: Direction
     start: float
@@ -41,24 +41,24 @@ class Transfer(NamedTuple):
 
 @dataclass(slots=True)
 class Bus:
-    """The way between a device and the level below it. One piece at a time goes in each direction, in their order."""
+    """The link between a device and its offload storage; each direction carries one transfer at a time, in order."""
 
     below: Below
     free: dict[Direction, float] = field(default_factory=lambda: {"to_device": 0.0, "to_host": 0.0})
 
     def carry(self, moves: Iterable[Move], began: float, seconds: float) -> tuple[float, list[Transfer]]:
-        """When a computation ends that began at `began` and takes so many `seconds` if nothing has to be waited for.
+        """Schedule `moves` around `seconds` of computation starting at `began`; return its end and the transfers.
 
-        With two equal buffers for layers that take c(l) and come in w(l) that is T = w(1) + Σ max(c(l), w(l+1)).
+        With double buffering, compute time c(l) and load time w(l) of layer l: T = w(1) + Σ max(c(l), w(l+1)).
 
         Args:
-            moves: by `start`.
+            moves: sorted by `start`.
         """
         rates, made = {"to_device": self.below.load, "to_host": self.below.store}, list[Transfer]()
         arriving = list[tuple[float, float]]()  # (share that waits, time of arrival)
 
         def reach(share: float) -> float:
-            """The time at which so much has been computed, and what that needs is there."""
+            """The time at which the computation reaches `share`, including stalls."""
             nonlocal began
             while arriving and arriving[0][0] <= share:
                 needed, arrival = heappop(arriving)
@@ -74,11 +74,11 @@ class Bus:
 
 
 class Streams:
-    """What a device moves, pass after pass, as a worker does it. A pass is of some of its parts, by default of all.
+    """Generates a device's transfers, pass after pass. A pass covers the parts in `of`, by default all.
 
     Args:
-        room: bytes of parameters on the device, which come as they are needed; None: all are there.
-        saved: bytes of what passes keep for their way back that stay on the device, the newest; None: all do.
+        room: bytes of parameters on the device, fetched on demand; None if all are resident.
+        saved: bytes of the newest activations that stay on the device; None if all stay.
     """
 
     def __init__(self, parts: Sequence[Part], *, room: float | None = None, saved: float | None = None) -> None:
@@ -89,22 +89,22 @@ class Streams:
 
     @property
     def most(self) -> int:
-        """Bytes of parameters that came to the device and were there at a time."""
+        """Peak bytes of fetched parameters on the device."""
         return 0 if self._order is None else self._order.most
 
     def begin(self) -> None:
-        """A step begins. Parameters have been updated, so those that are still on the device are of no use."""
+        """Start a step. The update has made all parameters on the device stale."""
         if self._order is not None:
             self._order.drop()
 
     def forward(self, size: float = 1.0, of: range | None = None) -> tuple[Move, ...]:
-        """Of the next micro-batch's forward pass. `size`: its samples, as a share of what parts are of."""
+        """Transfers of the next forward pass. `size` is the micro-batch size relative to that of the parts."""
         of = self._all if of is None else of
         shares = _shares([self._parts[k].forward_s for k in of])
         return _by_start([*self._coming([*of], shares), *_leaving(self._below(size, of), shares)])
 
     def backward(self, size: float = 1.0, of: range | None = None) -> tuple[Move, ...]:
-        """Of the next micro-batch's backward pass."""
+        """Transfers of the next backward pass."""
         of = self._all if of is None else of
         uses = self._back(of)
         pieces, shares = [k for k, _ in uses], _shares([seconds for _, seconds in uses])
@@ -115,11 +115,7 @@ class Streams:
         return _by_start([*self._coming(pieces, shares), *_returning(returning, shares), *_leaving(gradients, shares)])
 
     def both(self, forward: float, size: float = 1.0) -> tuple[Move, ...]:
-        """Of both, one after the other, as one computation.
-
-        Args:
-            forward: share of it that is the forward pass.
-        """
+        """Transfers of a forward and a backward pass as one computation, the fraction `forward` of it being forward."""
         there = [move._replace(start=move.start * forward, needed=move.needed * forward) for move in self.forward(size)]
         back = 1.0 - forward
         return (
@@ -131,7 +127,7 @@ class Streams:
         )
 
     def _back(self, of: range) -> list[tuple[int, float]]:
-        """The parts with which the way back computes, and for how long each time."""
+        """(part, seconds) for each use of a part in the backward pass, including recomputation."""
         found = list[tuple[int, float]]()
         for unit, some in groupby(of[::-1], key=lambda k: self._parts[k].unit):
             back, again = [(k, self._parts[k].backward_s) for k in some], 0.0 if unit is None else AGAIN
@@ -142,8 +138,8 @@ class Streams:
         return found
 
     def _below(self, size: float, of: range) -> Sequence[float]:
-        """What goes below of each part: the newest stays as far as there is room, and that of the last part always,
-        since the way back begins with it."""
+        """Activation bytes offloaded per part. The newest stay while they fit, and the last part's always stay,
+        because the backward pass starts with them."""
         if self._saved is None:
             return [0.0] * len(of)
         *others, last = (size * self._parts[k].saved for k in of)
@@ -154,7 +150,7 @@ class Streams:
         return found[::-1]
 
     def _coming(self, pieces: list[int], starts: Sequence[float]) -> list[Move]:
-        """Parameters, each before it is needed if there is room."""
+        """Parameter loads, prefetched where they fit."""
         order, found = self._order, list[Move]()
         if order is None:
             return found
@@ -169,10 +165,10 @@ class Streams:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Times:
-    """Seconds of a micro-batch in each of a device's stages, with the waits for what is not there yet.
+    """Seconds per micro-batch in each of a device's stages, including stalls.
 
     Args:
-        first_s: what the first one of a step takes longer: it finds nothing on the device.
+        first_s: extra time for a step's first micro-batch, which finds no parameters on the device.
     """
 
     forward: tuple[float, ...]
@@ -181,7 +177,7 @@ class Times:
 
 
 def times(streams: Streams, stages: Sequence[Sequence[Part]], below: Below) -> Times:
-    """Of a device that makes the passes of `stages`, whose parts `streams` has, in this order and back."""
+    """The `Times` of a device that runs `stages` forward and then backward. `streams` covers their parts."""
     bus, now, found, place = Bus(below), 0.0, list[tuple[list[float], list[float]]](), 0
     places = list[range]()
     for parts in stages:
@@ -200,19 +196,19 @@ def times(streams: Streams, stages: Sequence[Sequence[Part]], below: Below) -> T
 
 
 def _shares(seconds: Sequence[float]) -> list[float]:
-    """Where each part begins, as a share of all; and 1 at the end."""
+    """The start of each part as a fraction of the total time, followed by 1."""
     total = sum(seconds)
     return [min(1.0, before / total) if total else 0.0 for before in accumulate(seconds[:-1], initial=0.0)] + [1.0]
 
 
 def _leaving(sizes: Sequence[float], starts: Sequence[float]) -> list[Move]:
-    """What a part has made leaves beside the next one, which does not end before."""
+    """A part's output is stored during the next part, which waits for it before ending."""
     ends = [*starts[2:], 1.0]
     return [Move("to_host", size, start, end) for size, start, end in zip(sizes, starts[1:], ends, strict=True)]
 
 
 def _returning(sizes: Sequence[float], starts: Sequence[float]) -> list[Move]:
-    """What a part needs comes beside the one before it."""
+    """A part's input is loaded during the previous part."""
     before = [0.0, *starts]
     return [Move("to_device", size, at, start) for size, at, start in zip(sizes, before, starts, strict=False)]
 

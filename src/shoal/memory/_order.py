@@ -1,8 +1,8 @@
-"""What is on the device and what comes next: the bookkeeping of a window, without a tensor.
+"""Prefetch and eviction decisions for the `window` strategy; no tensors are involved.
 
-The first pass notes in which order it needs its pieces, and fetches each when it is needed. Later passes expect the
-same order: they fetch ahead as far as there is room, and let go what is needed last. Who goes another way is served as
-well, and expected to do so again.
+The first pass fetches pieces on demand and records their order. Later passes expect that order: they prefetch while
+there is space and evict the piece that is needed last. A pass that deviates still works, and its order becomes the
+expected one.
 
 Source: Hayakawa and Narihira, "Out-of-core Training for Extremely Large-Scale Neural Networks With Adaptive
 Window-Based Scheduling", arXiv 2010.14109.
@@ -18,14 +18,14 @@ Piece = TypeVar("Piece", bound=Hashable)
 
 
 class Order(Generic[Piece]):
-    """Call `begin` before a pass, `need` at every use, and `ahead` after it until there is nothing to fetch.
+    """Call `begin` before a pass, `need` at every use, and then `ahead` until it returns None.
 
-    `held` are the pieces on the device, the one that was used last at the end; `most` the bytes that there were at a
-    time, and `fetched` those that have come. Several that are needed at once may be more than `room`.
+    `held` lists the pieces on the device, least recently used first; `most` is their peak size and `fetched` the total
+    bytes loaded. Pieces that are needed together may exceed `room`.
 
     Args:
-        sizes: of the pieces, in bytes.
-        room: bytes for them on the device.
+        sizes: bytes of each piece.
+        room: device bytes available for pieces.
     """
 
     def __init__(self, sizes: Mapping[Piece, int], room: float) -> None:
@@ -38,11 +38,7 @@ class Order(Generic[Piece]):
         self._expected: Sequence[Piece] = ()
 
     def begin(self, expected: Sequence[Piece] = ()) -> None:
-        """A pass begins.
-
-        Args:
-            expected: what `noted` was after one like it.
-        """
+        """Start a pass. `expected` is the value of `noted` after an earlier pass of the same kind."""
         self._expected, self._noted, self._needed = expected, [], ()
         self._uses = {}
         for place, piece in enumerate(expected):
@@ -50,15 +46,11 @@ class Order(Generic[Piece]):
 
     @property
     def noted(self) -> Sequence[Piece]:
-        """The pieces that this pass has needed, in order; one that is used again at once is there once."""
+        """The pieces used by this pass so far, in order, without consecutive repeats."""
         return self._noted
 
     def need(self, pieces: Sequence[Piece]) -> tuple[list[Piece], list[Piece]]:
-        """The pass needs `pieces` at the same time.
-
-        Returns:
-            What to let go first, and what to fetch.
-        """
+        """Use `pieces` together; return the pieces to evict first, and those to fetch."""
         self._needed, gone, missing = tuple(pieces), list[Piece](), list[Piece]()
         for piece in pieces:
             if not self._noted or self._noted[-1] != piece:
@@ -72,7 +64,7 @@ class Order(Generic[Piece]):
         return gone, missing
 
     def ahead(self) -> tuple[list[Piece], Piece] | None:
-        """What to let go, and what to fetch, before it is needed; None: there is no room, or nothing is expected."""
+        """The next prefetch, as (pieces to evict, piece to fetch); None if nothing is expected or fits."""
         for place in range(self._place, len(self._expected)):
             piece = self._expected[place]
             if piece not in self.held:
@@ -84,7 +76,7 @@ class Order(Generic[Piece]):
         return None
 
     def drop(self, pieces: Collection[Piece] | None = None) -> list[Piece]:
-        """Let go of `pieces`, or of all; returns those that were there."""
+        """Evict `pieces`, or all; return those that were on the device."""
         gone = [piece for piece in self.held if pieces is None or piece in pieces]
         for piece in gone:
             self._leave(piece)
@@ -92,7 +84,7 @@ class Order(Generic[Piece]):
 
     @property
     def _place(self) -> int:
-        """How far the pass has come in what is expected of it."""
+        """The current position in the expected order."""
         return len(self._noted)
 
     def _next_use(self, piece: Piece) -> float:
@@ -101,10 +93,10 @@ class Order(Generic[Piece]):
         return places[k] if k < len(places) else float("inf")
 
     def _make_room(self, size: int, *, before: int | None) -> list[Piece] | None:
-        """Let go what is needed last; of what is not needed any more, what was used longest ago.
+        """Evict the pieces needed last; among those never needed again, the least recently used first.
 
         Args:
-            before: keep what is needed before this place, and everything if that leaves too little room.
+            before: keep pieces needed before this position; evict nothing if too little space would be freed.
         """
         free, gone = self.room - self.bytes, list[Piece]()
         if free < size:

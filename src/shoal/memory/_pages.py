@@ -1,8 +1,8 @@
-"""Parameters that live below and pass through the device, whatever model computes with them.
+"""Streams offloaded parameters through the device, for any model.
 
-What autograd saves of a parameter for the backward pass shares its memory. So a piece of parameters has one memory on
-the device, which is empty while the piece is away, and is filled again for whoever has saved it. That a piece is needed
-is seen by looking at every operator's arguments, forward and backward; `Order` says what to fetch then, and what next.
+Tensors that autograd saves from a parameter share its storage. Each page therefore has one storage on the device, which
+is resized to zero on eviction and refilled in place. A dispatch mode inspects every operator's arguments, forward and
+backward, to detect which pages are needed; `Order` decides what to fetch and evict.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from shoal.errors import Race
 from shoal.memory._order import Order
-from shoal.memory._protocol import Beside
+from shoal.memory._types import Beside
 
 
 @dataclass(slots=True, eq=False)
 class Page:
-    """Parameters that share one memory below, and move as one.
+    """Parameters that share one offloaded storage and are transferred together.
 
     Args:
-        below: all of that memory, as bytes.
-        device: the same on the device, which has no memory while the page is away.
-        parameters: each with its places in both.
+        below: the offloaded storage, as bytes.
+        device: its counterpart on the device, empty while the page is evicted.
+        parameters: each parameter with its view into both.
     """
 
     below: Tensor
@@ -39,7 +39,7 @@ class Page:
     @classmethod
     @torch.no_grad()
     def of(cls, parameters: Sequence[nn.Parameter], device: torch.device) -> Page:
-        """Of `parameters`, which share a memory."""
+        """The page of `parameters`, which must share a storage."""
         first = parameters[0]
         below = torch.empty(0, dtype=torch.uint8, device=first.device).set_(first.data.untyped_storage())
         page = cls(below, torch.empty_like(below, device=device))
@@ -51,14 +51,14 @@ class Page:
         return page
 
     def fetch(self) -> None:
-        """Called beside the computation that needs it."""
-        if self.device.is_cuda:  # what was there before has been computed with, and its memory is free
+        """Copy the page to the device. Runs in the background."""
+        if self.device.is_cuda:  # let kernels on evicted pages finish, so that their memory is free
             torch.cuda.current_stream(self.device.device).synchronize()
         self.device.untyped_storage().resize_(self.below.numel())
         self.device.copy_(self.below, non_blocking=True)
 
     def wait(self) -> None:
-        """Returns when it is there."""
+        """Wait for a pending fetch."""
         if self.arriving is not None:
             wait, self.arriving = self.arriving, None
             wait()
@@ -71,11 +71,11 @@ class Page:
 
 
 class Pages(TorchDispatchMode):
-    """The parameters of a model that are below; all others stay where they are.
+    """A model's offloaded parameters.
 
     Args:
-        parameters: those that pass through `device`.
-        room: bytes for them there; None: twice the largest page.
+        parameters: the parameters to stream through `device`.
+        room: device bytes available for them; None for twice the largest page.
         beside: see `shoal.core.world.World.beside`.
     """
 
@@ -101,18 +101,17 @@ class Pages(TorchDispatchMode):
         self._written: set[Page] = set()
 
     def note_writing(self, parameter: Tensor) -> None:
-        """The memory of `parameter` below was written: what is on the device counts until the pass ends."""
+        """Mark the page of `parameter` as written. Its copy on the device is used until the current pass ends."""
         page = self._by_memory.get(parameter.untyped_storage()._cdata)
         if page is not None:
             self._written.add(page)
 
     @contextmanager
     def passing(self, kind: Hashable) -> Iterator[None]:
-        """Computations in which the parameters are on the device. What is there at the end stays for the next ones,
-        unless somebody writes to it below.
+        """Context in which the parameters appear to be on the device. Pages stay cached afterwards until written.
 
         Args:
-            kind: those of one kind need parameters in the same order, as far as anybody knows.
+            kind: passes of the same kind are expected to use parameters in the same order.
         """
         written, self._written = self._written, set()
         self._let_go(self.order.drop(written))
@@ -127,12 +126,12 @@ class Pages(TorchDispatchMode):
             self._place(1)
 
     def leave(self) -> None:
-        """Let go of all that is on the device."""
+        """Evict all pages."""
         self._let_go(self.order.drop())
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        return False  # nothing here is compiled, and saying so at every operator takes as long as all the rest
+        return False  # nothing here is compiled, and the per-operator guard would double the overhead
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         needed = list(self._among(args))
@@ -174,7 +173,7 @@ class Pages(TorchDispatchMode):
             page.leave()
 
     def _place(self, where: int) -> None:
-        """All parameters are below (1), or on the device (2)."""
+        """Point all parameters at their offloaded (1) or on-device (2) views."""
         for page in self._pages.values():
             for places in page.parameters:
                 places[0].data = places[where]  # type: ignore[assignment]

@@ -1,7 +1,6 @@
-"""The level below a device, as tensors that a processor reads and writes: files below a CPU, locked memory below a GPU.
+"""Offload storage as CPU tensors: memory-mapped files for a CPU device, pinned host memory for a GPU.
 
-A file is mapped into memory, so whatever works on tensors works on what is kept there, and the system reads and writes
-the disk behind it. It has no name, and is gone with the process that made it.
+The files are unlinked at once, so they disappear with the process.
 """
 
 from __future__ import annotations
@@ -25,37 +24,37 @@ from shoal.utils.gpu import Gpu, gpu_of
 from shoal.utils.tensors import is_dense
 
 LARGE = 1 << 16
-"""Bytes of a parameter that is worth a way of its own."""
+"""Smallest parameter, in bytes, that is worth offloading."""
 
 MMAP_THRESHOLD = -3
-"""Of ``malloc.h``: from `RETURNED` bytes on, memory that is let go returns to the system at once. What is smaller the
-process keeps: a few bytes of something else come to lie in each piece, and the next tensor needs new memory."""
+"""From ``malloc.h``. Set to `RETURNED`, it makes freed allocations of that size or more return to the system at once.
+Smaller ones stay in the heap, which fragments, so that later tensors need new memory."""
 RETURNED = 1 << 18
 
 
 class Place(ABC):
-    """Memory that is given back is used again: to make it is slow."""
+    """An allocator of offload storage. Allocation is slow, so returned buffers are reused."""
 
     def __init__(self) -> None:
         self._free: dict[int, list[Tensor]] = {}
 
     @abstractmethod
     def make(self, nbytes: int) -> Tensor:
-        """A vector of so many bytes, all zero."""
+        """Allocate `nbytes` zero bytes."""
 
     @abstractmethod
     def holds(self, tensor: Tensor) -> bool:
-        """Is it below?"""
+        """Whether `tensor` is in offload storage."""
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
         return self.make(numel * dtype.itemsize).view(dtype)
 
     def keep(self, tensor: Tensor) -> Tensor:
-        """`tensor` if it is below, else a copy."""
+        """`tensor` if it is already offloaded, else an offloaded copy."""
         return tensor if self.holds(tensor) else self.copy(tensor)
 
     def take(self, nbytes: int) -> Tensor:
-        """A vector of so many bytes, whatever they are, to be given back."""
+        """Borrow an uninitialised buffer; return it with `give`."""
         free = self._free.get(nbytes)
         return free.pop() if free else self.make(nbytes)
 
@@ -63,24 +62,22 @@ class Place(ABC):
         self._free.setdefault(taken.numel(), []).append(taken)
 
     def copy(self, tensor: Tensor) -> Tensor:
-        """A copy of `tensor` below, with its strides."""
+        """An offloaded copy of `tensor` with the same strides."""
         strides = torch.empty_like(tensor, device="meta", memory_format=torch.preserve_format).stride()
         return self.zeros(tensor.numel(), tensor.dtype).as_strided(tensor.shape, strides).copy_(tensor)
 
     def building(self) -> AbstractContextManager[object]:
-        """For the time in which a model is made on the host, which may have no room for it."""
+        """Context for constructing a model that may not fit in host memory."""
         return nullcontext()
 
 
 class Disk(Place):
-    """Args:
-    folder: where the files are. It should be on a disk, which ``/tmp`` is not everywhere.
-    """
+    """Memory-mapped files in `folder`, which should be on a disk; ``/tmp`` is often in RAM."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self._folder = folder
-        with suppress(AttributeError, OSError):  # another C library than GNU's
+        with suppress(AttributeError, OSError):  # not glibc
             ctypes.CDLL(None).mallopt(MMAP_THRESHOLD, RETURNED)
 
     def make(self, nbytes: int) -> Tensor:
@@ -91,14 +88,14 @@ class Disk(Place):
 
     @contextmanager
     def building(self) -> Iterator[None]:
-        """A large parameter is below as soon as a module has it. It stays the same object."""
+        """Offload each large parameter as soon as a module registers it. It stays the same object."""
 
-        def settle(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
-            if type(parameter) is nn.Parameter and is_large(parameter):  # not one without memory
+        def offload(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
+            if type(parameter) is nn.Parameter and is_large(parameter):  # excludes placeholders
                 with torch.no_grad():
                     parameter.data = self.keep(parameter.data)
 
-        hook = register_module_parameter_registration_hook(settle)
+        hook = register_module_parameter_registration_hook(offload)
         try:
             yield
         finally:
@@ -106,7 +103,7 @@ class Disk(Place):
 
 
 class Host(Place):
-    """Page-locked memory, which `gpu` reads and writes by itself, of exactly the size that is wanted."""
+    """Pinned host memory for `gpu`, allocated at exactly the requested size."""
 
     def __init__(self, gpu: Gpu) -> None:
         super().__init__()
@@ -125,7 +122,7 @@ class Host(Place):
 
 
 def in_file(folder: Path, nbytes: int) -> Tensor:
-    """A vector of so many zero bytes in a temporary file.
+    """`nbytes` zero bytes, mapped from a temporary file.
 
     Raises:
         UserError: the disk is full, or the folder cannot be written.
@@ -141,19 +138,19 @@ def in_file(folder: Path, nbytes: int) -> Tensor:
     except OSError as error:
         why = "the disk is full" if error.errno == errno.ENOSPC else error.strerror or str(error)
         raise UserError(
-            f"no room for {nbytes / 1e6:.3g} MB of the model: {why}",
+            f"cannot offload {nbytes / 1e6:.3g} MB of the model: {why}",
             key="memory.folder",
             value=str(folder),
-            hint="name a folder on a disk with more room",
+            hint="choose a writable folder on a disk with more free space",
         ) from error
 
 
 def is_large(parameter: Tensor) -> bool:
-    """Is it worth a way of its own, and can it go one?"""
+    """Whether `parameter` can be offloaded and is large enough to be worth it."""
     return is_dense(parameter) and parameter.device.type == "cpu" and parameter.nbytes >= LARGE
 
 
 def place_below(device: torch.device, folder: Path) -> Place:
-    """What is below `device`; files are in `folder`."""
+    """The offload storage for `device`; a CPU device keeps its files in `folder`."""
     gpu = gpu_of(device)
     return Disk(folder) if gpu is None else Host(gpu)

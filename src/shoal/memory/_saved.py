@@ -1,7 +1,7 @@
-"""What autograd saves for the backward pass, on its way down and back.
+"""Activation offloading through autograd's saved-tensor hooks.
 
-Several operators may save one tensor, or views of it, so memory is what moves. The newest stays, as far as there is
-room, since the backward pass begins with it; what that needs next returns while it computes.
+Several operators may save the same tensor, or views of it, so whole storages are transferred. The newest stay on the
+device while they fit, because the backward pass needs them first; older ones are prefetched while it runs.
 """
 
 from __future__ import annotations
@@ -18,21 +18,17 @@ import torch
 from torch import Tensor
 
 from shoal.memory._place import Place
-from shoal.memory._protocol import Beside
+from shoal.memory._types import Beside
 from shoal.utils.tensors import is_dense
 
 SMALL = 1 << 12
-"""Memory of fewer bytes stays."""
+"""Storages of fewer bytes stay on the device."""
 AHEAD = 2
-"""So many pieces of memory are on their way at a time, in either direction."""
+"""Transfers in flight in each direction."""
 
 
 class Piece:
-    """Memory that was saved. `whole` is all of it as bytes, and None while it is below.
-
-    Args:
-        before: the one that was saved before it.
-    """
+    """A saved storage. `whole` holds its bytes, or None while offloaded; `before` was saved just before it."""
 
     def __init__(self, whole: Tensor, place: Place, beside: Beside, before: Piece | None) -> None:
         self.whole: Tensor | None = whole
@@ -40,7 +36,7 @@ class Piece:
         self._before = None if before is None else weakref.ref(before)
         self._place, self._beside = place, beside
         self._below: Tensor | None = None
-        self.gone: Callable[[], Any] = lambda: None  # returns when it is below
+        self.gone: Callable[[], Any] = lambda: None  # waits until it is offloaded
         self._arriving: Callable[[], Tensor] | None = None
 
     def leave(self) -> None:
@@ -48,14 +44,13 @@ class Piece:
         self._below, whole, self.whole = self._place.take(self.nbytes), self.whole, None
         self.gone = self._beside(partial(_copy, whole, self._below), "store", "to_host", self.nbytes)
 
-    def call(self) -> None:
-        """It is to return."""
+    def prefetch(self) -> None:
         if self.whole is None and self._arriving is None:
             self._arriving = self._beside(self._return, "load", "to_device", self.nbytes)
 
     def here(self) -> Tensor:
-        """Its bytes, on the device. Those that were saved before it are on their way."""
-        self.call()
+        """The bytes on the device. Also prefetches the pieces saved before this one."""
+        self.prefetch()
         if self._arriving is not None:
             self.whole, self._arriving = self._arriving(), None
             if self.whole.is_cuda:
@@ -64,7 +59,7 @@ class Piece:
         for _ in range(AHEAD):
             piece = None if piece is None or piece._before is None else piece._before()
             if piece is not None:
-                piece.call()
+                piece.prefetch()
         assert self.whole is not None
         return self.whole
 
@@ -74,8 +69,8 @@ class Piece:
         return torch.empty(self.nbytes, dtype=torch.uint8, device=self._device).copy_(self._below, non_blocking=True)
 
     def __del__(self) -> None:
-        """Autograd has let go of all that was saved of it."""
-        with suppress(RuntimeError):  # the world has ended
+        """Recycle the offload buffer once autograd has released the piece."""
+        with suppress(RuntimeError):  # the world has shut down
             if self._arriving is not None:
                 self._arriving()
             self.gone()
@@ -85,7 +80,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A tensor in a piece of memory."""
+    """A saved tensor, as a view into a `Piece`."""
 
     piece: Piece
     dtype: torch.dtype
@@ -99,10 +94,10 @@ class Saved:
 
 
 class Offloading:
-    """What the forward passes inside `saving` save goes to `place`.
+    """Offloads the activations saved inside `saving` to `place`.
 
     Args:
-        room: bytes of it that stay on the device; the newest piece does in any case.
+        room: activation bytes that stay on the device; the newest piece always stays.
     """
 
     def __init__(self, place: Place, beside: Beside, *, room: float) -> None:
@@ -112,17 +107,13 @@ class Offloading:
 
     @contextmanager
     def saving(self, lasting: Iterable[Tensor]) -> Iterator[None]:
-        """A forward pass.
-
-        Args:
-            lasting: tensors that are there anyway, such as parameters.
-        """
+        """Context for one forward pass. `lasting` tensors, such as parameters, are never offloaded."""
         found = _Pass(self, {t.untyped_storage()._cdata for t in lasting if is_dense(t)})
         with torch.autograd.graph.saved_tensors_hooks(found.pack, _unpack):
             yield
 
     def take(self, whole: Tensor, before: Piece | None) -> Piece:
-        """Memory that is saved; the oldest leaves if there is too little room."""
+        """Register a saved storage, and offload the oldest ones that no longer fit."""
         piece = Piece(whole, self._place, self._beside, before)
         here = [each for ref in self._here if (each := ref()) is not None and each.whole is not None]
         nbytes = sum(each.nbytes for each in here) + piece.nbytes
@@ -149,13 +140,13 @@ class _Pass:
         memory = tensor.untyped_storage()
         if memory.nbytes() < SMALL or memory._cdata in self._lasting:
             return tensor
-        key = memory._cdata, tensor._version  # what was written since it was saved is saved again
+        key = memory._cdata, tensor._version  # a storage modified since it was saved is saved again
         piece = None if key not in self._known else self._known[key]()
         if piece is None:
             whole = torch.empty(0, dtype=torch.uint8, device=memory.device).set_(memory)
             piece = self._offloading.take(whole, None if self._last is None else self._last())
             self._last = self._known[key] = weakref.ref(piece)
-            weakref.finalize(memory, self._known.pop, key, None)  # another one may come to lie there
+            weakref.finalize(memory, self._known.pop, key, None)  # its address may be reused
         return Saved(piece, tensor.dtype, tensor.shape, tensor.stride(), int(tensor.storage_offset()))
 
 

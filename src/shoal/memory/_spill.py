@@ -23,10 +23,10 @@ from shoal.memory._place import in_file, is_large
 
 @contextmanager
 def spilling(folder: Path, room: float) -> Iterator[None]:
-    """Meanwhile, parameters beyond the first `room` bytes go to files in `folder`, if it can hold them."""
+    """Context in which parameters beyond the first `room` bytes go to files in `folder`, if it can hold them."""
     evicting, seen = _Evicting(), set[Tensor]()
 
-    def settle(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
+    def spill(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
         nonlocal room
         if type(parameter) is not nn.Parameter or parameter in seen or not is_large(parameter):
             return
@@ -39,7 +39,7 @@ def spilling(folder: Path, room: float) -> Iterator[None]:
                 evicting.active = True
                 parameter.data = file.copy_(parameter)
 
-    hook = register_module_parameter_registration_hook(settle)
+    hook = register_module_parameter_registration_hook(spill)
     try:
         with evicting:
             yield

@@ -1,4 +1,8 @@
-"""What passes keep for their way back waits one level below; it leaves and returns while others compute."""
+"""Activation offloading: saved activations leave the device until the backward pass needs them.
+
+Use it to fit a larger micro-batch. Parameters and optimizer state stay on the device. A GPU offloads to host memory and
+a CPU device to temporary files; transfers overlap computation, and results are bit-identical to `resident`.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,8 @@ from pydantic import Field
 from shoal.memory._keeper import Keeper, Offloader
 from shoal.memory._moves import Streams
 from shoal.memory._place import place_below
-from shoal.memory._protocol import Beside, Cost, Part
 from shoal.memory._saved import Offloading
+from shoal.memory._types import Beside, Cost, Part
 from shoal.utils.registry import Options as Keys
 from shoal.utils.units import ByteCount
 
@@ -21,13 +25,13 @@ class Options(Keys):
     room: ByteCount = Field(
         default=0,
         ge=0,
-        description="Bytes of it that stay on the device, the newest. Raise it as far as the device's memory goes.",
+        description="Bytes of the newest activations that stay on the device. Set it as high as device memory allows.",
     )
     folder: str | None = Field(
         default=None,
         min_length=1,
         examples=["/data/below"],
-        description="For CPU devices: where the files are (default: the job's folder). /tmp may be in memory.",
+        description="Directory for a CPU device's offload files (default: the job's folder). /tmp may be in RAM.",
     )
 
 

@@ -1,4 +1,4 @@
-"""Everything is on the device all the time."""
+"""No offloading: parameters, optimizer state and activations stay on the device."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 
 from shoal.memory._keeper import Keeper
 from shoal.memory._moves import Streams
-from shoal.memory._protocol import Beside, Cost, Part
+from shoal.memory._types import Beside, Cost, Part
 from shoal.utils.registry import NoOptions
 
 Options = NoOptions

@@ -1,4 +1,18 @@
-"""Parameters live one level below and pass through the device, as far as there is room; the optimizer steps below."""
+"""Parameter and optimizer offloading: layers are streamed through the device as they are needed.
+
+Use it when the model does not fit. Parameters, gradients and optimizer state live in host memory (for a GPU) or in
+temporary files (for a CPU device), where synchronisation and the optimizer step also run. Results are bit-identical
+to `resident`. The first pass records the order of use; later passes prefetch one piece (a bucket, or one larger
+parameter) while the previous one computes. With compute time c(l) and load time w(l) of layer l, a pass takes
+w(1) + Σ max(c(l), w(l+1)), so prefer larger micro-batches to more of them.
+
+Limits: parameters must be read through torch's operators, not by address from a custom kernel; a model that writes its
+parameters in the forward pass is refused; on GPUs it cannot be used with ``run.collective = "engine"``; distributed
+experts stay on their devices.
+
+Source: Hayakawa and Narihira, "Out-of-core Training for Extremely Large-Scale Neural Networks With Adaptive
+Window-Based Scheduling", arXiv 2010.14109.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +27,8 @@ from pydantic import Field
 from shoal.memory._keeper import Keeper, Streamer
 from shoal.memory._moves import Streams
 from shoal.memory._place import place_below
-from shoal.memory._protocol import Beside, Cost, Part
 from shoal.memory._saved import Offloading
+from shoal.memory._types import Beside, Cost, Part
 from shoal.memory.offload import Offload
 from shoal.memory.offload import Options as OfActivations
 from shoal.utils.registry import Options as Keys
@@ -25,22 +39,21 @@ class Options(Keys):
     room: Annotated[ByteCount, Field(gt=0)] | None = Field(
         default=None,
         examples=["2 GiB"],
-        description="What parameters may take on the device (default: twice the largest piece, the least that lets one"
-        " be fetched while another is used). Raise it as far as the device's memory goes: what stays need not be"
-        " fetched again.",
+        description="Bytes of parameters on the device (default: twice the largest piece, the minimum for prefetching)."
+        " Set it as high as device memory allows: cached parameters are not fetched again.",
     )
     activations: ByteCount | None = Field(
         default=None,
         ge=0,
         examples=["1 GiB"],
-        description="Bytes of activations that stay on the device; the others live below, too, as with `offload`"
+        description="Bytes of activations that stay on the device; the rest are offloaded as with `offload`"
         " (default: all stay).",
     )
     folder: str | None = Field(
         default=None,
         min_length=1,
         examples=["/data/below"],
-        description="For CPU devices: where the files are (default: the job's folder). /tmp may be in memory.",
+        description="Directory for a CPU device's offload files (default: the job's folder). /tmp may be in RAM.",
     )
 
 
