@@ -177,7 +177,7 @@ def test_the_contraction_of_random_rounding_cannot_be_improved(name: str, levels
 
 
 def test_random_rounding_needs_a_generator() -> None:
-    with pytest.raises(ValueError, match="int8/256/random rounds by chance"):
+    with pytest.raises(ValueError, match="int8/256/random rounds stochastically"):
         parse("int8/256/random").encode(vector(1000))
 
 

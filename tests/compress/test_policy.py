@@ -130,7 +130,7 @@ def test_a_link_that_turns_slow_is_compressed_though_only_compressed_bytes_are_m
 def test_what_is_no_measurement_is_refused() -> None:
     state = Reestimate.start(links([1]), links([4]))
     for nbytes, s in ((0, 1), (-1, 1), (math.inf, 1), (1, -1), (1, math.nan), (1, math.inf)):
-        with pytest.raises(ValueError, match="no measurement"):
+        with pytest.raises(ValueError, match="invalid measurement"):
             state.observe(("a", "b0"), nbytes, s)
     with pytest.raises(ValueError, match="no link a>z"):
         state.observe(("a", "z"), 1, 1)

@@ -1,9 +1,12 @@
-"""How to say it in fewer bytes (seam ``compress``): codecs for what travels between devices.
+"""Codecs that compress the tensors sent between devices.
 
-A codec is a pure function from a tensor to a `Packet` and back; one file each, listed by ``shoal list compress``;
-``strategy(options)`` makes one, and `parse` makes the same one from its name. Memory (error feedback) belongs to a
-`Stream`, or to a mixing. A policy chooses the codec of every link: the same for all (`uniform`), or by how slow the
-link is (`adaptive_top_k`), which `Reestimate` follows while running.
+A codec is a stateless pair of functions from a tensor to a `Packet` and back. Each public module is one codec, listed
+by ``shoal list compress``; ``strategy(options)`` constructs it, and `parse` reconstructs it from its name. Error
+feedback belongs to a `Stream` or to the synchronisation algorithm. A policy chooses each link's codec: the same for all
+(`uniform`), or by link speed (`adaptive_top_k`), which `Reestimate` tracks during the run.
+
+For every codec: a tensor that would not shrink is sent uncompressed; finite input decodes to finite output, and
+non-finite input to non-finite output; a malformed packet is rejected.
 """
 
 from shoal.compress._name import parse

@@ -1,4 +1,4 @@
-"""Eight booleans in a byte, the first in the lowest bit."""
+"""Packs eight booleans into a byte, the first in the lowest bit."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-_GATHER = 0x0102040810204080  # multiplied by it, eight bytes of 0 or 1 leave their bits in the top byte
+_GATHER = 0x0102040810204080  # multiplying by it gathers eight 0/1 bytes into the bits of the top byte
 
 
 def pack_bits(x: Tensor) -> Tensor:

@@ -19,23 +19,24 @@ class Options(CodecOptions):
     block: int = Field(
         default=256,
         ge=1,
-        description="Consecutive elements that share a scale. Lower it if outliers drown what is beside them.",
+        description="Consecutive elements that share a scale. Lower it if outliers round their neighbours to zero.",
     )
     rounding: Literal["nearest", "random"] = Field(
         default="nearest",
-        description='"nearest": the smaller error; "random": up or down by chance, the nearer the likelier, so that the'
-        " mean over many messages is right, as ECD-PSGD needs it.",
+        description='"nearest" has the smaller error; "random" (stochastic rounding) is unbiased, as ECD-PSGD'
+        " requires.",
     )
 
 
 class Blockwise(Lossy):
-    """Every element is a whole multiple q/`levels` of the largest magnitude in its block, |q| ≤ `levels`.
+    """Rounds each element to q/`levels` times the largest magnitude in its block, with integer |q| ≤ `levels`.
 
-    The magnitude itself travels, in float32 (float64 for float64 tensors), so it comes back to the bit, and so does a
-    block of equal elements. A block with an element that is not finite comes back without a finite element.
+    That magnitude is sent in float32 (float64 for float64 tensors), so it decodes exactly, as does a block of equal
+    elements. A block with one non-finite element decodes to non-finite elements only.
 
-    With random rounding an element of r levels and a part f of the next is r + 1 with probability f, else r: what comes
-    back is right in expectation, with a variance of f (1 - f) levels², the least that any unbiased rounding has.
+    Stochastic rounding maps r + f levels, 0 ≤ f < 1, to r + 1 with probability f and to r otherwise. It is unbiased,
+    with a variance of f (1 - f) levels², the minimum for unbiased rounding.
+
     Source: Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding", NeurIPS 2017.
     """
 
@@ -47,14 +48,14 @@ class Blockwise(Lossy):
         self.block, self.unbiased = options.block, options.rounding == "random"
         self.name = f"{self.kind}/{self.block}" + ("/random" if self.unbiased else "")
         self.grain = 0 if self.unbiased else self.block
-        """Vectors that are cut at multiples of it are encoded as they would be whole; 0: they are not."""
+        """Splitting a vector at multiples of this size does not change its encoding; 0 if no size qualifies."""
 
     def contraction(self, numel: int) -> float:
-        """Of a block's B elements the largest, a, is exact and the others miss by at most h = a/(2 levels), and by no
-        more than themselves. The worst block has B - 1 elements of h, all lost: δ = a² / (a² + (B - 1) h²).
+        """Of a block's B elements the largest, a, is exact. Each other has an error of at most h = a/(2 levels) and at
+        most its own size. The worst block has B - 1 elements equal to h, all lost: δ = a² / (a² + (B - 1) h²).
 
-        Random: an element e has the variance e (a/levels - e). 1 - δ is the largest sum of B - 1 of these over
-        a² + (B - 1) e²."""
+        With stochastic rounding an element e has variance e (a/levels - e), and 1 - δ is the maximum over e of B - 1
+        such variances divided by a² + (B - 1) e²."""
         others = max(0, min(self.block, numel) - 1)
         if self.unbiased:
             return max(0.0, 1 - (math.sqrt(1 + others / self.levels**2) - 1) / 2)
@@ -71,7 +72,7 @@ class Blockwise(Lossy):
         """Raises: ValueError: rounding is random, and there is no generator."""
         rows = self._rows(x.to(wide(x.dtype)))
         scale = rows.abs().amax(1)
-        usable = torch.where(scale > 0, scale, torch.inf)  # of zeros, or with NaN: x/inf is 0, or NaN
+        usable = torch.where(scale > 0, scale, torch.inf)  # for a zero or NaN block, x/inf is 0 or NaN
         exact = rows.div(usable[:, None]).mul_(self.levels)
         rounded = self._by_chance(exact, generator) if self.unbiased else exact.round_()
         return rounded.nan_to_num_(0.0).to(torch.int8).view(-1)[: x.numel()], scale
@@ -85,11 +86,11 @@ class Blockwise(Lossy):
 
     def _by_chance(self, exact: Tensor, generator: Generator | None) -> Tensor:
         if generator is None:
-            raise ValueError(f"{self.name} rounds by chance: it needs a generator")
+            raise ValueError(f"{self.name} rounds stochastically and needs a generator")
         drawn, low = uniform(exact, generator), exact.floor()
         return low.add_(drawn < exact - low)
 
     def _rows(self, x: Tensor) -> Tensor:
-        """`x` in rows of a block each, the last filled up with zeros; a copy, or `x` itself where nothing is filled."""
-        block = min(self.block, x.numel())  # a peer may write any number
+        """`x` with one block per row, the last padded with zeros. May be a view of `x`."""
+        block = min(self.block, x.numel())  # a peer may name any block size
         return F.pad(x, (0, -x.numel() % block)).view(-1, block)

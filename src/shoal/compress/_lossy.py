@@ -1,4 +1,4 @@
-"""What all lossy codecs share: dense where coding would not be smaller, and never trusting what a peer sent."""
+"""Base class of the lossy codecs: the dense fallback, and validation of received packets."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ _FLOATS = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
 
 
 class CodecOptions(registry.Options):
-    """Options of a codec, in the order in which its name states them; unknown keys are refused."""
+    """Options of a codec, in the order in which they appear in its name; unknown keys are rejected."""
 
 
 class Lossy(ABC):
-    """A codec is its layout and a pair of functions on vectors.
+    """A codec defined by a packet layout and by `pack` and `unpack` on vectors.
 
-    Where the layout has no fewer bytes than the tensor, the tensor goes as it is, in one part: tiny tensors, or half
-    precision under ``fp16``. So no codec ever sends more than a dense message, and since the layout depends on dtype
-    and number of elements alone, both sides know which it is.
+    If the layout is not smaller than the tensor (tiny tensors, or half precision under ``fp16``), the tensor is sent
+    uncompressed in one part. The layout depends only on dtype and size, so sender and receiver make the same choice.
     """
 
     name: str
@@ -40,18 +39,18 @@ class Lossy(ABC):
 
     @abstractmethod
     def layout(self, numel: int, dtype: torch.dtype) -> Layout:
-        """The parts that stand for `numel` elements of `dtype`, if that is smaller than they are."""
+        """The layout of the compressed packet for `numel` elements of `dtype`."""
 
     @abstractmethod
     def pack(self, x: Tensor, generator: Generator | None) -> tuple[Tensor, ...]:
-        """The parts of the non-empty vector `x`."""
+        """Encode the non-empty vector `x`."""
 
     @abstractmethod
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
-        """The vector that `parts`, which agree with the layout, stand for.
+        """Decode `parts`, which match the layout.
 
         Raises:
-            ValueError: their elements are nonsense.
+            ValueError: their contents are invalid.
         """
 
     def nbytes(self, numel: int, itemsize: int) -> int:
@@ -72,7 +71,7 @@ class Lossy(ABC):
         return self.unpack(parts, numel, dtype).view(like.shape)
 
     def codes(self, numel: int, dtype: torch.dtype) -> bool:
-        """Is such a vector coded, or does it go as it is?"""
+        """Whether such a vector is compressed rather than sent dense."""
         return _total(self.layout(numel, dtype)) < numel * dtype.itemsize
 
 
@@ -100,12 +99,12 @@ def received(packet: Packet, layout: Layout, device: torch.device) -> list[Tenso
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:
-    """In which the scales of a tensor of `dtype` travel, and its arithmetic is done."""
+    """The dtype used for the scales and arithmetic of a `dtype` tensor."""
     return torch.float64 if dtype == torch.float64 else torch.float32
 
 
 def kept(ratio: float, numel: int) -> int:
-    """How many of `numel` elements a share of `ratio` is: at least one, if there is any."""
+    """The number of elements kept at `ratio`: at least one, unless `numel` is 0."""
     return min(numel, max(1, round(ratio * numel)))
 
 

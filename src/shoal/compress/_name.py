@@ -1,4 +1,4 @@
-"""From the name of a codec, as a plan or a peer says it, to the codec."""
+"""Constructs a codec from the name given in a plan or a peer's message."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _LONGEST = 200
 
 @lru_cache(maxsize=256)  # every message names its codec; codecs have no state
 def parse(name: str) -> Codec:
-    """The codec whose `name` this is: its short name, and the values of its options in their order: ``"int8/256"``.
+    """Construct the codec `name`: its short name followed by its option values in order, as in ``"int8/256"``.
 
-    Options left out have their defaults. A codec of one's own is ``"package.module:name/…"``; its module must have been
-    imported before, as checking a job does: a peer's message never causes an import.
+    Omitted options take their defaults. A custom codec is named ``"package.module:name/…"``. Its module must already be
+    imported, as it is after job validation: a peer's message never causes an import.
 
     Raises:
-        ValueError: there is no such codec, or it has no such options.
+        ValueError: the codec is unknown or its options are invalid.
     """
     if len(name) > _LONGEST:
         raise ValueError(f"no codec has a name of {len(name)} characters")
@@ -53,7 +53,7 @@ def _module(kind: str) -> Any:
 
 
 def _value(text: str) -> float | str:
-    """Numbers as such, since a share is refused as text without its unit."""
+    """Convert numeric text, because a share given as a string would need a unit."""
     for number in (int, float):
         try:
             return number(text)

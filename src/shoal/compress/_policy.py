@@ -1,4 +1,4 @@
-"""Which codec on which link: the same everywhere, or the harder the slower the link."""
+"""Policies that choose each link's codec: uniform, or stronger compression on slower links."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from shoal.errors import UserError
 Link = tuple[str, str]
 """Sender, receiver."""
 Policy = Callable[[Mapping[Link, float], Mapping[Link, float]], dict[Link, Codec]]
-"""From the seconds and the bytes of what every link carries, dense, to its codec."""
+"""Maps each link's uncompressed transfer time and bytes to its codec."""
 
 
 def uniform(codec: Codec, links: Iterable[Link]) -> dict[Link, Codec]:
@@ -31,19 +31,18 @@ def adaptive_top_k(
     numel: int = 1 << 20,
     values: Values = "same",
 ) -> dict[Link, Codec]:
-    """AdaTopK: compress a link only as far as it holds up the others.
+    """AdaTopK: compress each link only as much as is needed to keep up with the others.
 
-    With R_e the seconds of link e when dense, link e sends factor · R_e / max R times fewer bytes: as many of the
-    largest elements as this leaves room for, with their places. So every compressed link takes max R / factor seconds.
-    A link that is as fast already, ``factor · R_e ≤ max R``, is dense: with a factor of 1, every link.
+    If link e takes R_e seconds uncompressed, its compression ratio is factor · R_e / max R, and it keeps as many of the
+    largest elements as fit, with their indices. Every compressed link then takes max R / factor seconds. A link with
+    ``factor · R_e ≤ max R`` stays uncompressed; with a factor of 1, all do.
 
     Args:
-        dense_s: link → R_e, seconds. Latency in it is compressed too in this model, and in no real network: leave it
-            out where it counts.
-        factor: how many times fewer bytes on the slowest link, at least 1.
+        dense_s: link → R_e, in seconds. Exclude latency where it matters: compression does not reduce it.
+        factor: compression ratio on the slowest link, at least 1.
         itemsize: bytes of a dense element.
-        numel: elements of a typical message, which decide how wide an index is.
-        values: how `top-k` sends values.
+        numel: elements of a typical message, which determine the index width.
+        values: how `top-k` encodes values.
 
     Raises:
         UserError: `factor` is below 1, or a time is negative or not finite.
@@ -62,12 +61,12 @@ def adaptive_top_k(
 def by_slowness(
     seconds: Mapping[Link, float], nbytes: Mapping[Link, float], *, factor: float, values: Values
 ) -> dict[Link, Codec]:
-    """`adaptive_top_k` between the stages of a route.
+    """`adaptive_top_k` for the links between pipeline stages.
 
-    A gradient comes back at the elements that were sent, so the slower way decides for both.
+    Gradients return at the indices that were sent forward, so a link's slower direction decides for both.
 
     Args:
-        nbytes: link → bytes of its dense messages; the most of them are a typical message.
+        nbytes: link → bytes of its uncompressed messages; the largest is taken as typical.
     """
     return adaptive_top_k(_slower_way(seconds), factor, numel=int(max(nbytes.values(), default=4)) // 4, values=values)
 
@@ -101,22 +100,22 @@ def _ratios(dense_s: Mapping[Link, float], factor: float) -> dict[Link, float]:
 
 
 def values_of(options: Mapping[str, object]) -> Values:
-    """How a job's top-k sends values, of a job's validated options by seam."""
+    """The `values` option of a job's top-k codec, given the job's validated options by extension point."""
     chosen = options.get("compress")
     return chosen.values if isinstance(chosen, Options) else "same"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reestimate:
-    """How slow the links have proved to be: R_e for `adaptive_top_k` while running.
+    """A running estimate of R_e for `adaptive_top_k`.
 
-    A state without a clock: `observe` makes the next one of a measurement. Of each link it keeps an exponentially
-    weighted mean of seconds per byte, so that a measurement n measurements ago counts ``weight · (1 − weight)^n``.
+    It is immutable: `observe` returns the next state. Each link has an exponential moving average of seconds per byte,
+    in which the measurement from n observations ago has the weight ``weight · (1 − weight)^n``.
 
     Args:
-        nbytes: link → bytes that a dense message has there.
-        seconds_per_byte: link → the mean so far.
-        weight: of a new measurement, in (0, 1]. Raise it if codecs lag behind the network, lower it if they flutter.
+        nbytes: link → bytes of an uncompressed message.
+        seconds_per_byte: link → the current average.
+        weight: weight of a new measurement, in (0, 1]. Raise it if codecs adapt too slowly; lower it if they oscillate.
     """
 
     nbytes: Mapping[Link, float]
@@ -125,7 +124,7 @@ class Reestimate:
 
     @classmethod
     def start(cls, dense_s: Mapping[Link, float], nbytes: Mapping[Link, float], *, weight: float = 0.1) -> Reestimate:
-        """From what was estimated before the run: the seconds that `nbytes`, more than 0, take on every link."""
+        """Start from the planned estimate: each link takes `dense_s` seconds for its `nbytes` > 0."""
         if not 0 < weight <= 1:
             raise ValueError(f"a weight of {weight} is not in (0, 1]")
         rates = {link: dense_s[link] / nbytes[link] for link in sorted(dense_s)}
@@ -135,12 +134,12 @@ class Reestimate:
         """The state after a message of `nbytes`, as sent, took `seconds`.
 
         Raises:
-            ValueError: the link is unknown, or these are no measurement.
+            ValueError: the link is unknown, or the measurement is invalid.
         """
         if link not in self.seconds_per_byte:
             raise ValueError(f"no link {'>'.join(link)} in this plan")
         if not (0 < nbytes < math.inf and 0 <= seconds < math.inf):
-            raise ValueError(f"{nbytes} bytes in {seconds} s is no measurement")
+            raise ValueError(f"invalid measurement: {nbytes} bytes in {seconds} s")
         old = self.seconds_per_byte[link]
         new = old + self.weight * (seconds / nbytes - old)
         return replace(self, seconds_per_byte={**self.seconds_per_byte, link: new})

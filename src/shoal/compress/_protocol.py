@@ -1,4 +1,4 @@
-"""The seam's signature."""
+"""The interface of a codec."""
 
 from __future__ import annotations
 
@@ -10,10 +10,7 @@ from torch import Generator, Tensor
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A tensor, said in fewer bytes. Each part is a contiguous tensor of its own; all of them travel.
-
-    `nbytes` is their sum, and what the codec's `nbytes` says.
-    """
+    """An encoded tensor, as contiguous parts. Its `nbytes` equals what the codec's `nbytes` predicts."""
 
     parts: tuple[Tensor, ...]
 
@@ -26,10 +23,10 @@ class Codec(Protocol):
     """Constructed from its strategy's ``Options``: ``strategy(options)``. Stateless.
 
     Attributes:
-        name: how a message says what it was encoded with, options included: ``"top-k/0.01"``; `compress.parse` makes
-            the same codec from it, so that a receiver needs no other agreement.
-        unbiased: is the expectation of what is decoded the tensor?
-        lossless: is what is decoded equal to the bit?
+        name: the codec with its options, such as ``"top-k/0.01"``. Every message carries it, and the receiver
+            reconstructs the codec with `compress.parse`.
+        unbiased: whether the decoded tensor equals the input in expectation.
+        lossless: whether the decoded tensor is bit-identical to the input.
     """
 
     name: str
@@ -56,6 +53,6 @@ class Codec(Protocol):
         """A new tensor of `like`'s shape, dtype and device.
 
         Raises:
-            ValueError: the packet's parts are not what this codec makes for such a tensor (it came from a peer).
+            ValueError: the packet, which may come from a peer, is not valid for this codec and such a tensor.
         """
         ...

@@ -1,4 +1,4 @@
-"""Error feedback: what one message of a stream leaves out, the next one makes up for."""
+"""Error feedback: each message's compression error is added to the next message."""
 
 from __future__ import annotations
 
@@ -17,19 +17,18 @@ Shape = tuple[int, ...]
 
 
 class Stream:
-    """The messages about one named tensor, from one sender: sends C(x + e) and keeps e ← x + e − C(x + e).
+    """Error feedback for one tensor from one sender: sends C(x + e) and keeps e ← x + e − C(x + e).
 
-    The errors telescope: the sum of all that was decoded, plus `residual`, is the sum of all that was to be sent, so
-    nothing is lost, only late. That is sound where receivers *add up* what arrives, as they do gradients, updates and
-    differences of parameters, and where x keeps its meaning from message to message.
+    The errors telescope: all decoded messages plus `residual` sum to all inputs, so information is delayed but not
+    lost. This is valid if receivers accumulate messages (gradients, updates, parameter differences) and x has the same
+    meaning in each.
 
-    It is not sound for activations and their gradients: consecutive micro-batches are of different samples, and what is
-    missing in one would be added to another that it has nothing to do with. They are encoded without memory. Nor is it
-    for codecs without contraction (`Codec.contraction` 0), whose residual would grow without end.
+    It is not valid for activations and their gradients, because consecutive micro-batches hold unrelated samples, nor
+    for codecs whose `Codec.contraction` is 0, because the residual would grow without bound.
 
     Args:
-        name: of the tensor, for messages.
-        on_reset: called with name, old and new shape when the tensor changed its shape and the residual was dropped.
+        name: the tensor's name, for reporting.
+        on_reset: called with the name, old shape and new shape when a change of shape discards the residual.
 
     Source: Seide et al. (Interspeech 2014); Karimireddy et al., Error feedback fixes SignSGD (ICML 2019).
     """
@@ -43,9 +42,9 @@ class Stream:
 
     @property
     def residual(self) -> Tensor | None:
-        """What is still to be sent, of the tensor's shape, in float32 or float64; None before the first message.
+        """The unsent error, in the tensor's shape and in float32 or float64; None before the first message.
 
-        It belongs into every checkpoint; set it to go on from one.
+        Save it in every checkpoint, and set it to resume.
         """
         return self._residual
 
@@ -56,8 +55,8 @@ class Stream:
     def encode(self, x: Tensor, generator: Generator | None = None) -> Packet:
         """The packet for `x`; receivers decode it with the codec alone.
 
-        If `x` is not finite, neither is what is decoded, and the residual stays as it was: whoever receives it refuses
-        the step, and the next one must not suffer.
+        A non-finite `x` decodes to a non-finite tensor and leaves the residual unchanged, so that the receiver skips
+        the step and later steps are unaffected.
 
         Raises:
             UserError: the codec has no contraction for tensors of this size.

@@ -1,4 +1,7 @@
-"""Half precision, scaled per tensor so that large values do not overflow and small ones do not vanish."""
+"""Half precision, scaled per tensor to avoid overflow and underflow.
+
+Elements keep 11 significant bits. n elements take 2 n + 2 bytes; 16-bit tensors are sent unchanged.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,11 @@ _TOP = 15  # the largest magnitude is scaled to [2¹⁴, 2¹⁵), and cannot rou
 
 
 class Fp16(Lossy):
-    """Elements times a power of two, in float16, and the exponent of that power: 2 numel + 2 bytes.
+    """Sends the elements times a power of two in float16, and the exponent of that power.
 
-    The power brings the tensor's largest finite magnitude just below fp16's largest, so an element keeps 11 significant
-    bits down to 2⁻²⁸ of the largest, and becomes zero below 2⁻³⁹ of it. A finite element comes back finite; infinities
-    and NaN stay where they are. 16-bit tensors go as they are.
+    The power brings the largest finite magnitude just below fp16's maximum, so an element keeps 11 significant bits
+    down to 2⁻²⁸ of the largest and becomes zero below 2⁻³⁹ of it. Finite elements stay finite; infinities and NaN are
+    preserved.
     """
 
     name = "fp16"
@@ -69,7 +72,7 @@ def _scaled(x: Tensor, exponent: Tensor | int) -> Tensor:
 
 
 def _power(exponent: Tensor | int, dtype: torch.dtype) -> Tensor | float:
-    """``2^exponent``; in a tensor by its bits: what `pow` gives is not exact on every device."""
+    """``2^exponent``. A tensor is built from its bits, because `pow` is not exact on every device."""
     if isinstance(exponent, int):
         return 2.0**exponent
     if dtype == torch.float64:

@@ -1,4 +1,11 @@
-"""Four bits per element, with a scale for every block of them."""
+"""4-bit quantisation with one scale per block of elements.
+
+Elements are rounded to multiples of 1/7 of their block's largest magnitude; with nearest rounding the error is at most
+1/14 of it. n elements take ceil(n/2) + 4 ceil(n/block) bytes, 7.8 times less than float32 by default. It destroys the
+activations of pretrained transformers; use `rotated` for those.
+
+Source: Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding", NeurIPS 2017.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +18,14 @@ from shoal.compress._blocks import Blockwise, Options
 
 __all__ = ["Int4", "Options"]
 
-_NIBBLE = 8  # what is added to q, so that it is from 1 to 15
+_NIBBLE = 8  # offset that maps q to 1 … 15
 
 
 class Int4(Blockwise):
-    """15 levels, -7 … 7, two to a byte: ceil(numel/2) + 4 ceil(numel/block) bytes, and an error of at most 1/14 of the
-    block's largest magnitude.
+    """15 levels, -7 … 7, two per byte.
 
-    The first half of the vector is in the low halves of the bytes, the second in the high ones, so that both ways are
-    a few operations on whole vectors; neighbours in one byte would cost three times as much.
+    The first half of the vector goes in the low nibbles and the second in the high ones, so packing takes a few
+    whole-vector operations; pairing neighbours would cost three times as much.
     """
 
     kind = "int4"
@@ -34,7 +40,7 @@ class Int4(Blockwise):
         half = self.quanta(x.numel())[1]
         pairs, high = nibbles[:half], nibbles[half:]
         pairs[: high.numel()] |= high << 4
-        return pairs.clone(), scale  # without the memory of the high ones
+        return pairs.clone(), scale  # the clone frees the second half of the storage
 
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
         pairs, scale = parts

@@ -1,4 +1,10 @@
-"""One byte per element, with a scale for every block of them."""
+"""8-bit quantisation with one scale per block of elements.
+
+Elements are rounded to multiples of 1/127 of their block's largest magnitude; with nearest rounding the error is at
+most 1/254 of it. n elements take n + 4 ceil(n/block) bytes, 3.9 times less than float32 by default.
+
+Source: Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding", NeurIPS 2017.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +14,6 @@ __all__ = ["Int8", "Options"]
 
 
 class Int8(Blockwise):
-    """255 levels, -127 … 127: numel + 4 ceil(numel/block) bytes, and an error of at most 1/254 of the block's largest
-    magnitude."""
-
     kind = "int8"
     levels = 127
 

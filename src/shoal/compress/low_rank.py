@@ -1,4 +1,10 @@
-"""Two thin factors of a nearly square matrix that the elements are laid out in."""
+"""Low-rank approximation of the tensor, reshaped into a nearly square matrix.
+
+n elements take about 2 · rank · √n values. The codec is stateless and ignores parameter shapes; the `power-sgd`
+synchronisation algorithm uses the real shapes, all-reduces the factors and warm-starts them from the previous step.
+
+Source: Vogels, Karimireddy and Jaggi, PowerSGD (NeurIPS 2019).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
 from shoal.utils.finite import finite
 
 _SEED = 0x10_7A_9C
-"""Of the start where there is no generator."""
+"""Seeds the random start if no generator is given."""
 
 
 class Options(CodecOptions):
@@ -23,17 +29,11 @@ class Options(CodecOptions):
 
 
 class LowRank(Lossy):
-    """P [rows, rank] and Q [columns, rank] for the matrix M [rows, columns] of the elements in their order, filled up
-    with zeros: rank · (rows + columns) values, with rows and columns about the root of numel.
+    """Sends P [rows, rank] and Q [columns, rank] for the zero-padded matrix M [rows, columns] of the elements.
 
-    P is an orthonormal basis of M times M' times a random start, and Q = M' P, so what arrives is M's projection on P:
-    never longer than M, and exact where M has that rank. Both are scaled alike, so that neither leaves its dtype's
-    range. If an element is not finite, all values that travel are NaN.
-
-    A codec knows the number of elements, not the shape of a parameter, and has no memory. `power-sgd` among the
-    mixings works on parameters as matrices, sums the factors themselves, and starts from those of the step before.
-
-    Source: Vogels, Karimireddy and Jaggi, PowerSGD (NeurIPS 2019).
+    P is an orthonormal basis of M M' S for a random start S, and Q = M' P. The decoded matrix is M's projection onto P:
+    its norm is at most M's, and it is exact if M has at most that rank. Both factors are scaled equally to stay within
+    their dtype's range. If any element is not finite, all values sent are NaN.
     """
 
     def __init__(self, options: Options | None = None) -> None:
@@ -41,7 +41,7 @@ class LowRank(Lossy):
         self.name = f"low-rank/{self.rank}"
 
     def contraction(self, numel: int) -> float:
-        """A random subspace of that rank holds so much of M in the mean; one that M was used for holds more."""
+        """A random subspace of this rank captures this share of M in expectation; one computed from M captures more."""
         rows, columns = nearly_square(numel)
         return min(1.0, self.rank / max(1, min(rows, columns)))
 
@@ -73,13 +73,13 @@ class LowRank(Lossy):
 
 
 def nearly_square(numel: int) -> tuple[int, int]:
-    """Rows and columns of the matrix of `numel` elements: the least square side, and no more rows than are begun."""
+    """(rows, columns) for `numel` elements: ceil(√numel) columns, and as few rows as possible."""
     columns = math.isqrt(max(0, numel - 1)) + 1 if numel else 0
     return (-(-numel // columns) if columns else 0), columns
 
 
 def orthonormal(matrix: Tensor) -> Tensor:
-    """An orthonormal basis of the columns of `matrix` [rows, rank], rank ≤ rows; filled up where they are dependent."""
+    """An orthonormal basis of the columns of `matrix` [rows, rank], rank ≤ rows; completed if they are dependent."""
     return torch.linalg.qr(matrix).Q
 
 

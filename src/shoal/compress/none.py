@@ -1,4 +1,4 @@
-"""As it is: nothing is lost and nothing saved."""
+"""No compression: the tensor arrives bit for bit."""
 
 from __future__ import annotations
 

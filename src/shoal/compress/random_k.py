@@ -1,4 +1,11 @@
-"""Elements chosen at random; a seed travels in place of their indices."""
+"""Random-k sparsification: sends randomly chosen elements, and a seed instead of their indices.
+
+Of n elements it keeps k = round(ratio · n), at least 1, which take k values and 8 bytes. Error feedback is refused with
+``scale = "unbiased"`` and a ratio up to 0.5, where the error is at least as large as the tensor. It is slow on a CPU,
+and may not pay off at 1 Gbit/s or more.
+
+Source: Stich, Cordonnier and Jaggi, Sparsified SGD with memory (NeurIPS 2018).
+"""
 
 from __future__ import annotations
 
@@ -15,25 +22,20 @@ from shoal.compress._lossy import CodecOptions, Layout, Lossy, kept
 from shoal.utils.units import Share
 
 _HIGHEST = (1 << 63) - 1
-_CHUNK = 1 << 15  # numbers that are made at a time, so that they stay in the cache: about half the time
+_CHUNK = 1 << 15  # numbers generated at a time; staying in the cache halves the time
 
 
 class Options(CodecOptions):
     ratio: Share = Field(default=0.01, gt=0, description="Share of the elements that are kept.")
     scale: Literal["unbiased", "plain"] = Field(
         default="unbiased",
-        description='"unbiased": what is kept is multiplied by numel/k, so that the mean over steps is right; "plain":'
-        " it is not, as error feedback needs it.",
+        description='"unbiased" multiplies the kept values by n/k; "plain" does not, as error feedback requires.',
     )
 
 
 class RandomK(Lossy):
-    """k = round(ratio · numel) values, at least 1, every element equally likely: k · value + 8 bytes.
-
-    Both sides draw the same indices from the seed by integer arithmetic of their own, which no version of torch and no
-    kind of device changes. If an element is not finite, kept or not, all values that travel are NaN.
-
-    Source: Stich, Cordonnier and Jaggi, Sparsified SGD with memory (NeurIPS 2018).
+    """Both sides derive the indices from the seed with integer arithmetic that is independent of torch's version and of
+    the device. If any element is not finite, kept or not, all values sent are NaN.
     """
 
     def __init__(self, options: Options | None = None) -> None:
@@ -59,7 +61,7 @@ class RandomK(Lossy):
 
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
         values, seed = parts
-        values = checked(values, ((seed[0] < 0) | (seed[0] >= 1 << 62), "a seed that nobody draws"))
+        values = checked(values, ((seed[0] < 0) | (seed[0] >= 1 << 62), "a seed out of range"))
         if self.unbiased:
             values = _times(values, numel / values.numel())
         index = draw(seed, numel, values.numel(), values.device)
@@ -70,7 +72,7 @@ def draw(seed: Tensor | int, numel: int, k: int, device: torch.device) -> Tensor
     """The indices of the `k` smallest of `numel` pseudo-random numbers, ascending.
 
     Number i is the output of SplitMix64 with state `seed` + (i + 1) γ (Steele, Lea and Flood, OOPSLA 2014), read as a
-    signed integer. No two are equal, since each of its steps can be undone.
+    signed integer. All numbers differ, because the generator is a bijection.
     """
     seed = torch.as_tensor(seed, device=device)
     if not at_hand(seed):
@@ -93,7 +95,7 @@ def _below(bound: int, seed: Tensor, numel: int) -> tuple[Tensor, Tensor]:
 
 
 def _numbers(start: int, stop: int, seed: Tensor) -> Tensor:
-    """Those from `start` to `stop`."""
+    """Pseudo-random numbers `start` to `stop` - 1."""
     z = torch.arange(start + 1, stop + 1, device=seed.device)
     z.mul_(_signed(0x9E3779B97F4A7C15)).add_(seed)
     _shift(z, 30).mul_(_signed(0xBF58476D1CE4E5B9))
@@ -102,7 +104,7 @@ def _numbers(start: int, stop: int, seed: Tensor) -> Tensor:
 
 
 def _shift(z: Tensor, bits: int) -> Tensor:
-    """``z ^= z >> bits`` for an unsigned z: zeros come in from the left."""
+    """``z ^= z >> bits`` with a logical shift."""
     return z.bitwise_xor_((z >> bits).bitwise_and_((1 << (64 - bits)) - 1))
 
 
@@ -111,7 +113,7 @@ def _signed(word: int) -> int:
 
 
 def _times(values: Tensor, factor: float) -> Tensor:
-    """Finite values stay finite: beyond the dtype's range they are its largest."""
+    """Multiply, saturating at the dtype's range so that finite values stay finite."""
     limit = torch.finfo(values.dtype).max
     return torch.where(values.isfinite(), (values * factor).clamp_(-limit, limit), values)
 

@@ -1,4 +1,13 @@
-"""8, 6 or 4 bits per element after a Hadamard rotation, which pretrained models' activations survive."""
+"""8-, 6- or 4-bit quantisation after a Hadamard rotation, for the activations of pretrained models.
+
+Pretrained transformers have a few channels that are thousands of times larger than the rest, and plain quantisation
+rounds their neighbours to zero. Here each group of 64 channels of a token gets fixed pseudo-random signs and an
+orthonormal Hadamard transform before it is rounded with one scale. This spreads an outlier over its group, shrinks the
+scale eightfold and decorrelates the rounding error from the signal. n elements take n · bits/8 + 4 floor(n/64) bytes.
+
+Sources: Suresh et al., Distributed Mean Estimation with Limited Communication (ICML 2017); for activations, He et al.,
+TAH-Quant (2025).
+"""
 
 from __future__ import annotations
 
@@ -25,23 +34,13 @@ _HEADROOM = 16
 
 
 class Options(CodecOptions):
-    bits: Bits = Field(default=8, description="Per element. Gradients tolerate 4; activations need 8 or 6.")
+    bits: Bits = Field(default=8, description="Bits per element. Gradients tolerate 4; activations need 8 or 6.")
 
 
 class Rotated(Lossy):
-    """Each group of 64 channels of one token gets fixed pseudo-random signs and an orthonormal Hadamard transform, and
-    is then rounded to multiples of one scale.
-
-    Pretrained transformers have a few channels that are thousands of times larger than the rest. Plain quantisation
-    rounds their neighbours to zero. The rotation spreads an outlier over its group, which shrinks the scale eightfold
-    and turns the rounding error into noise that is unrelated to the signal.
-
-    Channels are the last dimension, which `decode` takes from `like`. If 64 does not divide it, a token's last group
+    """Channels are the last dimension, which `decode` takes from `like`. If 64 does not divide it, a token's last group
     takes the remainder too. A tensor with fewer than 64 channels is treated as one long token. Decoding is exact up to
     its last multiplication, so every device decodes a packet to the same bits.
-
-    Source: Suresh et al., Distributed Mean Estimation with Limited Communication (ICML 2017); for activations, He et
-    al., TAH-Quant (2025).
     """
 
     def __init__(self, options: Options | None = None) -> None:
@@ -119,7 +118,7 @@ def _groups(tokens: Tensor) -> list[Tensor]:
 
 
 def _product(groups: Tensor, matrix: Tensor) -> Tensor:
-    """In their own dtype: autocast leaves operators with ``out`` alone."""
+    """Multiply in the operands' dtype: autocast ignores operators with ``out``."""
     return torch.mm(groups, matrix, out=groups.new_empty(groups.shape))
 
 

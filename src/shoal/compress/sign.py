@@ -1,4 +1,10 @@
-"""One bit per element: its sign, and the mean magnitude of all."""
+"""1-bit compression: the sign of each element, times the tensor's mean magnitude.
+
+n elements take ceil(n/8) + 4 bytes. It is biased and coarse: use it only with error feedback.
+
+Sources: Seide et al., 1-bit stochastic gradient descent (Interspeech 2014); for this scale, Karimireddy et al., Error
+feedback fixes SignSGD (ICML 2019).
+"""
 
 from __future__ import annotations
 
@@ -17,13 +23,9 @@ Options = NoOptions
 
 
 class Sign(Lossy):
-    """``mean|x| · sign(x)``, zero counting as positive: ceil(numel/8) + 4 bytes. Element 0 is the lowest bit.
+    """``mean|x| · sign(x)``, with zero counted as positive. Element 0 is the lowest bit.
 
-    The mean travels in float32 (float64 for float64 tensors) and is not finite if any element is not. It is biased and
-    coarse: use it with error feedback only.
-
-    Source: Seide et al., 1-bit stochastic gradient descent (Interspeech 2014); with this scale, Karimireddy et al.,
-    Error feedback fixes SignSGD (ICML 2019).
+    The mean is sent in float32 (float64 for float64 tensors), and is non-finite if any element is.
     """
 
     name = "sign"
@@ -49,7 +51,7 @@ class Sign(Lossy):
         scale = checked(scale, (scale[0] < 0, "a negative scale"))
         byte = torch.arange(256, device=bits.device)[:, None]
         positive = byte >> torch.arange(8, device=bits.device) & 1 == 1
-        eights = torch.where(positive, scale, -scale).to(dtype)  # what each of the 256 bytes stands for
+        eights = torch.where(positive, scale, -scale).to(dtype)  # lookup table: byte → eight values
         return F.embedding(bits.int(), eights).view(-1)[:numel]
 
 

@@ -1,4 +1,11 @@
-"""The elements of largest magnitude and where they were; all others arrive as zeros."""
+"""Top-k sparsification: sends the elements of largest magnitude; all others decode to zero.
+
+Of n elements it keeps k = round(ratio · n), at least 1. Their positions are sent as indices or as a bitmap, whichever
+is smaller. With ``values = "int8"`` up to four times as many elements fit in the same bytes. It destroys the
+activations of pretrained transformers; use `rotated` for those.
+
+Source: Stich, Cordonnier and Jaggi, Sparsified SGD with memory (NeurIPS 2018).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +26,7 @@ from shoal.compress.int8 import Int8
 from shoal.compress.none import Dense
 from shoal.utils.units import Share
 
-_STRIDE = 64  # one in so many elements is looked at to guess how large the kept ones are
+_STRIDE = 64  # sampling stride for estimating the top-k threshold
 _WORTH_GUESSING = 1 << 14
 Values = Literal["same", "fp16", "int8"]
 
@@ -35,20 +42,16 @@ class Options(CodecOptions):
     )
     values: Values = Field(
         default="same",
-        description='How the kept values travel. "same": in the dtype of the tensor; "fp16", "int8": under that codec,'
-        " so that more of them can be kept in as many bytes.",
+        description='Encoding of the kept values: "same" for the dtype of the tensor, or the "fp16" or "int8" codec,'
+        " which fit more values in the same bytes.",
     )
 
 
 class TopK(Lossy):
-    """k = round(ratio · numel) values, at least 1, in the order of their indices.
+    """Values are sent in index order; positions are omitted if all elements are kept.
 
-    Where they were is told by indices or by one bit per element, whichever is smaller, and not at all if all are kept.
-    An index takes 1, 2, 4 or 8 bytes, the least that can count `numel` elements. Of equal magnitudes the lowest index
-    is kept, so that the packet depends on the tensor alone. NaN counts as infinite: what is not finite is always kept
-    first.
-
-    Source: Stich, Cordonnier and Jaggi, Sparsified SGD with memory (NeurIPS 2018).
+    An index takes the smallest of 1, 2, 4 or 8 bytes that can address the tensor. Ties go to the lowest index, so the
+    packet depends only on the tensor. NaN counts as infinite, so non-finite elements are kept first.
     """
 
     def __init__(self, options: Options | None = None) -> None:
@@ -71,7 +74,7 @@ class TopK(Lossy):
         return self._read(parts, numel, dtype)[0]
 
     def encode_sparse(self, x: Tensor) -> tuple[Packet, Tensor | None]:
-        """As `encode`; and which elements the packet carries, ascending. None: all."""
+        """`encode`, also returning the ascending indices of the kept elements; None if all are kept."""
         flat = x.detach().reshape(-1)
         k = self.sent(flat.numel(), flat.dtype)
         if k == flat.numel():
@@ -80,7 +83,7 @@ class TopK(Lossy):
         return Packet(self._carry(flat, index)), index
 
     def decode_sparse(self, packet: Packet, like: Tensor) -> tuple[Tensor, Tensor | None]:
-        """As `decode`; and which elements the packet carries, ascending. None: all."""
+        """`decode`, also returning the ascending indices of the kept elements; None if all are kept."""
         numel, dtype = like.numel(), like.dtype
         if self.sent(numel, dtype) == numel:
             return self.decode(packet, like), None
@@ -88,7 +91,7 @@ class TopK(Lossy):
         return found.view(like.shape), index
 
     def _carry(self, x: Tensor, index: Tensor) -> tuple[Tensor, ...]:
-        """The elements at `index`, and where they were."""
+        """The packet parts for the elements at `index` and their positions."""
         numel, k = x.numel(), index.numel()
         values = self.values.encode(x.index_select(0, index)).parts
         if k == numel:
@@ -99,7 +102,7 @@ class TopK(Lossy):
         return (*values, index.to(_index(numel)))
 
     def _read(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor | None]:
-        """The vector, and where its elements were; None: they are all there."""
+        """The decoded vector and the indices of its kept elements; None if all are kept."""
         k = kept(self.ratio, numel)
         values = parts[: len(_layout(self.values, k, dtype))]
         found = self.values.decode(Packet(tuple(values)), torch.empty(k, dtype=dtype, device=parts[0].device))
@@ -114,8 +117,7 @@ class TopK(Lossy):
         return kept(self.ratio, numel) if self.codes(numel, dtype) else numel
 
     def ratio_for(self, nbytes: float, numel: int, itemsize: int) -> float:
-        """The largest share of `numel` elements, 1 at most, of which each costs `nbytes` when the packet is shared out
-        over all. `numel` is large: whole elements do not show."""
+        """The largest ratio, at most 1, whose packet averages `nbytes` per input element. Assumes a large `numel`."""
         value = self.values.nbytes(_MANY, itemsize) / _MANY
         by_index, by_bits = nbytes / (value + _index(numel).itemsize), (nbytes - 1 / 8) / value
         return 1.0 if nbytes >= value else max(by_index, by_bits)
@@ -130,18 +132,18 @@ def _by_bits(numel: int, k: int) -> bool:
 
 
 def _places(numel: int, k: int) -> Layout:
-    """The part that says where the values were."""
+    """The layout of the part that holds the positions."""
     if k == numel:
         return []
     return [(torch.uint8, (numel + 7) // 8) if _by_bits(numel, k) else (_index(numel), k)]
 
 
 def _where(part: Tensor, numel: int, k: int) -> tuple[Tensor, tuple[Tensor, str]]:
-    """Ascending indices, and what may be wrong with them."""
+    """Ascending indices, and the fault to pass to `checked`."""
     if not _by_bits(numel, k):
         index = part.to(torch.int64)
         wrong = (index[0] < 0) | (index[-1] >= numel) | (index[1:] <= index[:-1]).any()
-        index = index if at_hand(index) else index.clamp(0, numel - 1)  # a GPU ends its process over any other
+        index = index if at_hand(index) else index.clamp(0, numel - 1)  # an out-of-range index is fatal on a GPU
         return index, (wrong, f"indices that are not ascending numbers below {numel}")
     marked = unpack_bits(part, numel)
     if at_hand(marked):
@@ -154,7 +156,7 @@ def _where(part: Tensor, numel: int, k: int) -> tuple[Tensor, tuple[Tensor, str]
 
 
 def largest(x: Tensor, k: int) -> Tensor:
-    """The indices of the `k` largest magnitudes of vector `x`, ascending; of equals the lowest. 1 ≤ k ≤ numel."""
+    """Ascending indices of the `k` largest magnitudes of vector `x`, 1 ≤ k ≤ numel. Ties go to the lowest index."""
     magnitude = x.abs().nan_to_num_(torch.inf, torch.inf)
     if not at_hand(x):
         return magnitude.sort(stable=True, descending=True).indices[:k].sort().values
@@ -170,9 +172,9 @@ def largest(x: Tensor, k: int) -> Tensor:
 
 
 def _candidates(magnitude: Tensor, k: int) -> Tensor:
-    """Ascending indices of at least the `k` largest and their equals.
+    """Ascending indices that include the `k` largest elements and their ties.
 
-    A sample suggests a bound that a little more than k elements reach, so that those alone need searching.
+    A sample gives a threshold that slightly more than k elements reach, so that only those need searching.
     """
     numel = magnitude.numel()
     if numel >= _WORTH_GUESSING:
@@ -185,7 +187,7 @@ def _candidates(magnitude: Tensor, k: int) -> Tensor:
 
 
 def _index(numel: int) -> torch.dtype:
-    """The narrowest dtype that can say every index of `numel` elements."""
+    """The narrowest dtype that can index `numel` elements."""
     for dtype, bits in ((torch.uint8, 8), (torch.uint16, 16), (torch.int32, 31)):
         if numel <= 1 << bits:
             return dtype

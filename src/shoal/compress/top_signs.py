@@ -1,4 +1,11 @@
-"""The largest elements of every chunk, each as its place, its sign and one of two sizes: 14 bits."""
+"""Chunk-wise top-k with 2-bit values: 14 bits per kept element, including its index.
+
+Each chunk sends two magnitudes: the mean of the kept elements above their average magnitude, and the mean of the rest.
+An element is sent as its index, its sign and its choice of magnitude. Top-k values cluster on either side of zero, so
+little is lost. The default is 136 times smaller than float32.
+
+Source: "Communication Efficient LLM Pre-training with SparseLoCo", 2025, whose 2-bit bins span a whole tensor.
+"""
 
 from __future__ import annotations
 
@@ -14,30 +21,23 @@ from shoal.compress._device import checked
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
 
 MOST = 1 << 12
-"""Elements of a chunk whose places 12 bits can say."""
+"""The largest chunk that a 12-bit index can address."""
 
 
 class Options(CodecOptions):
     keep: int = Field(
-        default=64, ge=1, le=MOST, description="Elements kept of a chunk. Raise it if the loss suffers on slow links."
+        default=64, ge=1, le=MOST, description="Elements kept per chunk. Raise it if the loss suffers on slow links."
     )
     chunk: int = Field(
         default=MOST,
         ge=2,
         le=MOST,
-        description="Elements of a chunk. Lower it if large elements of one layer drown those of the next.",
+        description="Elements per chunk. Lower it if one layer's large elements crowd out those of the next.",
     )
 
 
 class TopSigns(Lossy):
-    """Of the elements kept in a chunk, those above their mean magnitude arrive with the mean of these, the others with
-    the mean of those. Top-k values have two humps, on either side of zero, so little is lost by that; and since every
-    chunk has its own two sizes, nor is it where chunks differ.
-
-    Both means travel in float32 (float64 for float64 tensors). They are not finite if any element is not.
-
-    Source: "Communication Efficient LLM Pre-training with SparseLoCo", 2025, whose 2 bits are bins of a whole tensor.
-    """
+    """Both magnitudes are sent in float32 (float64 for float64 tensors), and are non-finite if any element is."""
 
     def __init__(self, options: Options | None = None) -> None:
         options = options or Options()
@@ -45,7 +45,7 @@ class TopSigns(Lossy):
         self.name = f"top-signs/{self.keep}/{self.chunk}"
 
     def contraction(self, numel: int) -> float:
-        """Of n elements the largest k have k/n of the square at least, and their means 1/k of that."""
+        """The largest k of n elements hold at least k/n of the squared norm, and their means at least 1/k of that."""
         return 1 / max(1, min(self.chunk, numel))
 
     def layout(self, numel: int, dtype: torch.dtype) -> Layout:
@@ -74,7 +74,7 @@ class TopSigns(Lossy):
         astray = (place[:, -1] >= length).any() | (place[:, 1:] <= place[:, :-1]).any()
         scales = checked(
             scales,
-            (astray, f"places that are not ascending numbers below {length}"),
+            (astray, f"indices that are not ascending numbers below {length}"),
             ((scales < 0).any(), "a negative scale"),
         )
         positive, large = unpack_bits(bits, 2 * chunks * kept).view(2, chunks, kept)
@@ -85,7 +85,7 @@ class TopSigns(Lossy):
         return rows.to(dtype).view(-1)[:numel]
 
     def _shape(self, numel: int) -> tuple[int, int]:
-        """How many chunks there are, and how many elements are kept of each."""
+        """The number of chunks, and of elements kept per chunk."""
         return -(-numel // max(1, min(self.chunk, numel))), min(self.keep, self.chunk, numel)
 
 

@@ -1,9 +1,9 @@
-"""The local optimizers that a mixing calls, and learning-rate schedules.
+"""Local optimizers and learning-rate schedules.
 
-Optimizers are one file each, listed by ``shoal list optim``: ``strategy(params, *, lr, weight_decay, options)`` returns
-a `torch.optim.Optimizer` over flat vectors, so only elementwise optimizers qualify. ``torch.optim:NAME`` works too.
-The caller writes the step's learning rate into ``param_groups``; learning-rate schedules are pure functions of the
-step: nothing to checkpoint, nothing to drift.
+Each optimizer is one module, listed by ``shoal list optim``. ``strategy(params, *, lr, weight_decay, options)`` returns
+a `torch.optim.Optimizer` over flat vectors, so it must be elementwise or, like `muon`, be told where the matrices lie.
+``torch.optim:NAME`` works too. The caller writes each step's learning rate into ``param_groups``. Schedules are pure
+functions of the step, so they have no state to checkpoint.
 """
 
 from shoal.optim._build import build

@@ -1,16 +1,4 @@
-"""The step that AccumAdam and AccumAdamW share.
-
-Every step moves the parameters with the fresh gradient, but the moments that are kept see only the mean gradient of
-each window of s steps, as if the batch were s times larger. With the accumulator a, step t and k = ceil(t/s):
-
-    a += g/s
-    m~ = b1*m + (1-b1)*g;   v~ = b2*v + (1-b2)*g²              for this step only
-    x -= lr * (m~/(1-b1^k)) / (sqrt(v~/(1-b2^k)) + eps)
-    every s-th step:  m = b1*m + (1-b1)*a;   v = b2*v + (1-b2)*a²;   a = 0
-
-Source: Wang, Zhang, Wu and Johansson, From Promise to Practice: Realizing High-performance Decentralized Training
-(ICLR 2025), appendix C, with beta2 in the update of v.
-"""
+"""The implementation of AccumAdam and AccumAdamW; `shoal.optim.accum_adam` gives the update rule."""
 
 from __future__ import annotations
 
@@ -29,12 +17,19 @@ from shoal.optim._common import Decay, Epsilon, OptimOptions
 VECTORS = ("exp_avg", "exp_avg_sq", "accum")
 
 CHUNK = 2**17
-"""Elements updated at a time on a CPU, so that a step's temporaries stay in its cache. Measured against one pass over
-the whole vector, one thread: 0.4 of the time for 10⁶ and 3·10⁶ elements, the same below 10⁵."""
+"""Elements updated at a time on a CPU, so that temporaries stay in the cache. On one thread this takes 0.4 times as
+long as a single pass for 10⁶ to 3·10⁶ elements, and equally long below 10⁵."""
 
 
 class AccumOptions(OptimOptions):
-    """`window` is s, the steps over which the gradient is averaged for the moments; raise it with the workers."""
+    """Options of AccumAdam and AccumAdamW.
+
+    Args:
+        betas: decay rates of the first and second moment. With gossip, a first value of about 0.95 can help.
+        eps: added to the square root of the second moment.
+        window: steps over which gradients are averaged for the moments. Raise it with the number of workers; the paper
+            uses 4 to 8 for 8 to 32 workers.
+    """
 
     betas: tuple[Decay, Decay] = (0.9, 0.999)
     eps: Epsilon = 1e-8
@@ -50,10 +45,10 @@ class AccumOptimizer(torch.optim.Optimizer):
 
     State per parameter: the vectors ``exp_avg`` (m), ``exp_avg_sq`` (v) and ``accum`` (a) in the parameter's shape and
     dtype, but at least float32 (in bfloat16 a small change of v would be lost); ``step`` (t), an int64 scalar; and
-    ``window``, the s that they belong to. State that was put here by a resume is examined before it is used.
+    ``window`` (s). State restored from a checkpoint is validated before use.
 
     Args:
-        params: parameters or parameter groups, as of any `torch.optim.Optimizer`.
+        params: parameters or parameter groups, as for any `torch.optim.Optimizer`.
         betas: decay rates of m and v.
         eps: added to the root of v.
         weight_decay: see `AccumAdam`, `AccumAdamW`.
@@ -72,7 +67,7 @@ class AccumOptimizer(torch.optim.Optimizer):
         *,
         window: int = 4,
     ) -> None:
-        AccumOptions(betas=(betas[0], betas[1]), eps=eps, window=window)  # a ValueError, as of torch's own
+        AccumOptions(betas=(betas[0], betas[1]), eps=eps, window=window)  # raises ValueError, like torch's optimizers
         defaults = {"lr": lr, "betas": tuple(betas), "eps": eps, "weight_decay": weight_decay, "window": window}
         super().__init__(params, defaults)
         self._trusted = _no_counters()
@@ -83,7 +78,7 @@ class AccumOptimizer(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """One step with the gradients that are there; a parameter without one is left alone."""
+        """Update every parameter that has a gradient."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -118,7 +113,7 @@ class AccumOptimizer(torch.optim.Optimizer):
         root = math.sqrt(1 - beta2**k)
         size = lr * root / (1 - beta1**k)
         for x, g, m, v, a in _chunks(p, grad, *(state[name] for name in VECTORS)):
-            y, g = x.to(m.dtype), g.to(m.dtype)  # themselves, but for half precision
+            y, g = x.to(m.dtype), g.to(m.dtype)  # copies only in half precision
             if decay and self.decoupled:
                 y.mul_(1 - lr * decay)
             elif decay:
@@ -134,10 +129,10 @@ class AccumOptimizer(torch.optim.Optimizer):
                 a.zero_()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue where another optimizer stood, in the middle of a window too; to the bit. The window stays ours.
+        """Resume bit-exactly, even in the middle of a window. This optimizer keeps its own `window`.
 
         Raises:
-            UserError: the state belongs to another window or other shapes, or cannot be that of such an optimizer.
+            UserError: the state has another window or other shapes, or is inconsistent.
         """
         saved = [(p, window, state) for p, window, state in self._pairs(state_dict) if state]
         for p, window, state in saved:
@@ -158,12 +153,12 @@ class AccumOptimizer(torch.optim.Optimizer):
 
 
 def _no_counters() -> WeakValueDictionary[int, Tensor]:
-    """The step counters of states that were made or examined here, by identity, for as long as they live."""
+    """An empty weak map, by identity, for the step counters of states created or validated here."""
     return WeakValueDictionary()
 
 
 def _chunks(p: Tensor, *others: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """The same pieces of all tensors; their values do not depend on where they are cut."""
+    """Matching chunks of all tensors. Chunk boundaries do not affect the result."""
     tensors = (p, *others)
     if p.device.type != "cpu" or p.numel() <= CHUNK or not all(t.is_contiguous() for t in tensors):
         yield tensors
@@ -176,11 +171,7 @@ def _state_dtype(p: Tensor) -> torch.dtype:
 
 
 def _examine(p: Tensor, window: int, state: Mapping[str, Any]) -> None:
-    """Refuse a state that such an optimizer cannot have left.
-
-    Raises:
-        UserError: says what is wrong with it.
-    """
+    """Raise `UserError` if this optimizer cannot have produced `state`."""
     if missing := [name for name in ("step", "window", *VECTORS) if name not in state]:
         raise _unusable(f"has no {', '.join(missing)}")
     if state["window"] != window:

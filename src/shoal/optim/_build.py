@@ -1,4 +1,4 @@
-"""Make the optimizer that a job names, and refuse what would be wrong on flat vectors."""
+"""Builds the optimizer that a job names, and rejects those that would be wrong on flat vectors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOT_ELEMENTWISE = {
     "NovoGrad": "it keeps one second moment per layer",
     "SOAP": "it preconditions the rows and columns of matrices",
     "Shampoo": "it preconditions the rows and columns of matrices",
-    "SparseAdam": "it takes sparse gradients, and blocks are dense",
+    "SparseAdam": "it takes sparse gradients, and buckets are dense",
 }
 """Optimizers whose step for one element depends on others, or on the shapes that a flat vector has lost."""
 
@@ -33,9 +33,9 @@ def build(
     """The optimizer `name` over `params`, usually one flat vector.
 
     Args:
-        name: a file of this room (``"accum-adamw"``) or ``"package.module:name"``. The module of the latter may have an
-            ``Options`` model and is then called as our own strategies are; otherwise `options` are passed on as keyword
-            arguments, as `torch.optim` classes want them.
+        name: a built-in optimizer (``"accum-adamw"``) or ``"package.module:name"``. If that module has an ``Options``
+            model, it is called like a built-in one; otherwise `options` are passed as keyword arguments, as
+            `torch.optim` classes expect.
         lr: the learning rate of the first step; write the later ones into ``param_groups``.
         options: the optimizer's own part of the job's ``[optimizer]`` table.
 

@@ -1,4 +1,4 @@
-"""What the optimizer files share: how options are checked, and how an optimizer is made with them."""
+"""Option models and construction shared by the optimizers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import nn, optim
 from shoal.utils.registry import Options
 
 Decay = Annotated[float, Field(ge=0, lt=1)]
-"""The decay rate of a running mean: 0 forgets at once."""
+"""The decay rate of an exponential moving average."""
 
 Epsilon = Annotated[float, Field(gt=0)]
 """Keeps the division finite. With 0, an element whose gradients are all zero (a row of an embedding) becomes 0/0."""
@@ -23,12 +23,18 @@ class OptimOptions(Options):
 
     @property
     def vectors(self) -> int | None:
-        """How many vectors of the parameter's size and dtype the optimizer keeps; None if only a step can tell."""
+        """State vectors of the parameter's size and dtype; None if unknown before the first step."""
         return None
 
 
 class AdamOptions(OptimOptions):
-    """Adam's and AdamW's; `betas` are the decay rates of the first and second moment."""
+    """Options of Adam and AdamW.
+
+    Args:
+        betas: decay rates of the first and second moment.
+        eps: added to the square root of the second moment.
+        amsgrad: use the running maximum of the second moment, at the cost of a third state vector.
+    """
 
     betas: tuple[Decay, Decay] = (0.9, 0.999)
     eps: Epsilon = 1e-8
@@ -45,14 +51,14 @@ def fused(params: Sequence[nn.Parameter]) -> bool:
     Measured on flat float32 vectors of 10³ to 3·10⁶ elements, on a CPU with one thread, against the faster of torch's
     other two paths: 0.25-0.75 of the time for Adam and AdamW, 0.7-0.95 for SGD with momentum.
 
-    On a CPU the last elements of a vector, those that do not fill 64 bytes, go through scalar code whose results may
-    differ in the last bit. In vectors padded to 64 bytes, as blocks are, the bits do not depend on the layout.
+    On a CPU, trailing elements that do not fill 64 bytes go through scalar code whose last bit may differ. Buckets are
+    padded to 64 bytes, so their results do not depend on the layout.
     """
     return all(p.is_floating_point() and p.device.type in ("cpu", "cuda") for p in params)
 
 
 def strategy_of(kind: Callable[..., optim.Optimizer]) -> Callable[..., optim.Optimizer]:
-    """Makes a `kind` with the options of a job, and with a fused kernel if it knows of such."""
+    """A factory that constructs `kind` from a job's options, with the fused kernel if it has one."""
     may_fuse = "fused" in signature(kind).parameters
 
     def make(

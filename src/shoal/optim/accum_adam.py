@@ -1,4 +1,20 @@
-"""Adam whose moments see the mean gradient of a window of steps: steadier where local batches are small."""
+"""Adam whose moments average gradients over a window of steps, for small per-worker batches.
+
+Each step uses the fresh gradient g, but the stored moments see only the mean gradient of each window of s steps, as if
+the batch were s times larger. With the accumulator a, step t and k = ceil(t/s):
+
+    a += g/s
+    m~ = b1*m + (1-b1)*g;   v~ = b2*v + (1-b2)*g²              for this step only
+    x -= lr * (m~/(1-b1^k)) / (sqrt(v~/(1-b2^k)) + eps)
+    every s-th step:  m = b1*m + (1-b1)*a;   v = b2*v + (1-b2)*a²;   a = 0
+
+Weight decay is added to the gradient; with ``window = 1`` this is Adam. It keeps three vectors per parameter, in at
+least float32, and cannot resume with another window. Prefer `adamw` unless the run is long: with gossip, AdamW reached
+a lower loss in runs of up to 900 steps, whereas the paper trains for 100,000 steps or more.
+
+Source: Wang, Zhang, Wu and Johansson, From Promise to Practice: Realizing High-performance Decentralized Training
+(ICLR 2025), appendix C, with beta2 in the update of v.
+"""
 
 from shoal.optim._accum import AccumOptimizer
 from shoal.optim._accum import AccumOptions as Options
@@ -8,8 +24,6 @@ __all__ = ["AccumAdam", "Options", "strategy"]
 
 
 class AccumAdam(AccumOptimizer):
-    """AccumAdam: weight decay is added to the gradient. With ``window=1`` it is Adam."""
-
     decoupled = False
 
 

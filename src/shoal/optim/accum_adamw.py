@@ -1,4 +1,7 @@
-"""AccumAdam with decoupled weight decay."""
+"""AccumAdam with decoupled weight decay.
+
+Parameters shrink by ``1 - lr * weight_decay`` before each `accum-adam` step. With ``window = 1`` this is AdamW.
+"""
 
 from shoal.optim._accum import AccumOptimizer
 from shoal.optim._accum import AccumOptions as Options
@@ -8,8 +11,6 @@ __all__ = ["AccumAdamW", "Options", "strategy"]
 
 
 class AccumAdamW(AccumOptimizer):
-    """AccumAdamW: parameters shrink by ``1 - lr * weight_decay`` before the step. With ``window=1`` it is AdamW."""
-
     decoupled = True
 
 

@@ -1,5 +1,7 @@
 """Adam; weight decay is added to the gradient.
 
+This is torch's implementation, with the fused kernel where the device has one.
+
 Source: Kingma and Ba, Adam: A Method for Stochastic Optimization (ICLR 2015).
 """
 

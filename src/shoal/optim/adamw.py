@@ -1,5 +1,7 @@
 """Adam with decoupled weight decay.
 
+This is torch's implementation, with the fused kernel where the device has one.
+
 Source: Loshchilov and Hutter, Decoupled Weight Decay Regularization (ICLR 2019).
 """
 

@@ -1,16 +1,17 @@
-"""Muon: hidden matrices step by their orthogonalised momentum, everything else by AdamW.
+"""Muon: orthogonalised momentum for hidden matrices, AdamW for all other parameters.
 
     m <- mu m + (1 - mu) g;   u = (1 - mu) g + mu m
     W <- (1 - lr decay) W - lr 0.2 sqrt(max(rows, columns)) orthogonal(u)
 
-``orthogonal`` brings all singular values near 1, by five steps of a Newton-Schulz iteration in bfloat16. Scaled as here
-a step is about as long as one of AdamW, so the job's learning rate and weight decay serve both.
+``orthogonal`` brings all singular values near 1 with five Newton-Schulz iterations in bfloat16. The scaling gives steps
+about the size of AdamW's, so a learning rate and weight decay tuned for AdamW carry over.
 
-Hidden matrices are the weights of linear and convolutional layers. Embeddings, and layers that are as wide as a
-vocabulary, step by AdamW, as do all vectors.
+Hidden matrices are the weights of linear and convolutional layers, except embeddings and vocabulary-sized layers. Muon
+keeps two vectors per parameter. Each step costs 10·r²·(2R + r) FLOPs per r × R matrix, r ≤ R, which plans ignore. Use
+it with an algorithm that averages gradients or parameters, such as `all-reduce`, `gossip`, `local-sgd` or `diloco`.
 
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; "Muon is Scalable for LLM
-Training", 2025 (the length of a step).
+Training", 2025 (the update scale).
 """
 
 from __future__ import annotations
@@ -27,14 +28,19 @@ from shoal.optim._common import Decay, Epsilon, OptimOptions, strategy_of
 ITERATION = 3.4445, -4.7750, 2.0315
 ITERATIONS = 5
 LIKE_ADAMW = 0.2
-"""The root mean square of an element of AdamW's steps, about."""
+"""Approximate root mean square of an AdamW update."""
 TINY = 1e-7
 
 
 class Options(OptimOptions):
-    """`betas` and `eps` are those of AdamW."""
+    """Options of Muon.
 
-    momentum: Decay = Field(0.95, description="Of hidden matrices.")
+    Args:
+        betas: decay rates of the moments of parameters updated by AdamW.
+        eps: added to the square root of AdamW's second moment.
+    """
+
+    momentum: Decay = Field(0.95, description="Momentum of hidden matrices.")
     betas: tuple[Decay, Decay] = (0.9, 0.999)
     eps: Epsilon = 1e-8
 
@@ -44,7 +50,7 @@ class Options(OptimOptions):
 
 
 class Muon(optim.Optimizer):
-    """Over flat vectors, of which `lay_out` says where matrices lie. A vector of which nothing was said has none."""
+    """Muon over flat vectors. `lay_out` locates their matrices; all other elements are updated by AdamW."""
 
     def __init__(
         self,
@@ -60,7 +66,7 @@ class Muon(optim.Optimizer):
         self._matrices: dict[Tensor, list[tuple[int, int, int]]] = {}
 
     def lay_out(self, parameter: Tensor, matrices: Sequence[tuple[int, int, int]]) -> None:
-        """`parameter` holds these hidden matrices: (start, rows, columns), in their order."""
+        """Declare the hidden matrices in `parameter`, as (start, rows, columns) in ascending order."""
         self._matrices[parameter] = list(matrices)
 
     @torch.no_grad()
@@ -115,4 +121,4 @@ def orthogonal(matrix: Tensor) -> Tensor:
 
 strategy = strategy_of(Muon)
 matrices = True
-"""It steps by whole matrices, not element by element."""
+"""Marks the optimizer as working on whole matrices rather than elementwise."""

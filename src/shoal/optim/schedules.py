@@ -15,7 +15,7 @@ _SHAPES: dict[str, Callable[[float], float]] = {
     "linear": lambda progress: 1.0 - progress,
     "cosine": lambda progress: 0.5 * (1.0 + math.cos(math.pi * progress)),
 }
-"""Name → how much of the way down to the floor is left, from 1 (progress 0, after warm-up) to the end (progress 1)."""
+"""Name → the remaining fraction of (base - floor), as progress goes from 0 after warm-up to 1."""
 
 
 def learning_rate(name: str, *, base: float, steps: int, warmup: int = 0, floor: float = 0.0) -> LearningRate:

@@ -1,4 +1,4 @@
-"""Stochastic gradient descent, with momentum if wanted; weight decay is added to the gradient."""
+"""Stochastic gradient descent with optional momentum; weight decay is added to the gradient."""
 
 from __future__ import annotations
 
@@ -9,6 +9,14 @@ from shoal.optim._common import OptimOptions, strategy_of
 
 
 class Options(OptimOptions):
+    """Options of torch's SGD.
+
+    Args:
+        momentum: momentum factor; 0 keeps no state.
+        dampening: each gradient enters the momentum with weight 1 - dampening.
+        nesterov: use Nesterov momentum; requires momentum > 0 and dampening = 0.
+    """
+
     momentum: float = Field(0.0, ge=0)
     dampening: float = Field(0.0, ge=0)
     nesterov: bool = False
