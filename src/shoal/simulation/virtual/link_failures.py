@@ -1,30 +1,32 @@
-"""Cut and strained links in virtual time: what they do to messages, and what each side notices, when."""
+"""Schedules partitions and link degradations, and the moments at which each side detects them."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Iterable
+from typing import TypeVar
 
 from shoal.errors import PeerLost
 from shoal.simulation.virtual.clock import tell
-from shoal.simulation.virtual.faults import Partition, Strain
-
-if TYPE_CHECKING:
-    from shoal.simulation.virtual.simulation import _Run
+from shoal.simulation.virtual.faults import Fault, Partition, Strain
+from shoal.simulation.virtual.worker import Supervisor
 
 FaultT = TypeVar("FaultT", Partition, Strain)
 
 
 class LinkFailures:
-    """Args:
-    united: called when a partition is over.
+    """Applies the link faults among `faults`.
+
+    Args:
+        deadline: seconds of silence after which a peer counts as failed.
+        on_healed: called when a partition ends.
     """
 
-    def __init__(self, run: _Run[Any], united: Callable[[], None]) -> None:
-        self._run, self._post, self._united = run, run.post, united
-        self._deadline = run.simulation.settings.peer_deadline
-        for fault in run.simulation.faults:
+    def __init__(
+        self, run: Supervisor, faults: Iterable[Fault], *, deadline: float, on_healed: Callable[[], None]
+    ) -> None:
+        self._run, self._post, self._deadline, self._on_healed = run, run.post, deadline, on_healed
+        for fault in faults:
             if isinstance(fault, Partition):
                 run.loop.at(fault.at, self._divide, fault)
             elif isinstance(fault, Strain):
@@ -42,7 +44,7 @@ class LinkFailures:
             self._run.loop.at(fault.at + fault.seconds, then, fault)
 
     def _fall_silent(self, partition: Partition) -> None:
-        """Each side finds the other silent."""
+        """Both sides of the partition time out on each other."""
         workers, why = self._run.running(), f"silent for {self._deadline:g} s"
         for one in workers:
             for other in workers:
@@ -55,4 +57,4 @@ class LinkFailures:
 
     def _unite(self, partition: Partition) -> None:
         self._post.unite(partition)
-        self._united()
+        self._on_healed()

@@ -1,41 +1,39 @@
-"""An open run in virtual time: who comes and goes, and who is connected to whom."""
+"""Membership of a simulated elastic run: joins, departures and connections between workers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shoal.core.world import Members, Peer
 from shoal.runtime.worlds.ballot import first_members
 from shoal.runtime.worlds.roster import Roster
+from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.delivery import Address
-from shoal.simulation.virtual.faults import Arrive, Part
-
-if TYPE_CHECKING:
-    from shoal.simulation.virtual.simulation import _Run, _Worker
+from shoal.simulation.virtual.faults import Arrive, Fault, Part
+from shoal.simulation.virtual.worker import SimulatedWorker, Supervisor
 
 CONNECT_S = 0.05
-"""Seconds until two who can reach each other are connected."""
+"""Seconds that two mutually reachable workers take to connect."""
 
 
 class SimulatedMembership:
-    """Args:
-    run: whose workers they are.
-    peers: who begin the run together.
-    """
+    """Gives each worker its `Roster` and connects the workers. `peers` are the initial members."""
 
-    def __init__(self, run: _Run[Any], peers: Iterable[Peer]) -> None:
-        self._run, self._loop = run, run.loop
+    def __init__(
+        self, run: Supervisor, peers: Iterable[Peer], faults: Iterable[Fault], settings: WorldSettings
+    ) -> None:
+        self._run, self._loop, self._settings = run, run.loop, settings
         self._first = first_members(peers)
-        self._met: dict[tuple[Peer, Peer], Address] = {}  # whom each has met last of the other's name
-        for fault in run.simulation.faults:
+        self._met: dict[tuple[Peer, Peer], Address] = {}  # (worker, peer) → the incarnation of the peer it last met
+        for fault in faults:
             if isinstance(fault, Arrive):
                 self._loop.at(fault.at, run.arrive, fault.peer)
             elif isinstance(fault, Part):
                 self._loop.at(fault.at, self._ask_to_leave, fault.peer)
 
-    def welcome(self, worker: _Worker[Any]) -> None:
-        """`worker` begins."""
+    def welcome(self, worker: SimulatedWorker[Any]) -> None:
+        """Set up a worker that is starting."""
         begins = self._loop.time() == 0.0 and worker.peer in self._first.peers
         world = worker.world
         world.roster = Roster(
@@ -44,8 +42,8 @@ class SimulatedMembership:
             self._first if begins else None,
             tell=world.note,
             on_broken=world.interrupt,
-            patience=self._run.simulation.settings.wait_deadline,
-            welcome=self._run.simulation.settings.start_deadline,
+            patience=self._settings.wait_deadline,
+            welcome=self._settings.start_deadline,
         )
         worker.address.take = world.receive
         if begins:
@@ -57,13 +55,13 @@ class SimulatedMembership:
             world.members = Members(0, (worker.peer,))
             self._later(worker)
 
-    def reconnect(self, worker: _Worker[Any]) -> None:
-        """`worker` finds the others again, as far as it can reach them."""
+    def reconnect(self, worker: SimulatedWorker[Any]) -> None:
+        """Connect `worker` to every worker that it can reach."""
         for other in self._run.running():
             if other is not worker:
                 self._connect((worker, other))
 
-    def _connect(self, pair: tuple[_Worker[Any], _Worker[Any]]) -> None:
+    def _connect(self, pair: tuple[SimulatedWorker[Any], SimulatedWorker[Any]]) -> None:
         now = self._loop.time()
         wakes = max(worker.sleep.awake(now) for worker in pair)
         if wakes > now:
@@ -75,7 +73,7 @@ class SimulatedMembership:
         knows = [o.peer in r.here and self._met[a.peer, o.peer] is o.address for a, o, r in sides]
         if all(knows):
             return
-        for one, other, roster in sides:  # a connection of which only one side knows has ended, too
+        for one, other, roster in sides:  # a half-open connection counts as closed
             if other.peer in roster.here:
                 one.address.inbox.lose(other.peer, "its connection closed")
                 roster.lost(other.peer, "its connection closed")
@@ -84,7 +82,7 @@ class SimulatedMembership:
             one.address.inbox.greet(other.peer)
             roster.met(other.peer)
 
-    def _later(self, worker: _Worker[Any]) -> None:
+    def _later(self, worker: SimulatedWorker[Any]) -> None:
         self._loop.at(self._loop.time() + CONNECT_S, self.reconnect, worker)
 
     def _ask_to_leave(self, peer: Peer) -> None:
@@ -92,7 +90,7 @@ class SimulatedMembership:
             if worker.peer == peer:
                 worker.world.depart()
 
-    def united(self) -> None:
-        """A partition is over: whoever can be reached again is found."""
+    def healed(self) -> None:
+        """Reconnect the workers after a partition has ended."""
         for worker in self._run.running():
             self._later(worker)

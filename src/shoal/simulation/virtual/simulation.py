@@ -1,8 +1,13 @@
-"""Starts workers in virtual worlds on one virtual clock, watches over them, and keeps what happened.
+"""Runs and supervises simulated workers on one virtual clock, and records their traces.
 
     results = Simulation(cluster, seed=1).run(program)
 
 runs ``program(world)`` once for every device of the cluster.
+
+To find races, a simulation can run each computation at a random point of its interval (`fuzz`), delay any message
+(`Delay`) and shuffle simultaneous events (`network_seed`). Writing to a tensor while it is being sent raises `Race`.
+
+Not modelled: the CPU time spent on moving bytes and on small operations, disk I/O and the input pipeline.
 """
 
 from __future__ import annotations
@@ -46,6 +51,7 @@ from shoal.simulation.virtual.faults import (
 from shoal.simulation.virtual.link_failures import LinkFailures
 from shoal.simulation.virtual.membership import SimulatedMembership
 from shoal.simulation.virtual.speed import Seconds, Speed
+from shoal.simulation.virtual.worker import SimulatedWorker
 from shoal.simulation.virtual.world import Shared, VirtualWorld
 from shoal.utils.trace import SPAN_LIMIT, Event, Trace
 
@@ -54,22 +60,22 @@ Program = Callable[[World], Coroutine[Any, Any, T]]
 
 
 class Simulation:
-    """A virtual world for many workers.
+    """A simulated cluster.
 
     Args:
-        settings: the defaults if there are none; what is `chosen` overrules them.
-        numeric: real tensors; False is timing mode.
-        network_seed: shuffles what happens at the same moment; results must not depend on it.
+        settings: world settings; the keywords in `chosen` override them.
+        numeric: compute with real tensors; False selects timing mode.
+        network_seed: shuffles simultaneous events; results must not depend on it.
         jitter: how computations depart from their predicted times.
         fuzz: run each computation's function at a random point of its interval (seeded by `network_seed`).
-        faults: what is planned to happen: crashes, freezes and delays, and who leaves or joins.
-        open: members may come, leave and die while the others go on.
-        expand_collectives: send the ring's messages instead of computing collectives in one go; so do an open run and a
-            network that is not fluid.
-        arrivals: for each peer what its `recv_any` must take and `decide` choose, in order; see `recorded_takes`.
+        faults: injected faults and membership changes.
+        open: simulate an elastic run, in which members may join, leave and fail.
+        expand_collectives: send the ring's messages instead of computing collectives analytically. Implied by `open`
+            and by any network model other than ``"fluid"``.
+        arrivals: per peer, the results of `recv_any` and `decide` to replay; see `recorded_takes`.
         span_limit: spans kept per peer.
-        blocks_below: peers whose blocks are one level below their devices.
-        paces: what turns the times of a peer's computations, as predicted, into others.
+        blocks_below: peers whose parameter buckets are offloaded.
+        paces: per peer, a wrapper that alters the predicted durations of its computations.
     """
 
     def __init__(
@@ -97,33 +103,33 @@ class Simulation:
         self.expand_collectives = expand_collectives or open or self.settings.network != "fluid"
         self.arrivals, self.blocks_below, self.paces = arrivals or {}, blocks_below, paces or {}
         self.traces: dict[Peer, Trace] = {}
-        """What happened to each peer in the last run."""
+        """Each peer's trace of the last run."""
         self.now = 0.0
         """Virtual seconds that the last run took."""
         self.moments = 0
-        """Events of the last run, as the loop counted them."""
+        """Number of loop events in the last run."""
 
     def run(
         self, program: Program[T], *, peers: Sequence[Peer] | None = None, return_exceptions: bool = False
     ) -> dict[Peer, T]:
-        """Run ``program(world)`` on every peer until all have returned; gives each peer's result.
+        """Run ``program(world)`` on every peer until all have returned, and return each peer's result.
 
         Tasks that a program has spawned and not awaited are awaited before its result counts. A peer whose `Crash` was
         planned has no result.
 
         Args:
             peers: the devices that take part; all by default. A `Join` may bring others.
-            return_exceptions: go on when a worker fails, and give its exception (of a crashed peer: `PeerLost`) as its
+            return_exceptions: continue when a worker fails, and return its exception (`PeerLost` after a crash) as its
                 result. Otherwise the first failure ends the run and is raised, with a note that names the worker.
 
         Raises:
-            Deadlock: nothing can ever happen again, though not all have returned. Lists who waits for what.
+            Deadlock: no event is pending, but some workers have not returned. Lists their waits.
         """
         threads, thresholds = torch.get_num_threads(), gc.get_threshold()
         torch.set_num_threads(self.settings.threads)
         if not self.numeric:
-            # With a thousand workers alive, looking for garbage among them all takes longer than the simulation itself,
-            # and without tensors the garbage is small.
+            # With a thousand workers, garbage collection takes longer than the simulation itself, and without tensors
+            # there is little to collect.
             gc.set_threshold(20_000, 10, 1_000)
         loop = VirtualLoop(tie_seed=derive(self.network_seed, "ties"))
         try:
@@ -145,7 +151,7 @@ class Simulation:
 
 
 def recorded_takes(events: Iterable[Event]) -> dict[Peer, list[Take]]:
-    """What each peer's `recv_any` took and `decide` chose in a recorded run, as `Simulation` wants its `arrivals`."""
+    """Extract the results of `recv_any` and `decide` from an event log, as `arrivals` for `Simulation`."""
     takes: dict[Peer, list[Take]] = {}
     for event in events:
         f = event.fields
@@ -157,80 +163,12 @@ def recorded_takes(events: Iterable[Event]) -> dict[Peer, list[Take]]:
 
 
 def _tuples(part: Any) -> Any:
-    """Lists, which JSON makes of tuples, as tuples."""
+    """Restore the tuples that JSON turned into lists."""
     return tuple(map(_tuples, part)) if isinstance(part, (list, tuple)) else part
 
 
-class _Worker(Generic[T]):
-    """One peer's share of a run, from its beginning to its end. `members`: who takes part when it begins."""
-
-    def __init__(self, run: _Run[T], peer: Peer, members: Members) -> None:
-        simulation, loop = run.simulation, run.loop
-        device = simulation.cluster.device(peer)
-        self.peer, self.crew, self.crashed = peer, TaskGroup(loop), False
-        self.trace = run.traces.setdefault(peer, Trace(span_limit=simulation.span_limit))
-        self.sleep = Sleep([f for f in simulation.faults if isinstance(f, Freeze) and f.peer == peer])
-        inbox = Inbox(
-            loop,
-            peer,
-            members,
-            deadline=simulation.settings.wait_deadline,
-            call_later=loop.call_idle,
-            open=simulation.open,
-        )
-        self.address = Address(peer, inbox, self.trace, self.sleep)
-        self.address.disk = [f for f in simulation.faults if isinstance(f, FullDisk) and f.peer == peer]
-        factor = simulation.jitter.factors(peer)
-        seconds: Seconds = Speed(device, self.trace, factor, blocks_below=peer in simulation.blocks_below)
-        if peer in simulation.paces:
-            seconds = simulation.paces[peer](seconds)
-        self.lanes = Lanes(
-            loop,
-            self.trace,
-            peer,
-            seconds=seconds,
-            sleep=self.sleep,
-            seed=simulation.settings.seed,
-            device=torch.device("cpu"),
-            fuzz=Random(derive(simulation.network_seed, "fuzz", peer)).random if simulation.fuzz else None,
-        )
-        crashes = [fault for fault in simulation.faults if isinstance(fault, Crash) and fault.peer == peer]
-        steps = [crash.step for crash in crashes if crash.step is not None and crash.step >= members.since]
-
-        def on_step(step: int) -> None:
-            if step >= min(steps):
-                run.crash(self)
-
-        self.world = VirtualWorld(
-            run,
-            self.address,
-            self.lanes,
-            self.crew,
-            members=members,
-            replay=run.replays.setdefault(peer, replay_of(simulation.arrivals.get(peer, ()))),
-            on_step=on_step if steps else None,
-        )
-        self.outcome: T | Exception | None = None
-        self.running = True
-
-    @property
-    def done(self) -> bool:
-        """It has returned."""
-        return not self.running and not self.crashed and not isinstance(self.outcome, Exception)
-
-    @property
-    def left(self) -> bool:
-        """It was told that it takes part no more."""
-        return self.peer not in self.world.peers
-
-    def waiting(self, collectives: list[str]) -> str:
-        """What this worker waits for, in words."""
-        things = self.address.inbox.waiting() + collectives
-        return f"{self.peer!r} waits for {'; '.join(things) or 'its tasks ' + ', '.join(self.crew.names())}"
-
-
 class _Run(Shared, Generic[T]):
-    """One call of `Simulation.run`."""
+    """One call of `Simulation.run`; the `Supervisor` of its workers."""
 
     def __init__(
         self, simulation: Simulation, loop: VirtualLoop, program: Program[T], peers: Sequence[Peer], keep_going: bool
@@ -238,8 +176,8 @@ class _Run(Shared, Generic[T]):
         self.simulation, self.loop = simulation, loop
         self._program, self._keep_going = program, keep_going
         delays = [fault for fault in simulation.faults if isinstance(fault, Delay)]
-        nobodys = Delay, Partition, Strain
-        named = [*peers, *(fault.peer for fault in simulation.faults if not isinstance(fault, nobodys))]
+        link_faults = Delay, Partition, Strain
+        named = [*peers, *(fault.peer for fault in simulation.faults if not isinstance(fault, link_faults))]
         for peer in (*named, simulation.jitter.straggler):
             if peer is not None:
                 simulation.cluster.device(peer)  # refuses a misspelt name
@@ -261,21 +199,23 @@ class _Run(Shared, Generic[T]):
         self.numeric, self.seed = simulation.numeric, simulation.settings.seed
         self.traces: dict[Peer, Trace] = {}
         self.replays: dict[Peer, Replay] = {}
-        self._workers: list[_Worker[T]] = []  # all who ever began; one who came back twice
+        self._workers: list[SimulatedWorker[T]] = []  # all ever started; a rejoined peer appears twice
         self._watchers: list[asyncio.Task[None]] = []
-        self._left = 0  # of them, who have not ended
+        self._left = 0  # workers that have not exited
         self._epochs = epochs(peers, simulation.faults)
-        self._epoch = self._epochs[0]  # the newest that somebody has come to
-        self._verdict: asyncio.Future[None] = loop.create_future()
-        self._company = SimulatedMembership(self, self._epoch.peers) if simulation.open else None
-        LinkFailures(self, self._company.united if self._company else lambda: None)
+        self._epoch = self._epochs[0]  # the newest that any worker has reached
+        self._finished: asyncio.Future[None] = loop.create_future()
+        faults, settings = simulation.faults, simulation.settings
+        self._membership = SimulatedMembership(self, self._epoch.peers, faults, settings) if simulation.open else None
+        on_healed = self._membership.healed if self._membership else lambda: None
+        LinkFailures(self, faults, deadline=settings.peer_deadline, on_healed=on_healed)
         loop.on_stuck = self._stuck
 
     async def main(self) -> dict[Peer, T]:
         self._plan_faults()
         self._begin(self._epoch, self._epoch.peers)
         try:
-            await self._verdict
+            await self._finished
         finally:
             for watcher in self._watchers:
                 watcher.cancel()
@@ -284,42 +224,68 @@ class _Run(Shared, Generic[T]):
         return {worker.peer: worker.outcome for worker in ended}  # pyright: ignore[reportReturnType]
 
     def members_at(self, t: int) -> Members:
-        """Who takes part from step `t` on, to which somebody has come. The first who comes to an epoch lets those begin
-        who join by it."""
+        """The members at step `t`. The first worker to reach an epoch starts the peers that join in it."""
         members = self._epochs[bisect_right(self._epochs, t, key=lambda members: members.since) - 1]
-        if members.epoch > self._epoch.epoch and not self._verdict.done():
+        if members.epoch > self._epoch.epoch and not self._finished.done():
             before, self._epoch = self._epoch, members
             self._begin(members, [peer for peer in members.peers if peer not in before.peers])
         return members
 
-    def running(self) -> list[_Worker[T]]:
-        """Those who have not ended."""
+    def running(self) -> list[SimulatedWorker[T]]:
         return [worker for worker in self._workers if worker.running]
 
     def arrive(self, peer: Peer) -> None:
-        """`peer` comes to an open run."""
-        if not self._verdict.done() and all(worker.peer != peer for worker in self.running()):
+        if not self._finished.done() and all(worker.peer != peer for worker in self.running()):
             self._begin(self._epoch, [peer])
 
     def _begin(self, members: Members, peers: Iterable[Peer]) -> None:
-        """Let `peers` begin, with `members`."""
         for peer in peers:
             if peer in self.addresses:
                 for other in self._workers:
                     other.address.inbox.greet(peer)
-            worker = _Worker(self, peer, members)
-            if self._company is not None:
-                self._company.welcome(worker)
+            worker = self._new_worker(peer, members)
+            if self._membership is not None:
+                self._membership.welcome(worker)
             self.addresses[peer] = worker.address
             self._workers.append(worker)
             self._left += 1
             self._watchers.append(self.loop.create_task(self._watch(worker), name=f"watch {peer}"))
 
-    async def _watch(self, worker: _Worker[T]) -> None:
+    def _new_worker(self, peer: Peer, members: Members) -> SimulatedWorker[T]:
+        simulation, loop, faults = self.simulation, self.loop, self.simulation.faults
+        device, tasks = simulation.cluster.device(peer), TaskGroup(loop)
+        trace = self.traces.setdefault(peer, Trace(span_limit=simulation.span_limit))
+        sleep = Sleep([f for f in faults if isinstance(f, Freeze) and f.peer == peer])
+        deadline = simulation.settings.wait_deadline
+        inbox = Inbox(loop, peer, members, deadline=deadline, call_later=loop.call_idle, open=simulation.open)
+        disk = [f for f in faults if isinstance(f, FullDisk) and f.peer == peer]
+        address = Address(peer, inbox, trace, sleep, disk=disk)
+        factor = simulation.jitter.factors(peer)
+        seconds: Seconds = Speed(device, trace, factor, blocks_below=peer in simulation.blocks_below)
+        if peer in simulation.paces:
+            seconds = simulation.paces[peer](seconds)
+        fuzz = Random(derive(simulation.network_seed, "fuzz", peer)).random if simulation.fuzz else None
+        cpu = torch.device("cpu")
+        lanes = Lanes(loop, trace, peer, seconds=seconds, sleep=sleep, seed=self.seed, device=cpu, fuzz=fuzz)
+        crashes = [f for f in faults if isinstance(f, Crash) and f.peer == peer]
+        steps = [crash.step for crash in crashes if crash.step is not None and crash.step >= members.since]
+
+        def on_step(step: int) -> None:
+            if step >= min(steps):
+                self.crash(worker)
+
+        replay = self.replays.setdefault(peer, replay_of(simulation.arrivals.get(peer, ())))
+        world = VirtualWorld(
+            self, address, lanes, tasks, members=members, replay=replay, on_step=on_step if steps else None
+        )
+        worker: SimulatedWorker[T] = SimulatedWorker(peer, world, address, lanes, tasks, sleep)
+        return worker
+
+    async def _watch(self, worker: SimulatedWorker[T]) -> None:
         """Run one worker to its end."""
-        main = worker.crew.spawn(self._program(worker.world), "main")
+        main = worker.tasks.spawn(self._program(worker.world), "main")
         try:
-            await worker.crew.over
+            await worker.tasks.over
             worker.outcome = main.result()
         except asyncio.CancelledError:
             if not main.cancelled():
@@ -329,29 +295,29 @@ class _Run(Shared, Generic[T]):
             worker.outcome = error
         finally:
             worker.running = False
-            await worker.crew.wind_up()
+            await worker.tasks.wind_up()
         self._ended(worker)
 
-    def _ended(self, worker: _Worker[T]) -> None:
-        """`worker` has returned or failed, and nothing of it runs any more."""
+    def _ended(self, worker: SimulatedWorker[T]) -> None:
+        """Handle the exit of `worker`, after all its tasks have ended."""
         error = worker.outcome if isinstance(worker.outcome, Exception) else None
         if error is not None and not worker.crashed:
             error.add_note(f"in worker {worker.peer!r} at {self.loop.time():.6f} s")
-            if not self._keep_going and not self._verdict.done():
-                self._verdict.set_exception(error)
+            if not self._keep_going and not self._finished.done():
+                self._finished.set_exception(error)
         if worker.world.roster is not None:
             worker.world.roster.close()
         if not worker.crashed and not (error is None and worker.left and not self.simulation.open):
             why = "has finished" if error is None else f"has failed: {type(error).__name__}: {error}"
             self._announce(worker, why)
         self._left -= 1
-        if self._left == 0 and not self._verdict.done():
-            self._verdict.set_result(None)
+        if self._left == 0 and not self._finished.done():
+            self._finished.set_result(None)
 
     def _announce(
-        self, worker: _Worker[T], why: str, stranded: Sequence[Any] = (), *, after: float = DETECTION_S
+        self, worker: SimulatedWorker[T], why: str, stranded: Sequence[Any] = (), *, after: float = DETECTION_S
     ) -> None:
-        """The others find out that `worker` is gone, after everything that it has sent has arrived."""
+        """Report the exit of `worker` to the others, once everything that it sent has arrived."""
         when = max(self.loop.time() + after, math.nextafter(worker.address.last_arrival, math.inf))
 
         def find_out(_: object) -> None:
@@ -361,10 +327,9 @@ class _Run(Shared, Generic[T]):
 
         self.loop.at(when, find_out, None)
 
-    def lose(self, workers: Sequence[_Worker[T]], gone: _Worker[T], why: str) -> None:
-        """`workers` find out that `gone` is, each as soon as it is awake and has what has arrived meanwhile."""
+    def lose(self, workers: Sequence[SimulatedWorker[T]], gone: SimulatedWorker[T], why: str) -> None:
         if self.addresses[gone.peer] is not gone.address:
-            return  # it has come back
+            return  # it has rejoined
         now, awake = self.loop.time(), []
         for worker in workers:
             wakes = worker.sleep.awake(now)
@@ -387,21 +352,21 @@ class _Run(Shared, Generic[T]):
             if isinstance(fault, Freeze) and fault.seconds >= self.simulation.settings.peer_deadline:
                 self.loop.at(fault.at + self.simulation.settings.peer_deadline, self._fall_silent, fault)
 
-    def _running(self, peer: Peer) -> list[_Worker[T]]:
+    def _running(self, peer: Peer) -> list[SimulatedWorker[T]]:
         return [worker for worker in self._workers if worker.peer == peer and worker.running]
 
     def _crash_running(self, crash: Crash) -> None:
         for worker in self._running(crash.peer):
             self.crash(worker, silent=crash.silent)
 
-    def crash(self, worker: _Worker[T], *, silent: bool = False) -> None:
-        """`worker` dies without a word; `silent`: nor does its machine close its connections."""
+    def crash(self, worker: SimulatedWorker[T], *, silent: bool = False) -> None:
+        """Kill `worker`. With `silent` its machine does not close the connections either."""
         if not worker.running or worker.crashed:
             return
         worker.crashed = True
         worker.lanes.close()
         stranded = self.post.cut_off(worker.address)
-        worker.crew.stop(PeerLost(worker.peer, 0, f"crashed as planned at {self.loop.time():g} s"))
+        worker.tasks.stop(PeerLost(worker.peer, 0, f"crashed as planned at {self.loop.time():g} s"))
         if silent:
             deadline = self.simulation.settings.peer_deadline
             self._announce(worker, f"silent for {deadline:g} s", stranded, after=deadline)
@@ -409,25 +374,25 @@ class _Run(Shared, Generic[T]):
             self._announce(worker, "its connection closed", stranded)
 
     def _fall_silent(self, freeze: Freeze) -> None:
-        """The others give up a frozen peer; when it wakes it finds their connections closed."""
+        """Time out a frozen peer. On waking, it finds its connections closed."""
         for frozen in self._running(freeze.peer):
             others = [worker for worker in self._workers if worker.running and worker is not frozen]
             self.lose(others, frozen, f"silent for {self.simulation.settings.peer_deadline:g} s")
             self.loop.at(freeze.at + freeze.seconds, self._wake_up_alone, frozen)
 
-    def _wake_up_alone(self, frozen: _Worker[T]) -> None:
+    def _wake_up_alone(self, frozen: SimulatedWorker[T]) -> None:
         for worker in self._workers:
             if frozen.running and worker.peer != frozen.peer:
                 self.lose([frozen], worker, "closed the connection after hearing nothing")
-        if self._company is not None:
-            self._company.reconnect(frozen)
+        if self._membership is not None:
+            self._membership.reconnect(frozen)
 
     def _stuck(self) -> None:
-        """Nothing can ever happen again."""
-        if self._verdict.done():
+        """End the run with a deadlock report."""
+        if self._finished.done():
             return
         running = [worker for worker in self._workers if worker.running]
         waits = [worker.waiting(self._collectives.waiting(worker.peer)) for worker in running]
         more = f"\n  and {len(waits) - 20} more" if len(waits) > 20 else ""
         text = f"deadlock at {self.loop.time():g} s:\n  " + "\n  ".join(waits[:20]) + more
-        self._verdict.set_exception(Deadlock(text))
+        self._finished.set_exception(Deadlock(text))
