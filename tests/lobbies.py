@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from cables import Cables
 from shoal.transport.peering.admission import Doorkeeper, Part
 from shoal.transport.peering.downloads import Shelf
 from shoal.transport.peering.invitation import RunCredentials
 from shoal.transport.peering.keys import peer_name, public_key
 from shoal.transport.peering.lobby import Lobby, unheard
-from shoal.transport.peering.memory import Cables
 
 CHARTER = RunCredentials(bytes(range(32)))
 

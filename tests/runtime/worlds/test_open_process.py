@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import torch
 
+from cables import Cables, MemoryLinks
 from runtime.worlds.test_open import counting
 from shoal.core.world import Peer, Tag, World
 from shoal.errors import PeerLost
 from shoal.runtime.worlds.process import take_part
 from shoal.transport import Frame
-from shoal.transport.peering.memory import Cables, MemoryLinks
 
 pytestmark = pytest.mark.system
 

@@ -17,8 +17,9 @@ from shoal.core.world import Peer, Tag
 from shoal.errors import PeerLost
 from shoal.transport import Frame
 from shoal.transport._protocol import OnFrame, OnLost
-from shoal.transport.peering._protocol import Links, OnMet, Way
+from shoal.transport.peering._protocol import Links, OnMet
 from shoal.transport.peering.admission import Doorkeeper, Part, expelled_text
+from shoal.transport.peering.delegating import DelegatingLinks
 from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, Downloader, Shelf
 from shoal.transport.peering.keys import key_part
 
@@ -32,7 +33,7 @@ def unheard(*told: object) -> None:
     """Nobody listens."""
 
 
-class Lobby:
+class Lobby(DelegatingLinks):
     """`Links` for a world that is told of members only. Without a world it is a guest's or a relay's.
 
     Args:
@@ -51,7 +52,7 @@ class Lobby:
         on_revoked: Callable[[list[str]], None] = unheard,
         on_expelled: Callable[[dict[str, str]], None] = unheard,
     ) -> None:
-        self.me = links.me
+        super().__init__(links)
         self.downloader = Downloader(partial(links.send, priority=PRIORITY), shelf)
         self.doing: dict[Peer, Mapping[str, Any]] = {}
         """What each of the others says of itself."""
@@ -59,7 +60,7 @@ class Lobby:
         """Whom I am connected to, guests and relays among them."""
         self.addresses: dict[Peer, str] = {}
         """How those were reached whom I was told to seek."""
-        self._links, self._door, self._on_revoked, self._on_expelled = links, door, on_revoked, on_expelled
+        self._door, self._on_revoked, self._on_expelled = door, on_revoked, on_expelled
         self.turned_away = ""
         """What the others say if they want no more of me."""
         door.known, door.address = self.whereabouts, lambda: links.address
@@ -68,10 +69,6 @@ class Lobby:
         self._insiders = set[Peer]()  # members and relays
         self._tasks = set[asyncio.Task[None]]()
         self._said: str | None = None
-
-    @property
-    def address(self) -> str:
-        return self._links.address
 
     async def start(
         self,
@@ -93,18 +90,6 @@ class Lobby:
     def forget(self, peer: Peer) -> None:
         self._gone(peer)
         self._links.forget(peer)
-
-    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
-        await self._links.send(peer, frame, priority=priority)
-
-    def told(self, peer: Peer) -> str:
-        return self._links.told(peer)
-
-    def heard(self, peer: Peer) -> int:
-        return self._links.heard(peer)
-
-    def way(self, peer: Peer) -> Way:
-        return self._links.way(peer)
 
     async def close(self, grace: float) -> None:
         await self.downloader.close()

@@ -11,13 +11,14 @@ from collections.abc import Callable, Sequence
 
 from shoal.core.world import Peer
 from shoal.transport import Frame, OnFrame, OnLost
-from shoal.transport.peering._protocol import Admitted, Links, OnMet, Refused, Way
+from shoal.transport.peering._protocol import Admitted, Links, OnMet, Refused
 from shoal.transport.peering.admission import Doorkeeper, Greeting, read_greeting
+from shoal.transport.peering.delegating import DelegatingLinks
 from shoal.transport.peering.invitation import RunCredentials
 from shoal.transport.peering.keys import KEY_BYTES
 
 
-class Share:
+class Share(DelegatingLinks):
     """The `Links` of one run at a relay: only that run's peers are reported. `Relay` owns the real ones."""
 
     on_frame: OnFrame
@@ -25,32 +26,11 @@ class Share:
     on_met: OnMet
 
     def __init__(self, links: Links, door: Doorkeeper) -> None:
-        self.me, self.door, self._links = links.me, door, links
-
-    @property
-    def address(self) -> str:
-        return self._links.address
+        super().__init__(links)
+        self.door = door
 
     async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
         self.on_frame, self.on_lost, self.on_met = on_frame, on_lost, on_met
-
-    def seek(self, peer: Peer, address: str) -> None:
-        self._links.seek(peer, address)
-
-    def forget(self, peer: Peer) -> None:
-        self._links.forget(peer)
-
-    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
-        await self._links.send(peer, frame, priority=priority)
-
-    def told(self, peer: Peer) -> str:
-        return self._links.told(peer)
-
-    def heard(self, peer: Peer) -> int:
-        return self._links.heard(peer)
-
-    def way(self, peer: Peer) -> Way:
-        return self._links.way(peer)
 
     async def close(self, grace: float) -> None:
         pass

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import torch
 
+from cables import Cables
 from shoal.core.world import Tag, dense
 from shoal.errors import PeerLost
 from shoal.transport import Frame
 from shoal.transport.peering import Links
-from shoal.transport.peering.memory import Cables
 
 
 async def start(links: Links) -> list[tuple[Any, ...]]:
