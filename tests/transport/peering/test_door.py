@@ -9,11 +9,11 @@ import pytest
 from shoal.transport.peering import Admitted, Refused
 from shoal.transport.peering._protocol import GREETING_BYTES
 from shoal.transport.peering.admission import MOST_CONTACTS, MOST_EXPELLED, MOST_REVOKED, Doorkeeper
-from shoal.transport.peering.downloads import PIECE_BYTES, Parcel
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
+from shoal.utils.pieces import PIECE_BYTES, Artifact
 
-CHARTER, CATALOGUE = RunCredentials(bytes(range(32))), Parcel.of(bytes(24 * PIECE_BYTES))
+CHARTER, CATALOGUE = RunCredentials(bytes(range(32))), Artifact.of(bytes(24 * PIECE_BYTES))
 NOW = 1_700_000_000.0
 DAY = 86_400.0
 

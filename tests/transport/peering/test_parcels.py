@@ -11,20 +11,21 @@ import pytest
 from lobbies import Run
 from shoal.errors import PeerLost, UserError
 from shoal.transport.peering import downloads
-from shoal.transport.peering.downloads import PIECE_BYTES, WINDOW, Parcel, Shelf
+from shoal.transport.peering.downloads import WINDOW, Shelf
+from shoal.utils.pieces import PIECE_BYTES, Artifact
 
 CONTENT = random.Random(0).randbytes(40 * PIECE_BYTES + 1234)
-PARCEL = Parcel.of(CONTENT)
+PARCEL = Artifact.of(CONTENT)
 
 
 def test_a_parcel_is_named_by_its_content(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(CONTENT)
-    assert Parcel.of(tmp_path / "file") == PARCEL
+    assert Artifact.of(tmp_path / "file") == PARCEL
     assert PARCEL.size == len(CONTENT)
     assert len(PARCEL.hashes) == 41
     assert PARCEL.hashes[40] == hashlib.sha256(CONTENT[-1234:]).digest()
     assert PARCEL.name == hashlib.sha256(b"".join(PARCEL.hashes)).hexdigest()
-    assert Parcel.of(b"").hashes == []
+    assert Artifact.of(b"").hashes == []
 
 
 @pytest.mark.parametrize("change", [{"size": 1}, {"pieces": ""}, {"pieces": base64.b64encode(bytes(33)).decode()}])

@@ -116,7 +116,7 @@ class Router:
 
     def act(self, temperature: float | None) -> None:
         """My turn: mend, take more, tell, and improve; None for `temperature`: propose nothing more."""
-        self._hint()
+        self._repair()
         self._extend()
         if temperature is not None and 0 < self.me[1] < self._last and self.around.beside:
             beside = sorted(self.around.beside)
@@ -184,7 +184,7 @@ class Router:
 
     # ---------------------------------------------------------------------------------------------- Request Flow
 
-    def _mend(self) -> None:
+    def _repair(self) -> None:
         """Flows that lead nowhere: those that nobody feeds are dropped, others need another way on."""
         if self.me[1] == self._last:
             return

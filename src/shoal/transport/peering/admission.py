@@ -16,9 +16,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from shoal.core.world import Peer
 from shoal.transport.peering._protocol import Admitted, Refused
-from shoal.transport.peering.downloads import Parcel
 from shoal.transport.peering.invitation import Invitation, Pass, RunCredentials
 from shoal.transport.peering.keys import fits, key_part
+from shoal.utils.pieces import Artifact
 from shoal.utils.text import clock
 
 SPEAKS = 1
@@ -57,7 +57,7 @@ class Greeting(BaseModel):
     admits: _Pass | None = None
     revoked: list[Annotated[str, Field(max_length=8)]] = Field(default=[], max_length=MOST_REVOKED)
     charter: _Hex = ""
-    catalogue: Parcel | None = None
+    catalogue: Artifact | None = None
     contacts: list[tuple[str, str]] = Field(default=[], max_length=MOST_CONTACTS)
     came_with: str = Field(default="", max_length=8)
     expelled: dict[Annotated[str, Field(max_length=8)], Annotated[str, Field(max_length=WHY_BYTES)]] = Field(
@@ -95,7 +95,7 @@ class Doorkeeper:
         part: Part = "member",
         charter: RunCredentials | None = None,
         invitation: Invitation | None = None,
-        catalogue: Parcel | None = None,
+        catalogue: Artifact | None = None,
         came_with: str = "",
         now: Callable[[], float] = time.time,
     ) -> None:

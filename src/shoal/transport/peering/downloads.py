@@ -35,6 +35,7 @@ ASK, GIVE = "lobby/ask", "lobby/piece"
 PRIORITY = -1
 """Of all that a lobby sends: what trains goes first."""
 
+Parcel = Artifact
 Give = Callable[[Peer, Frame], Awaitable[None]]
 Put = Callable[[int, memoryview], None]
 Progress = Callable[[int, int], None]
