@@ -37,7 +37,7 @@ class EventLog:
         self(Event(path.stem, SESSION, 0.0, {"session": session}))
 
     def __call__(self, event: Event) -> None:
-        self._file.write(_line({"at": event.at, "kind": event.kind, **event.fields}))
+        self._file.write(event_line(event))
 
     def close(self) -> None:
         self._file.close()
@@ -87,6 +87,10 @@ def write_spans(file: Any, spans: Iterable[Span], *, dropped: int = 0) -> None:
     file.write("".join(map(_span_line, spans)))
     if dropped:
         file.write(_line({"dropped": dropped}))
+
+
+def event_line(event: Event) -> str:
+    return _line({"at": event.at, "kind": event.kind, **event.fields})
 
 
 def _span_line(s: Span) -> str:

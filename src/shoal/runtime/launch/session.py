@@ -21,6 +21,7 @@ from shoal.core.world import Link, World
 from shoal.errors import Notice, UserError
 from shoal.runtime.launch import consent, heap
 from shoal.runtime.launch.logs import EventLog, span_file
+from shoal.runtime.launch.member_logs import MemberLogs
 from shoal.runtime.launch.peak_memory import Held
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.resources import less_overhead, with_speed
@@ -84,6 +85,7 @@ def run_session(
             cluster=cluster,
             check_plan=check_plan,
             weights=member and member.weights(world),
+            logs=member and MemberLogs(prepared.folder, peer, trace, local=prepared.workers),
         )
 
     budget = heap.within(mine.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)

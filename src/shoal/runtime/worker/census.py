@@ -1,93 +1,82 @@
-"""What the members of a pooled run tell each other between two epochs; see `shoal.runtime.worker.pooling`."""
+"""The first phase of every recovery: each member reports its state, and all members learn all reports.
+
+Replicas (`shoal.runtime.worker.group`), pools (`shoal.runtime.worker.pooling`) and experts
+(`shoal.runtime.worker.expert_group`) differ in what they report and in the transfers that follow from it.
+"""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, replace
 from functools import cache
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
-from shoal.core.decisions import settle
-from shoal.core.world import Peer, Tag, World
+from shoal.core.decisions import letter, read
+from shoal.core.world import Peer, Tag, World, only_bytes
 from shoal.errors import BadMessage
-from shoal.runtime.worker.placement import Machine
-from shoal.runtime.worker.pools import Ways
-from shoal.runtime.worker.resharding import Held, State
 
 T = TypeVar("T")
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Status:
-    """What a member tells the others.
-
-    Args:
-        confirmed: a step at which the state is known to exist; training never goes on from an earlier one.
-        epoch: the number of the last plan that it knows.
-        missing: bytes that it would have to download, for each parameter of the model.
-        move_s: how long it last took to load a stage and take its state.
-        ways: of the micro-batches of an interrupted step, where stages are held by pools.
-    """
-
-    machine: Machine
-    held: tuple[Held, ...]
-    confirmed: int
-    seen_to: int
-    epoch: int
-    knows_plan: bool
-    missing: tuple[int, ...]
-    move_s: float
-    leaving: bool
-    ways: Ways | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
-    """The plan as JSON, or what is lacking for one; and what members should download for a better one."""
-
-    plan: str = ""
-    why: str = ""
-    upcoming: Mapping[Peer, tuple[str, ...]] | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Loaded:
-    """What a member has loaded: the `contents` of its shard and its `hello`; or why it could not."""
-
-    contents: tuple[str, ...] = ()
-    hello: Mapping[str, str] | None = None
-    problem: str = ""
-
-
-async def gather(world: World, what: str, mine: Any, kind: type[T]) -> dict[Peer, T]:
-    """What each member says. It may be downloading or finishing a step; the roster notices if it has failed."""
-    told = await settle(world, world.peers, tag(world, what), {"": mine}, lambda all_: {"": all_}, patient=True)
-    return {peer: valid(peer, what, kind, lambda n=n: told[""][n][""]) for n, peer in enumerate(world.peers)}
-
-
-def tag(world: World, what: str) -> Tag:
-    return Tag(f"pool-{what}", part=(world.members.epoch,))
-
+TRANSFER_S = 6 * 3600.0
+"""Deadline for a live member that is planning, downloading weights or transferring state. A failed member is detected
+much earlier, by ``run.peer_deadline``."""
 
 _adapter = cache(TypeAdapter[Any])
 
 
-def valid(peer: Peer, what: str, kind: type[T], raw: Callable[[], Any], *, checked: bool = False) -> T:
-    """What `peer` has sent, as a `kind`; `raw` has `checked` that itself."""
+async def gather(world: World, tag: Tag, mine: T, *, within: float | None = None) -> dict[Peer, T]:
+    """Every member's report, a dataclass like `mine`. The first member collects and broadcasts them.
+
+    Args:
+        within: seconds to wait for a report; by default ``run.wait_deadline``.
+
+    Raises:
+        Late: a member has not reported in time.
+        BadMessage: a report is malformed.
+    """
+    leader, *others = world.peers
+    own: Any = mine
+    if world.me == leader:
+        reports = [asdict(own), *[await _receive(world, tag, peer, within) for peer in others]]
+        for peer in others:
+            await _send(world, tag, peer, {"said": reports})
+    else:
+        await _send(world, tag, leader, asdict(own))
+        # Longer than the leader waits, so that a late member is blamed and not the leader.
+        told = await _receive(world, tag, leader, within and 2 * within)
+        reports = checked(leader, tag, lambda: [told["said"][n] for n in range(len(world.peers))])
+    return {peer: validated(peer, tag, type(mine), raw) for peer, raw in zip(world.peers, reports, strict=True)}
+
+
+def validated(peer: Peer, tag: Tag, kind: type[T], raw: object) -> T:
+    """The JSON object `raw` from `peer`, as a `kind`."""
+    return checked(peer, tag, lambda: _adapter(kind).validate_python(raw))
+
+
+def checked(peer: Peer, tag: Tag, parse: Callable[[], T]) -> T:
+    """Call `parse`, and blame `peer` if its message cannot be parsed."""
     try:
-        return raw() if checked else _adapter(kind).validate_python(raw())
-    except (ValidationError, LookupError, TypeError, ValueError) as error:
-        raise BadMessage(peer, 0, f"{what}: not readable") from error
+        return parse()
+    except ValidationError as error:
+        why = error.errors(include_input=False)[0]["msg"]
+        raise BadMessage(peer, tag.step, f"{tag.kind}: not readable: {why}") from None
+    except (LookupError, TypeError, ValueError) as error:
+        raise BadMessage(peer, tag.step, f"{tag.kind}: not readable") from error
 
 
-def interrupted(said: Mapping[Peer, Status], state: State | None) -> Ways | None:
-    """The ways of a step that pools can complete: all survivors are in it, and each still has its own work."""
-    if state is None:
-        return None
-    at = (state.version, state.step, False)
-    live = {peer for peer, one in said.items() if any((held.version, held.step, held.saved) == at for held in one.held)}
-    ways = next((one.ways for peer, one in said.items() if peer in live and one.ways is not None), None)
-    survivors = {peer for pool in (ways.pools if ways else ()) for peer in pool} & said.keys()
-    return ways if survivors <= live and state.version.is_whole(live) else None
+async def _send(world: World, tag: Tag, to: Peer, report: Mapping[str, Any]) -> None:
+    if world.numeric:
+        await world.send(to, tag, letter(report))
+    else:  # in timing mode only a message's tag arrives
+        text = json.dumps(report)
+        await world.send(to, replace(tag, part=(*tag.part, text)), only_bytes(len(text)))
+
+
+async def _receive(world: World, tag: Tag, source: Peer, within: float | None) -> dict[str, Any]:
+    if world.numeric:
+        return read(await world.recv(tag, source=source, within=within), {})
+    message = await world.recv_any(tag.kind, match=lambda m: (m.source, m.tag.part[:-1]) == (source, tag.part))
+    return json.loads(str(message.tag.part[-1]))

@@ -10,6 +10,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.runtime.worker.folder import RunFolder
+from shoal.runtime.worker.log_exchange import SharedLogs
 from shoal.runtime.worker.meter import Tally
 from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.setup import Parts
@@ -29,6 +30,7 @@ class RunOptions:
     cluster: Cluster | None
     weights: Weights
     check_plan: Callable[[Plan], None]
+    logs: SharedLogs | None
 
 
 @dataclass(slots=True, kw_only=True)

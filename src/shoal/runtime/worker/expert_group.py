@@ -8,19 +8,17 @@ on as in any open run.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
-
 from shoal.core import loading
-from shoal.core.decisions import settle
 from shoal.core.plan import Plan
 from shoal.core.state import transfer
 from shoal.core.world import Message, Peer, Tag, Task, Work
 from shoal.errors import BadMessage, UserError
 from shoal.runtime.experts.placement import Home, Lodging, Name, homes
+from shoal.runtime.worker.census import gather
 from shoal.runtime.worker.expert_trainer import ExpertTrainer
 from shoal.runtime.worker.group import Group
 from shoal.runtime.worker.local_experts import LocalExperts
@@ -73,13 +71,7 @@ class ExpertGroup(Group):
         members = self._world.members
         copies = tuple((name, message.tag.step) for name, message in sorted(residents.copies.items()))
         mine = Lodging(done=done, lives=tuple(sorted(residents.experts)), copies=copies)
-        tag = Tag(LODGING, members.since, (members.epoch,))
-        told = await settle(self._world, members.peers, tag, asdict(mine), lambda all_: {"said": all_})
-        try:
-            said = [TypeAdapter(Lodging).validate_python(raw) for raw in told["said"]]
-            return dict(zip(members.peers, said, strict=True))
-        except (KeyError, ValueError, ValidationError) as error:
-            raise BadMessage(members.leader, members.since, f"{LODGING}: not readable") from error
+        return await gather(self._world, Tag(LODGING, members.since, (members.epoch,)), mine)
 
     async def _move(self, residents: LocalExperts, found: Mapping[Name, Home]) -> None:
         """Send and take what changes its home. Who gives an expert away forgets it once it has left."""

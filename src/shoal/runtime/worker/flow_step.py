@@ -20,17 +20,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from shoal.core.loading import DTYPES
 from shoal.core.plan import Edge
 from shoal.core.priority_scheduler import PriorityScheduler, Room
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import Late, PeerLost
 from shoal.runtime.flows import Flow, control_messages, flows_of
-from shoal.runtime.worker.compute import precision
 from shoal.runtime.worker.flow_log import GRADIENT, VALUE, Book, Made, last_one
 from shoal.runtime.worker.pipeline import Pipeline, Sending
 from shoal.runtime.worker.pools import Job, crossing
@@ -266,8 +263,7 @@ class FlowStep:
         values = {}
         for e in stage.takes:
             values[e.value], book.masks[m, k, e.value] = p.unpacked(inputs[e.value], e, len(samples))
-        with precision(p.job, self.world.device):
-            made = stage.forward(m, values, p.inputs(stage, samples, self.t, m), split=False)
+        made = p.forward(stage, self.t, m, samples, values)
         if stage.last:
             book.losses[m], book.weights[m] = Number(made[stage.loss]), Number(made[stage.weight])
         out = {}
@@ -291,12 +287,7 @@ class FlowStep:
             return p.unpacked(messages[e.value], e, count, book.masks[m, k, e.value], shape)[0]
 
         gradients = {e.value: arrived(e) for e in stage.gives if e.gradient}
-        if stage.last:
-            dtype = DTYPES[p.job.run.precision]
-            gradients[stage.loss] = torch.full((), 1.0 / p.norm, dtype=dtype, device=self.world.device)
-        with precision(p.job, self.world.device):  # for a forward pass that is made again
-            again = p.inputs(stage, book.micros[m], self.t, m) if stage.recomputes else None
-            found = stage.backward(m, gradients, again)
+        found = p.backward(stage, self.t, m, book.micros[m], gradients)
         out = {}
         for e in self._edges(GRADIENT, k):
             if e.value not in found:

@@ -12,24 +12,25 @@ Where it has not, no block has changed: gradients are forgotten, and the step's 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, cast
 
 import torch
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
-from shoal.core.decisions import letter, read, settle
+from shoal.core.decisions import letter, read
 from shoal.core.plan import Plan
-from shoal.core.state import Block, transfer
-from shoal.core.world import Members, Message, Payload, Peer, Tag, Task, Work, World, only_bytes, patiently
+from shoal.core.state import Block
+from shoal.core.world import Members, Message, Peer, Tag, Task, Work, World
 from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, UserError
 from shoal.job import Job
-from shoal.mixing import Setting, Traits, mixing_of, traits_of, unfit
+from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._protocol import Lagging
+from shoal.runtime.worker import replica_transfer
+from shoal.runtime.worker.census import TRANSFER_S, gather
 from shoal.runtime.worker.handshake import align_members, brief, refuse_unlike
 from shoal.runtime.worker.links import LinkMeter
 from shoal.runtime.worker.lora_phases import rest_a, turns_of
@@ -37,7 +38,6 @@ from shoal.runtime.worker.member_state import (
     NEW,
     MemberState,
     RecoveryPlan,
-    Transfer,
     course,
     heads_of,
     keeps_local_steps,
@@ -48,15 +48,11 @@ from shoal.runtime.worker.setup import Parts, assemble, hello
 from shoal.runtime.worker.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
 from shoal.utils import registry
 
-STANDING, STATE, WHERE, BEGINS = "standing", "state", "where", "begins"
+STANDING, WHERE, BEGINS = "standing", "where", "begins"
 RESUMED = "resumed"
 """The line of a checkpoint that knows of none."""
-BEHIND = -1
-"""Priority of what training does not wait for."""
 FAR = (1e9, 1.0)
 """A way that is taken only if there is no other."""
-STATE_VECTORS = 3
-"""Like its parameters, in the state of a block; for timing mode."""
 REMEMBERED = 64
 """Lines that a state knows to come from."""
 _STANDINGS = TypeAdapter(MemberState)
@@ -87,6 +83,8 @@ class Group:
         self._adaptive = is_adaptive(job) and plan.experts is None
         self._links = LinkMeter(world)
         self._chosen: object = None
+        self.fresh = False
+        """Does the run begin with this epoch, for all members?"""
         self.note = ""
         """What the user is to be told about a new choice of synchronisation or shares."""
         self.since = self.doing = 0
@@ -156,15 +154,16 @@ class Group:
         briefs = {peer: one.hello for peer, one in said.items()}
         if await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
             self._brief = {}
-        sends = await self._give(parts, found)
+        sends = await replica_transfer.give(world, parts, found)
         for block in parts.blocks if continues and not self._mine.local else ():
             block.mixing_state.clear()
-        await self._take(parts, found, said)
+        await replica_transfer.take(world, parts, found, said)
         for block in parts.blocks:
             if not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
                 block.mixing_state.clear()
             if local and not continues:  # more than any earlier state has
                 block.met, block.merged = max(since, *(max(one.met) for one in said.values())) + 1, {}
+        self.fresh = not found.lines
         self._adopt(members, found, local=local)
         self.plan = self._remaining({peer: one.speed for peer, one in said.items() if one.speed})
         if self.plan.experts is None:
@@ -189,11 +188,13 @@ class Group:
     async def _exchange(self, parts: Parts, mine: MemberState, turn: int) -> dict[Peer, MemberState]:
         world, members = self._world, self._world.members
         tag = Tag(STANDING, members.since, (members.epoch, turn))
-        if world.numeric:
-            told = await settle(world, members.peers, tag, asdict(mine), lambda all_: {"said": all_})
-        else:
-            told = {"said": await _gathered_in_tags(world, tag, asdict(mine))}
-        return _read(members, told, len(parts.blocks))
+        said = await gather(world, tag, mine)
+        for peer, one in said.items():
+            if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
+                raise BadMessage(peer, members.since, f"{STANDING}: a link without bandwidth")
+            if len(one.met) != len(parts.blocks) or (one.line != NEW) != (one.drawn is not None):
+                raise BadMessage(peer, members.since, f"{STANDING}: not of this model")
+        return said
 
     def _tuner(self, said: Mapping[Peer, MemberState]) -> Tuner:
         """Knows what all have said of their speeds and links."""
@@ -297,44 +298,6 @@ class Group:
         )
         self.inherited = found.kept
 
-    # -------------------------------------------------------------------------------------------------- giving, taking
-
-    async def _give(self, parts: Parts, found: RecoveryPlan) -> dict[Peer, list[Task[None]]]:
-        """Copy what others need of me; it travels while I go on."""
-        copies, sends = dict[tuple[int | None, bool], Payload](), dict[Peer, list[Task[None]]]()
-        for take in found.takes:
-            if self._world.me not in take.givers or take.to == self._world.me:
-                continue
-            what = take.block, take.whole
-            if what not in copies:
-                work = Work("copy", touched_bytes=_touched(parts, [take]), lane="serve")
-                size = only_bytes(0 if take.block is None else STATE_VECTORS * parts.blocks[take.block].nbytes)
-                copies[what] = await self._world.run(partial(_told, parts, take), work, timing=size)
-            priority = BEHIND if take.whole else 0  # who is new can wait; training cannot
-            send = self._world.send(take.to, self._tag(take), copies[what], priority=priority)
-            sends.setdefault(take.to, []).append(self._world.spawn(send, STATE))
-        return sends
-
-    async def _take(self, parts: Parts, found: RecoveryPlan, said: Mapping[Peer, MemberState]) -> None:
-        """Go on with what others have. It takes effect at once, when all of it is there."""
-        mine = [take for take in found.takes if take.to == self._world.me]
-        messages: list[list[Message | None]] = []
-        for take in mine:
-            recv = [None if giver == take.to else partial(self._recv, self._tag(take), giver) for giver in take.givers]
-            messages.append([None if take_one is None else await patiently(take_one) for take_one in recv])
-        if mine:
-            work = Work("take", touched_bytes=_touched(parts, mine), lane="update")
-            await self._world.run(partial(_install, parts, mine, messages, said), work)
-        for take in () if self._world.numeric else mine:
-            _count(parts, take, said)
-
-    async def _recv(self, tag: Tag, source: Peer) -> Message:
-        return await self._world.recv(tag, source=source)
-
-    def _tag(self, take: Transfer) -> Tag:
-        members = self._world.members
-        return Tag(STATE, members.since, (members.epoch, -1 if take.block is None else take.block))
-
     # -------------------------------------------------------------------------------------------------- who comes late
 
     async def _begin(self, parts: Parts, found: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
@@ -355,7 +318,7 @@ class Group:
                     world.spawn(self._say_where(peer, sends[peer]), WHERE)
             return since
         givers = sorted({giver for take in found.takes if take.to == world.me for giver in take.givers})
-        where = [_number(await patiently(partial(self._recv, Tag(WHERE, since), giver))) for giver in givers]
+        where = [_number(await world.recv(Tag(WHERE, since), source=giver, within=TRANSFER_S)) for giver in givers]
         self._first[world.me] = first = max(since, min(ahead, *where))
         for peer in world.peers:
             if peer != world.me:
@@ -369,7 +332,7 @@ class Group:
 
     async def _hear_of(self, peer: Peer) -> None:
         tag = Tag(BEGINS, self.since)
-        self._first[peer] = _number(await patiently(partial(self._recv, tag, peer)))
+        self._first[peer] = _number(await self._world.recv(tag, source=peer, within=TRANSFER_S))
 
 
 def _refuse(job: Job, plan: Plan) -> None:
@@ -381,100 +344,6 @@ def _refuse(job: Job, plan: Plan) -> None:
     if job.batch.drop_after == "auto":
         why, hint = "it is found out by workers who are there all the time", "write seconds"
         raise UserError(why, key="batch.drop_after", value="auto", hint=hint)
-
-
-async def _gathered_in_tags(world: World, tag: Tag, mine: Mapping[str, Any]) -> list[Any]:
-    """What all members say, in timing mode, where only the tag of a message arrives."""
-    leader, *others = world.peers
-
-    async def say(to: Peer, text: str) -> None:
-        await world.send(to, replace(tag, part=(*tag.part, text)), only_bytes(len(text)))
-
-    async def hear(source: Peer) -> Any:
-        message = await world.recv_any(tag.kind, match=lambda m: (m.source, m.tag.part[:-1]) == (source, tag.part))
-        return json.loads(str(message.tag.part[-1]))
-
-    if world.me != leader:
-        await say(leader, json.dumps(mine))
-        return await hear(leader)
-    said = [mine, *[await hear(peer) for peer in others]]
-    text = json.dumps(said)
-    for peer in others:
-        await say(peer, text)
-    return said
-
-
-def _read(members: Members, told: Mapping[str, Any], blocks: int) -> dict[Peer, MemberState]:
-    """What all have said.
-
-    Raises:
-        BadMessage: it is not readable.
-    """
-    said = dict[Peer, MemberState]()
-    for peer, raw in zip(members.peers, told.get("said", ()), strict=True):
-        try:
-            said[peer] = one = _STANDINGS.validate_python(raw)
-        except ValidationError as error:
-            why = error.errors(include_input=False)[0]["msg"]
-            raise BadMessage(peer, members.since, f"{STANDING}: not readable: {why}") from None
-        if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
-            raise BadMessage(peer, members.since, f"{STANDING}: a link without bandwidth")
-        if len(one.met) != blocks or (one.line != NEW) != (one.drawn is not None):
-            raise BadMessage(peer, members.since, f"{STANDING}: not of this model")
-    return said
-
-
-def _told(parts: Parts, take: Transfer) -> Payload:
-    if take.block is None:
-        assert parts.ingredients is not None
-        return transfer.pack(transfer.buffers(parts.ingredients.model))
-    return transfer.pack(_state(parts, take))
-
-
-def _state(parts: Parts, take: Transfer) -> transfer.State:
-    assert take.block is not None
-    block = parts.blocks[take.block]
-    traits = _traits(parts, block, take)
-    return transfer.told(block, traits.common, equal=traits.replicas_equal, whole=take.whole)
-
-
-def _install(
-    parts: Parts,
-    takes: Sequence[Transfer],
-    messages: Sequence[Sequence[Message | None]],
-    said: Mapping[Peer, MemberState],
-) -> None:
-    """My state becomes what `takes` say.
-
-    Raises:
-        BadMessage: what came is not of this model.
-    """
-    for take, came in zip(takes, messages, strict=True):
-        states = [_state(parts, take) if message is None else transfer.unpack(message) for message in came]
-        try:
-            state = transfer.mean([*zip(take.givers.values(), states, strict=True)])
-            if take.block is None:
-                assert parts.ingredients is not None
-                transfer.take_buffers(parts.ingredients.model, state)
-                continue
-            block = parts.blocks[take.block]
-            transfer.take(block, state, _traits(parts, block, take).common, goes_on=take.to in take.givers)
-            _count(parts, take, said)
-        except (UserError, ValueError) as error:
-            raise BadMessage(next(iter(take.givers)), said[take.to].done, f"{STATE}: {error}") from error
-
-
-def _count(parts: Parts, take: Transfer, said: Mapping[Peer, MemberState]) -> None:
-    if take.block is not None:
-        parts.blocks[take.block].met = max(0, *(said[giver].met[take.block] for giver in take.givers))
-
-
-def _traits(parts: Parts, block: Block, take: Transfer) -> Traits:
-    return mixing_of(parts.mixing, block).traits if take.mixing is None else traits_of(take.mixing, None)
-
-
-def _touched(parts: Parts, takes: Sequence[Transfer]) -> float:
-    return sum(parts.blocks[take.block].update_bytes for take in takes if take.block is not None)
 
 
 async def finish_step(world: World, parts: Parts, t: int) -> int:

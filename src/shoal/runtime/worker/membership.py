@@ -174,6 +174,7 @@ class Replicas(Membership):
             plan=group.plan,
             parts=parts,
             begins=begins,
+            baseline=group.fresh,
             note=group.note,
             owes=group.owes,
             owes_checkpoint=group.owes_checkpoint,

@@ -5,7 +5,7 @@ Data-parallel training is the case of one stage: it computes the whole model, an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 
 import torch
@@ -13,7 +13,7 @@ from torch import Generator, Tensor
 
 from shoal.core import link_codecs
 from shoal.core.graph.capture import Captured
-from shoal.core.loading import LoadedJob
+from shoal.core.loading import DTYPES, LoadedJob
 from shoal.core.plan import Edge, Plan
 from shoal.core.state import Block
 from shoal.core.streaming import Passes
@@ -21,7 +21,7 @@ from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
 from shoal.runtime.worker.adaptive_codecs import Adapting
-from shoal.runtime.worker.compute import fetch
+from shoal.runtime.worker.compute import fetch, precision
 from shoal.runtime.worker.drop_compute import DropCompute
 from shoal.runtime.worker.module_stage import ModuleStage
 from shoal.runtime.worker.offloading import OffloadManager
@@ -137,6 +137,25 @@ class Pipeline:
         """The other devices that need the value, each once; None: on the route that I evaluate."""
         at = self.devices.__getitem__ if m is None else partial(self.paths.at, m=m)
         return sorted({at(k) for k in edge.targets} - {self.world.me})
+
+    def forward(
+        self, stage: Stage, t: int, m: int, samples: Sequence[int], values: Mapping[str, Tensor], *, split: bool = False
+    ) -> dict[str, Tensor]:
+        """The forward pass of micro-batch `m` of step `t` on the activations `values`. Call it inside a computation."""
+        with precision(self.job, self.world.device):
+            return stage.forward(m, values, self.inputs(stage, samples, t, m), split=split)
+
+    def backward(
+        self, stage: Stage, t: int, m: int, samples: Sequence[int], gradients: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        """The backward pass from the stage's losses and its outputs' `gradients`; returns its inputs' gradients."""
+        dtype, device = DTYPES[self.job.run.precision], self.world.device
+        seeds = {loss: torch.full((), 1.0 / self.norm, dtype=dtype, device=device) for loss in stage.losses}
+        gradients = {**gradients, **seeds}
+        if stage.fused or not stage.recomputes:
+            return stage.backward(m, gradients, None)
+        with precision(self.job, device):  # for the recomputed forward pass
+            return stage.backward(m, gradients, self.inputs(stage, samples, t, m))
 
     def inputs(self, stage: Stage, samples: Sequence[int], t: int, m: int, *, train: bool = True) -> Inputs:
         """Call it inside a computation."""

@@ -220,7 +220,7 @@ class _Costs:
     def total_s(self, plan: Plan) -> tuple[float, int]:
         """And, between equals, how many members would load other layers."""
         before = None if self.current is None else self.current.plan
-        moved = sum(before is None or _layers(before, peer) != _layers(plan, peer) for peer in plan.peers)
+        moved = sum(before is None or _operators(before, peer) != _operators(plan, peer) for peer in plan.peers)
         return float(f"{step_s(plan, self.cluster) * self.steps + self.download_s(plan):.3g}"), moved
 
     def is_as_good(self, kept: Plan, current: Placement) -> bool:
@@ -291,7 +291,7 @@ class _Costs:
         return replace(found, prediction=replace(plan.prediction, loads=loads))
 
 
-def _layers(plan: Plan, peer: Peer) -> list[tuple[str, ...]] | None:
+def _operators(plan: Plan, peer: Peer) -> list[tuple[str, ...]] | None:
     return [segment.ops for segment in plan.segments_of(peer)] if peer in plan.peers else None
 
 

@@ -20,27 +20,29 @@ from __future__ import annotations
 import gc
 import hashlib
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from shoal import cluster as clusters
 from shoal.core import loading
 from shoal.core.decisions import letter, read
 from shoal.core.plan import Plan
-from shoal.core.world import Members, Peer, Work, World, patiently
-from shoal.errors import BadMessage, PeerError, UserError
+from shoal.core.world import Members, Peer, Tag, Work, World
+from shoal.errors import BadMessage, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.worker import replication, resharding
-from shoal.runtime.worker.census import Loaded, Order, Status, gather, interrupted, tag, valid
+from shoal.runtime.worker.census import TRANSFER_S, checked, gather, validated
 from shoal.runtime.worker.checkpointing import Saver, manifest_meta
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.flow_trainer import FlowTrainer
 from shoal.runtime.worker.group import finish_step
 from shoal.runtime.worker.handshake import agree, brief, refuse_unlike
+from shoal.runtime.worker.holdings import Holdings
 from shoal.runtime.worker.links import LinkMeter
+from shoal.runtime.worker.log_exchange import receive_logs
 from shoal.runtime.worker.membership import LOAD, Membership
 from shoal.runtime.worker.placement import (
     ANY,
@@ -53,16 +55,19 @@ from shoal.runtime.worker.placement import (
     neighbours_of,
     parameters_of,
 )
+from shoal.runtime.worker.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
 from shoal.runtime.worker.pools import Ways
-from shoal.runtime.worker.replication import Replicator, Store
+from shoal.runtime.worker.replication import Replicator
 from shoal.runtime.worker.reporting import Report
-from shoal.runtime.worker.resharding import Held, Shard, State, Version
-from shoal.runtime.worker.setup import Parts, assemble, hello, load, same_stages
+from shoal.runtime.worker.resharding import Shard, State, Version
+from shoal.runtime.worker.setup import Parts, assemble, hello, load
 from shoal.runtime.worker.spares import Notices, among
 from shoal.runtime.worker.stopping import Stopping
 from shoal.runtime.worker.weights import LocalWeights, download
 from shoal.utils import registry
 from shoal.utils.text import size
+
+T = TypeVar("T")
 
 WAIT_S = 24 * 3600.0
 """For members that bring what is lacking: as long as an invitation holds by default."""
@@ -86,7 +91,6 @@ class Pool(Membership):
             raise UserError("members that hold stages cannot come and go in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
         self._links, self._chooser = LinkMeter(world), Chooser(job)
-        self._store = None if run_options.folder is None else Store(run_options.folder, world.me, job)
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Is all that workers keep between steps their parameters and optimizer state, the same at all replicas?"""
@@ -94,8 +98,7 @@ class Pool(Membership):
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._names: list[str] = []  # of the parameters, where weights are downloaded
-        self._parts: Parts | None = None
-        self._live: tuple[Held, Shard | None] | None = None  # the shard, if `_parts` do not hold it any more
+        self._holdings = Holdings(world, job, run_options.folder, synchronous=self._synchronous)
         self._version: Version | None = None  # of the epoch in which I train
         self._replicator: Replicator | None = None
         self._notices = Notices(world, world.me, ())
@@ -105,18 +108,15 @@ class Pool(Membership):
 
     async def prepare(self) -> None:
         if not isinstance(self._run_options.weights, LocalWeights):
-            self._names = [name for name, _ in loading.skeleton(self._job).model.named_parameters()]
-        if self._store is not None:
-            self._store.open(resume=self._run_options.resume)
+            self._names = await self._world.run(partial(_parameter_names, self._job), LOAD)
+        await self._holdings.open(resume=self._run_options.resume)
 
     # ---------------------------------------------------------------------------------------------- while training
 
     async def regroup(self) -> Members:
         if self._version is not None:
-            if (
-                self._run_options.should_stop() and not self._leaving
-            ):  # the next epoch saves my state, and then I depart
-                self._leaving = True
+            if self._run_options.should_stop() and not self._leaving:
+                self._leaving = True  # the next epoch saves this member's state, and then it departs
                 self._world.renew()
             self._poll_downloads()
         return await self._world.regroup(self._clock)
@@ -166,29 +166,26 @@ class Pool(Membership):
         return not self._synchronous
 
     async def leave(self, parts: Parts, *, over: bool) -> None:
-        self._parts = parts
+        self._holdings.parts = parts
         self._keep_live()
         await self._notices.end(self._clock, self._history.done, over=over)
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
-        history, parts = self._history, self._parts
+        history, parts = self._history, self._holdings.parts
         if self._version is not None and parts is not None and self._synchronous:
             if isinstance(parts.trainer, FlowTrainer) and (parts.gate.decided or (-1,))[0] != history.done:
                 await self._world.run(parts.trainer.take_back, Work("mend", lane="update"))  # its work may be kept
             else:
                 history.done = await finish_step(self._world, parts, history.done)
         self._keep_live()
-        if "has finished" in error.why and not self._held():
+        if "has finished" in error.why and not self._holdings.held():
             raise UserError("the run is over: its members have finished", hint="join another one") from error
 
     def _keep_live(self) -> None:
         """Training has stopped at a step's boundary."""
         version, self._version = self._version, None
-        if version is not None and self._synchronous:
-            self._live = Held(version=version, step=self._history.done, shards=(self._world.me,), saved=False), None
-
-    def _held(self) -> tuple[Held, ...]:
-        return (*(() if self._store is None else self._store.held()), *(() if self._live is None else self._live[:1]))
+        if version is not None:
+            self._holdings.keep_live(version, self._history.done)
 
     # ---------------------------------------------------------------------------------------------- between epochs
 
@@ -204,8 +201,10 @@ class Pool(Membership):
             if isinstance(entered, Epoch):
                 return entered
             if entered is not None:
-                await self._save_live(said, state)
                 if state is not None:
+                    cluster = cluster_of({peer: status.machine for peer, status in said.items()})
+                    if (saved := await self._holdings.save_live(state, cluster)) is not None:
+                        self._replicated(state.step, saved)
                     history.done = state.step
                 finished = history.done >= self._job.run.steps and entered != ""  # nobody waits only to evaluate
                 if finished or all(status.leaving for status in said.values()):
@@ -217,14 +216,15 @@ class Pool(Membership):
 
     async def _meet(self) -> dict[Peer, Status]:
         world, weights = self._world, self._run_options.weights
-        await self._links.measure(await gather(world, "links", self._links.unmeasured(), list[Peer]))
+        unmeasured = await self._gather("links", Unmeasured(tuple(self._links.unmeasured())))
+        await self._links.measure({peer: one.peers for peer, one in unmeasured.items()})
         self._leaving = self._leaving or self._run_options.should_stop()
-        trainer = None if self._parts is None else self._parts.trainer
+        trainer = None if self._holdings.parts is None else self._holdings.parts.trainer
         book = trainer.begun if isinstance(trainer, FlowTrainer) else None
         mine = Status(
             machine=Machine.of(self._own, world.me, self._links.links()),
-            held=self._held(),
-            confirmed=max(self._confirmed, 0 if self._store is None else self._store.confirmed),
+            held=self._holdings.held(),
+            confirmed=max(self._confirmed, self._holdings.confirmed),
             seen_to=self._history.seen_to,
             epoch=self._number,
             knows_plan=self._placement is not None,
@@ -233,7 +233,13 @@ class Pool(Membership):
             leaving=self._leaving,
             ways=book.ways if book is not None and book.t == self._history.done else None,
         )
-        return await gather(world, "status", asdict(mine), Status)
+        return await self._gather("status", mine)
+
+    async def _gather(self, what: str, mine: T) -> dict[Peer, T]:
+        return await gather(self._world, self._tag(what), mine, within=TRANSFER_S)
+
+    def _tag(self, what: str) -> Tag:
+        return Tag(f"pool-{what}", part=(self._world.members.epoch,))
 
     async def _order(self, said: Mapping[Peer, Status], state: State | None) -> Order:
         world, step = self._world, 0 if state is None else state.step
@@ -244,12 +250,12 @@ class Pool(Membership):
         holders = () if state is None else state.holders
         planner = max(said, key=lambda peer: (said[peer].knows_plan, peer in holders, said[peer].epoch))
         if world.me != planner:
-            told = read(await patiently(partial(world.recv, tag(world, "order"), source=planner)), {})
-            return valid(planner, "order", Order, lambda: told)
+            told = read(await world.recv(self._tag("order"), source=planner, within=TRANSFER_S), {})
+            return validated(planner, self._tag("order"), Order, told)
         order = await world.run(partial(self._choose, said, self._job.run.steps - step), Work("plan", slow=True))
         for peer in world.peers:
             if peer != world.me:
-                await world.send(peer, tag(world, "order"), letter(asdict(order)))
+                await world.send(peer, self._tag("order"), letter(asdict(order)))
         return order
 
     def _choose(self, said: Mapping[Peer, Status], steps: int) -> Order:
@@ -267,14 +273,14 @@ class Pool(Membership):
     async def _reshard(self, said: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
         """Carry out `order`. Returns my epoch; None if I am a spare; or why nobody can train."""
         world, history = self._world, self._history
-        plan = valid(world.members.leader, "plan", Plan, partial(Plan.from_json, order.plan), checked=True)
+        plan = checked(world.members.leader, self._tag("order"), partial(Plan.from_json, order.plan))
         if not {*plan.peers} <= {*world.peers}:
             raise BadMessage(world.members.leader, history.done, "plan: it is for other members")
         self._run_options.check_plan(plan)
         placement = Placement(plan, cluster_of({peer: status.machine for peer, status in said.items()}))
         step, active = 0 if state is None else state.step, among(world, plan.peers)
-        current = await self._set_aside(plan, state)
-        mine = self._shards(state)
+        current = await self._holdings.set_aside(plan, state)
+        mine = self._holdings.shards(state)
         others = [peer for peer in plan.peers if peer != world.me] if mine else []
         serving = [world.spawn(resharding.serve(world, peer, mine), "serve") for peer in others]
         loaded = Loaded()
@@ -286,61 +292,34 @@ class Pool(Membership):
             await resharding.release(world, () if state is None else state.holders)
         for task in serving:
             await task
-        ready = await gather(world, "loaded", asdict(loaded), Loaded)
+        ready = await self._gather("loaded", loaded)
         if any(one.problem for one in ready.values()):
             return next(one.problem for one in ready.values() if one.problem)
         example = min(plan.peers, key=lambda peer: state is None or peer not in state.holders)
         refuse_unlike(loaded.hello or {}, ready[example].hello or {}, example)
-        if state is None and self._parts is not None:
-            await agree(active, hello(plan, self._parts, []))
+        if state is None and self._holdings.parts is not None:
+            await agree(active, hello(plan, self._holdings.parts, []))
         about = (world.members, order.plan, step, state and state.version.name)
         contents = {peer: ready[peer].contents for peer in plan.peers}
         equal = self._synchronous and not plan.splits
         version = Version.of(hashlib.sha256(repr(about).encode()).hexdigest()[:12], contents, equal=equal)
         self._number = 1 + max(status.epoch for status in said.values())
         await self._begin(placement, version, step, order)
-        if self._parts is None:
+        if self._holdings.parts is None:
             return None
         self._version = version
         owes = state is not None and not state.saved and any(said[peer].seen_to < step for peer in state.holders)
         history.seen_to = step - owes
         counts = {"again": 0, "twice": 0}
         return Epoch(
-            world=active, plan=plan, parts=self._parts, owes=owes, baseline=True, saves_last=True, fields=counts
+            world=active,
+            plan=plan,
+            parts=self._holdings.parts,
+            owes=owes,
+            baseline=True,
+            saves_last=True,
+            fields=counts,
         )
-
-    async def _set_aside(self, plan: Plan, state: State | None) -> bool:
-        """Free my stages unless `plan` gives me the same ones. Returns whether they stay, and hold `state` already."""
-        parts, held = self._parts, None if self._live is None else self._live[0]
-        chosen = held is not None and state is not None and (held.version, held.step) == (state.version, state.step)
-        if not chosen:
-            self._live = None
-        stays = (
-            parts is not None and self._synchronous and state is not None and same_stages(parts, plan, self._world.me)
-        )
-        if parts is None or stays:
-            return stays and self._live is not None and self._live[1] is None
-        if self._live is not None and self._live[1] is None:
-            shard = resharding.live(parts)
-            if self._store is not None:  # so that old and new optimizer state are not in memory together
-                shard = await self._world.run(partial(self._store.spill, shard), replication.DISK)
-            self._live = self._live[0], shard
-        self._parts = parts = None
-        return False
-
-    def _shards(self, state: State | None) -> dict[Peer, Shard]:
-        """Those that I have of `state`."""
-        if state is None or self._world.me not in state.holders:
-            return {}
-        if state.saved:
-            assert self._store is not None
-            return self._store.shards(state.version, state.step)
-        assert self._live is not None
-        shard = self._live[1]
-        if shard is None:
-            assert self._parts is not None
-            shard = resharding.live(self._parts)
-        return {self._world.me: shard}
 
     async def _load(
         self,
@@ -354,24 +333,24 @@ class Pool(Membership):
     ) -> Loaded:
         """Build my part of `plan`, with the values of `state` if there is one."""
         world, job, loaded = self._world, self._job, None
-        if self._parts is None and (problem := await self._download(plan)):
+        if self._holdings.parts is None and (problem := await self._download(plan)):
             return Loaded(problem=problem)
         began = world.now()
-        if self._parts is None:
-            loaded = await world.run(partial(_load_anew, active, job, plan, collect=bool(job.model.pretrained)), LOAD)
-        before, parts = self._parts, assemble(active, job, plan, before=self._parts, loaded=loaded)
+        if self._holdings.parts is None:
+            loaded = await world.run(partial(_load_part, active, job, plan, collect=bool(job.model.pretrained)), LOAD)
+        before, parts = self._holdings.parts, assemble(active, job, plan, before=self._holdings.parts, loaded=loaded)
         if before is not None and isinstance(before.trainer, FlowTrainer) and ways is None:
             await world.run(lambda: [block.drop() for block in parts.blocks], Work("mend", lane="update"))
         if isinstance(parts.trainer, FlowTrainer):
             last = before.trainer if before is not None and isinstance(before.trainer, FlowTrainer) else None
             parts.trainer.go_on(last, step, ways and (ways.flows, ways.pools))
-        self._parts = parts
+        self._holdings.parts = parts
         if state is not None:
             links = machine.links
             nearest = [world.me, *sorted(links, key=lambda peer: (-links[peer].bandwidth_bytes_per_s, peer))]
             await resharding.take(world, parts, state, resharding.sources(state, nearest), mine)
         assert parts.ingredients is not None
-        self._meta = manifest_meta(job, parts.corpus, parts.ingredients.frozen)
+        self._holdings.meta = manifest_meta(job, parts.corpus, parts.ingredients.frozen)
         self._move_s = self._move_s if loaded is None else world.now() - began
         compared = {what: it for what, it in brief(hello(plan, parts, [])).items() if what != "weights"}
         run = job.run.model_dump(include={"steps", "seed", "log_every", "eval_every", "checkpoint_every", "sample"})
@@ -396,9 +375,9 @@ class Pool(Membership):
         if step != history.done:
             history.since.loss = history.since.weight = 0.0
         history.done, history.evaluated, history.saved = step, -1, -1
-        self._placement, self._live, self._waiting_since = placement, None, None
+        self._placement, self._waiting_since = placement, None
         self._offset, self._notices = world.members.since - step, Notices(world, plan.peers[0], spares)
-        self._replicator = self._replicating(version, plan.peers, placement.cluster)
+        self._replicator = self._holdings.replicator(version, plan.peers, placement.cluster)
         wanted = self._expanded((order.upcoming or {}).get(world.me, ()))
         self._upcoming = wanted if self._run_options.weights.missing_bytes(wanted) else ()
         near = (
@@ -409,29 +388,9 @@ class Pool(Membership):
         world.event("epoch", number=self._number, step=step, peers=list(plan.peers), layers=layers.get(world.me, ""))
         fields = {"epoch": self._number, "layers": layers, "spares": spares, "rolled_back": rolled_back}
         self._tell("plan", **fields)
-        if folder is not None and self._store is not None:
-            self._store.drop_spilled()
+        await self._holdings.drop_live()
+        if folder is not None:
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
-
-    def _replicating(self, version: Version, writers: Collection[Peer], cluster: clusters.Cluster) -> Replicator | None:
-        if self._store is None:
-            return None
-        hosts, epoch = {device.name: device.host for device in cluster.devices}, self._world.members.epoch
-        known = {"world": self._world, "job": self._job, "store": self._store, "hosts": hosts, "epoch": epoch}
-        return Replicator(version=version, writers=tuple(sorted(writers)), **known)
-
-    async def _save_live(self, said: Mapping[Peer, Status], state: State | None) -> None:
-        """Nobody trains for a while, or somebody leaves: make a checkpoint of what exists only in memory."""
-        if state is None or state.saved or not state.step or self._store is None:
-            return
-        replicator = self._replicating(
-            state.version, state.holders, cluster_of({p: s.machine for p, s in said.items()})
-        )
-        assert replicator is not None
-        mine: dict[str, Any] = {}
-        for shard in self._shards(state).values():
-            mine = await self._world.run(partial(replicator.write, state.step, shard, self._meta), replication.DISK)
-        self._replicated(state.step, await replicator.replicate(state.step, mine))
 
     def _replicated(self, step: int, result: Path | str) -> None:
         if isinstance(result, Path):
@@ -460,6 +419,9 @@ class Pool(Membership):
                 self._run_options.tell(notice.report)
                 history.eval_loss = notice.report.fields["loss"] if notice.report.kind == "eval" else history.eval_loss
             history.done = history.done if notice.step is None else notice.step
+            if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
+                with suppress(PeerLost):  # the run is complete without them
+                    await receive_logs(self._world, logs, self._placement.plan.peers)
             if notice.last:
                 return notice.over
 
@@ -469,7 +431,7 @@ class Pool(Membership):
             self._world.depart()
         if self._waiting_since is not None and self._world.now() > self._waiting_since + WAIT_S:
             hint = "bring more members, and go on with --resume"
-            raise UserError(f"waited {WAIT_S / 3600:g} hours in vain: {self._why}", hint=hint)
+            raise UserError(f"waited {WAIT_S / 3600:g} hours for more members: {self._why}", hint=hint)
         self._poll_downloads()
 
     def _poll_downloads(self) -> None:
@@ -483,7 +445,11 @@ class Pool(Membership):
         )
 
 
-def _load_anew(world: World, job: Job, plan: Plan, *, collect: bool) -> Any:
+def _parameter_names(job: Job) -> list[str]:
+    return [name for name, _ in loading.skeleton(job).model.named_parameters()]
+
+
+def _load_part(world: World, job: Job, plan: Plan, *, collect: bool) -> Any:
     if collect:
         gc.collect()  # modules and their hooks form cycles, which keep the former stage in memory
     return load(world, job, plan)

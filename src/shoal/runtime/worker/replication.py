@@ -22,17 +22,19 @@ from typing import Any
 import torch
 from pydantic import TypeAdapter, ValidationError
 
-from shoal.core.decisions import letter, read, settle
+from shoal.core.decisions import letter, read
 from shoal.core.state import checkpoint
 from shoal.core.state.checkpoint import Found, ShardInfo
-from shoal.core.world import Peer, Tag, Work, World, dense, patiently
+from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage, UserError
 from shoal.job import Job
 from shoal.models import weight_files
+from shoal.runtime.worker.census import TRANSFER_S, gather
 from shoal.runtime.worker.checkpointing import Saver, manifest_meta, refuse_other_job, trained_by
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.resharding import Held, Shard, Version
 from shoal.runtime.worker.setup import Parts
+from shoal.runtime.worker.spares import among
 
 HEADER, PIECE, STORED = "replica-header", "replica-piece", "replica-stored"
 PIECE_BYTES = 1 << 18
@@ -189,6 +191,13 @@ def targets(writers: Sequence[Peer], hosts: Mapping[Peer, str], *, everywhere: b
     return found
 
 
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    """A member's report on one checkpoint: why it could not store its copies, or nothing."""
+
+    problem: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replicator:
     """Replicates the checkpoints of one `version` among the members of one epoch.
@@ -240,16 +249,17 @@ class Replicator:
                 path = await world.run(commit, DISK, timing=path)
             except OSError as error:
                 problem = _cannot_write(world.me, error)
-        tag, told = self._tag(STORED, step), {"problem": problem}
-        told = await settle(world, members, tag, told, _first_problem, patient=True, counted=False)
-        if told.get("problem"):
-            return str(told["problem"])
+        stored = await gather(
+            among(world, tuple(members)), self._tag(STORED, step), _Stored(problem), within=TRANSFER_S
+        )
+        if problem := next(filter(None, (one.problem for one in stored.values())), ""):
+            return problem
         with suppress(OSError):
             await world.run(partial(self.store.confirm, self.version, step), DISK)
         return path
 
     async def _header(self, writer: Peer, step: int) -> dict[str, Any]:
-        return read(await patiently(partial(self.world.recv, self._tag(HEADER, step), source=writer)), {})
+        return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=TRANSFER_S), {})
 
     async def _send(self, info: ShardInfo, to: Peer, step: int) -> None:
         file = weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
@@ -262,7 +272,7 @@ class Replicator:
         world, problem = self.world, ""
         copy = checkpoint.Copy(self._path(step), info)
         for start in range(0, info.nbytes, PIECE_BYTES):
-            message = await patiently(partial(world.recv, self._tag(PIECE, step), source=info.peer))
+            message = await world.recv(self._tag(PIECE, step), source=info.peer, within=TRANSFER_S)
             piece = message.one(torch.empty(min(PIECE_BYTES, info.nbytes - start), dtype=torch.uint8), finite=False)
             try:
                 await (world.sleep(0.0) if problem else world.run(partial(copy.append, piece), DISK))
@@ -287,10 +297,6 @@ def _info(header: Mapping[str, Any], peer: Peer, step: int) -> ShardInfo:
     except (KeyError, ValueError, ValidationError):
         pass
     raise BadMessage(peer, step, f"{HEADER}: not readable")
-
-
-def _first_problem(said: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    return {"problem": next(filter(None, (each.get("problem") for each in said)), "")}
 
 
 def _cannot_write(peer: Peer, error: OSError | UserError) -> str:

@@ -17,9 +17,10 @@ from torch import Tensor
 from shoal.core.decisions import letter, read
 from shoal.core.state import Block, merge, snapshot, transfer
 from shoal.core.state.layout import slice_key
-from shoal.core.world import Payload, Peer, Tag, Work, World, patiently
+from shoal.core.world import Payload, Peer, Tag, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.models import weight_files
+from shoal.runtime.worker.census import TRANSFER_S
 from shoal.runtime.worker.setup import Parts
 from shoal.utils import slices
 
@@ -120,7 +121,7 @@ def contents(shard: Shard) -> list[str]:
 
 async def serve(world: World, to: Peer, shards: Mapping[Peer, Shard]) -> None:
     """Answer the requests of `to` until it has all that it needs."""
-    while wanted := read(await patiently(lambda: world.recv(_tag(world, WANT), source=to)), {}):
+    while wanted := read(await world.recv(_tag(world, WANT), source=to, within=TRANSFER_S), {}):
         try:
             pack = partial(_packed, shards[wanted["shard"]], [str(name) for name in wanted["names"]])
         except (LookupError, TypeError) as error:
@@ -148,7 +149,7 @@ async def take(
         remote = {} if complete else {shard: peer for shard, peer in source.items() if peer != world.me}
         for shard, peer in remote.items():
             await world.send(peer, _tag(world, WANT), letter({"shard": shard, "names": names}))
-        came = [await patiently(partial(world.recv, _tag(world, GIVE), source=peer)) for peer in remote.values()]
+        came = [await world.recv(_tag(world, GIVE), source=peer, within=TRANSFER_S) for peer in remote.values()]
         try:
             await world.run(partial(_install, parts, block, names, here, [*map(transfer.unpack, came)]), work)
         except UserError as error:

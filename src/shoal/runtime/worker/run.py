@@ -14,6 +14,7 @@ from shoal.core.world import Members, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
+from shoal.runtime.worker.log_exchange import receive_logs, send_logs
 from shoal.runtime.worker.membership import Fixed, Replicas
 from shoal.runtime.worker.pooling import Pool, is_pooled
 from shoal.runtime.worker.reporting import Outcome, Report
@@ -111,6 +112,9 @@ class Run:
             await training.advance()
         await training.end()
         self._outcome = await self._close()
+        if (logs := self._run_options.logs) is not None:
+            await send_logs(self._world, logs)
+            await receive_logs(self._world, logs, training.peers)
         await training.release()
         await self._membership.leave(training.parts, over=True)
         return True

@@ -13,6 +13,8 @@ from shoal.runtime.worker.reporting import Report
 
 NOTICE = "pool-notice"
 POLL_S = 0.5
+NOTICE_S = 48 * 3600.0
+"""Deadline for the next notice. It exceeds the time for which an idle leader waits for more members."""
 
 
 class _Among:
@@ -84,14 +86,15 @@ class Notices:
         return Notice(report=report, save=save, step=step, last=end is not None, over=bool(said.get("over")))
 
     async def _hear(self, poll: Callable[[], None]) -> dict[str, Any]:
-        """A step may take any time; the roster notices if the leader has failed."""
-        tag = self._next()
+        """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""
+        tag, deadline = self._next(), self._world.now() + NOTICE_S
         while True:
             poll()
             try:
                 return read(await self._world.recv(tag, source=self._leader, within=POLL_S), {})
             except Late:
-                continue
+                if self._world.now() > deadline:
+                    raise Late(self._leader, 0, f"has sent no progress for {NOTICE_S / 3600:g} hours") from None
 
     def _next(self) -> Tag:
         self._count += 1

@@ -20,11 +20,9 @@ from typing import Protocol, TypeVar
 import torch
 from torch import Generator, Tensor
 
-from shoal.core.loading import DTYPES
 from shoal.core.plan import Edge
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Work, dense
-from shoal.runtime.worker.compute import precision
 from shoal.runtime.worker.pipeline import Pipeline, Sending
 from shoal.runtime.worker.stage import Stage
 from shoal.runtime.worker.tied_parameters import Variables
@@ -179,8 +177,7 @@ class Step:
     ) -> tuple[dict[str, Tensor], dict[tuple[str, Peer], Payload]]:
         samples, p = self.micros[m], self.p
         ready = {e.value: self._opened(e, m, values[e.value]) for e in stage.takes}
-        with precision(p.job, self.world.device):
-            made = stage.forward(m, ready, p.inputs(stage, samples, self.t, m), split=self.split)
+        made = p.forward(stage, self.t, m, samples, ready, split=self.split)
         if stage.last:
             self.losses.append(Number(made[stage.loss]))
             self.weights.append(Number(made[stage.weight]))
@@ -276,10 +273,7 @@ class Step:
         if stage.fused:
             self._compute_forward(stage, m, {})
         gradients = {e.value: self._summed(e, m, messages, stage.shape(e, m)) for e in stage.gives if e.gradient}
-        dtype = DTYPES[p.job.run.precision]
-        for loss in stage.losses:
-            gradients[loss] = torch.full((), 1.0 / p.norm, dtype=dtype, device=self.world.device)
-        found = self._back(stage, m, gradients)
+        found = p.backward(stage, self.t, m, self.micros[m], gradients)
         bodies = {}
         for edge in stage.takes:
             if edge.value not in found:
@@ -292,12 +286,6 @@ class Step:
                 mask = self.masks[edge.value, m, to]
                 bodies[edge.value] = self.wire.pack_gradient(found[edge.value], to, edge, mask, rng)
         return bodies
-
-    def _back(self, stage: Stage, m: int, gradients: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        if stage.fused or not stage.recomputes:
-            return stage.backward(m, gradients, None)
-        with precision(self.p.job, self.world.device):  # for the forward pass that is made again
-            return stage.backward(m, gradients, self.p.inputs(stage, self.micros[m], self.t, m))
 
     def _summed(
         self, edge: Edge, m: int, messages: Mapping[tuple[str, int], Message], shape: tuple[int, ...] | None

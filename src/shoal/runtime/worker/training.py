@@ -10,7 +10,7 @@ from pathlib import Path
 from torch import nn
 
 from shoal.core import loading
-from shoal.core.world import Work
+from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.worker import sampling
@@ -43,13 +43,8 @@ class Training:
         history: History,
         before: Stopping | None,
     ) -> None:
-        self._job, self._epoch, self._membership, self._run_options, self._history = (
-            job,
-            epoch,
-            membership,
-            run_options,
-            history,
-        )
+        self._job, self._epoch, self._membership = job, epoch, membership
+        self._run_options, self._history = run_options, history
         self._world, self._plan, self.parts = epoch.world, epoch.plan, epoch.parts
         self._speaks = self._world.open or self._world.me == self._world.members.leader
         """In an open run every member has a user who watches."""
@@ -61,6 +56,11 @@ class Training:
         self.saver = membership.saver(epoch, self._whole, self._unsaved)
         self.stopping = membership.stopping(epoch, before)
 
+    @property
+    def peers(self) -> tuple[Peer, ...]:
+        """The members that train in this epoch, without spares."""
+        return self._world.peers
+
     def tell(self, report: Report) -> None:
         if self._speaks:
             self._run_options.tell(report)
@@ -69,13 +69,13 @@ class Training:
     async def begin(self) -> None:
         """What is due before the epoch's first step."""
         epoch, done = self._epoch, self._history.done
-        if done == self._history.first:
-            self._history.reported_at = self._world.now()  # loading and joining are no part of the throughput
         if epoch.note:
             self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
         if epoch.baseline and done == 0 and (self._job.model.pretrained or self._job.model.weights):
             await self._evaluate(0)  # what there is to improve on
             await self._show_sample(0)
+        if done == self._history.first:
+            self._history.reported_at = self._world.now()  # start-up is no part of the throughput
         if epoch.owes:
             await self._between(done)
         if epoch.owes_checkpoint:

@@ -1,0 +1,109 @@
+"""The training state that one member of a pooled run has: live in its stages, and in checkpoints on its disk."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.world import Peer, World
+from shoal.job import Job
+from shoal.runtime.worker import resharding
+from shoal.runtime.worker.folder import RunFolder
+from shoal.runtime.worker.replication import DISK, Replicator, Store
+from shoal.runtime.worker.resharding import Held, Shard, State, Version
+from shoal.runtime.worker.setup import Parts, same_stages
+
+
+class Holdings:
+    """Args:
+    folder: None if nothing is stored.
+    synchronous: between steps the workers' whole state is their parameters and optimizer state, equal at all replicas.
+        Only then can training continue from live state instead of a checkpoint.
+    """
+
+    def __init__(self, world: World, job: Job, folder: RunFolder | None, *, synchronous: bool) -> None:
+        self._world, self._job, self._synchronous = world, job, synchronous
+        self._store = None if folder is None else Store(folder, world.me, job)
+        self.parts: Parts | None = None
+        """The loaded stages."""
+        self.meta: Mapping[str, Any] = {}
+        """For the manifest of a checkpoint."""
+        self._live: Held | None = None
+        self._set_aside: Shard | None = None
+        """The live shard, once `parts` no longer hold it."""
+
+    async def open(self, *, resume: bool) -> None:
+        """Find the checkpoints on disk; see `Store.open`."""
+        if self._store is not None:
+            await self._world.run(partial(self._store.open, resume=resume), DISK)
+
+    @property
+    def confirmed(self) -> int:
+        """The last step that is known to have been replicated."""
+        return 0 if self._store is None else self._store.confirmed
+
+    def held(self) -> tuple[Held, ...]:
+        return (*(() if self._store is None else self._store.held()), *(() if self._live is None else (self._live,)))
+
+    def keep_live(self, version: Version, step: int) -> None:
+        """Training has stopped after `step` steps, so `parts` hold a shard of that state."""
+        if self._synchronous:
+            self._live, self._set_aside = Held(version=version, step=step, shards=(self._world.me,), saved=False), None
+
+    async def drop_live(self) -> None:
+        """A new epoch has begun; the previous one's live state is not needed."""
+        self._live = self._set_aside = None
+        if self._store is not None:
+            await self._world.run(self._store.drop_spilled, DISK)
+
+    async def set_aside(self, plan: Plan, state: State | None) -> bool:
+        """Free the loaded stages unless `plan` keeps them here. Returns whether they stay and already hold `state`."""
+        parts, live = self.parts, self._live
+        if live is None or state is None or (live.version, live.step) != (state.version, state.step):
+            self._live = self._set_aside = None
+        if parts is None:
+            return False
+        in_parts = self._live is not None and self._set_aside is None
+        if self._synchronous and state is not None and same_stages(parts, plan, self._world.me):
+            return in_parts
+        if in_parts:
+            shard = resharding.live(parts)
+            if self._store is not None:  # so that old and new optimizer state are not in memory together
+                shard = await self._world.run(partial(self._store.spill, shard), DISK)
+            self._set_aside = shard
+        self.parts = None
+        return False
+
+    def shards(self, state: State | None) -> dict[Peer, Shard]:
+        """This member's shards of `state`."""
+        if state is None or self._world.me not in state.holders:
+            return {}
+        if state.saved:
+            assert self._store is not None
+            return self._store.shards(state.version, state.step)
+        if self._set_aside is not None:
+            return {self._world.me: self._set_aside}
+        assert self.parts is not None
+        return {self._world.me: resharding.live(self.parts)}
+
+    def replicator(self, version: Version, writers: Collection[Peer], cluster: Cluster) -> Replicator | None:
+        """Replicates checkpoints of `version` among the members in `cluster`; None if nothing is stored."""
+        if self._store is None:
+            return None
+        hosts, epoch = {device.name: device.host for device in cluster.devices}, self._world.members.epoch
+        known = {"world": self._world, "job": self._job, "store": self._store, "hosts": hosts, "epoch": epoch}
+        return Replicator(version=version, writers=tuple(sorted(writers)), **known)
+
+    async def save_live(self, state: State, cluster: Cluster) -> Path | str | None:
+        """Checkpoint `state` if it exists only in memory. All members call this; returns as `Replicator.replicate`."""
+        replicator = self.replicator(state.version, state.holders, cluster)
+        if replicator is None or state.saved or not state.step:
+            return None
+        mine: dict[str, Any] = {}
+        for shard in self.shards(state).values():
+            mine = await self._world.run(partial(replicator.write, state.step, shard, self.meta), DISK)
+        return await replicator.replicate(state.step, mine)

@@ -1,0 +1,109 @@
+"""Transfers model and optimizer state between whole-model replicas, as a `RecoveryPlan` prescribes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from shoal.core.state import Block, transfer
+from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, World, only_bytes
+from shoal.errors import BadMessage, UserError
+from shoal.mixing import Traits, mixing_of, traits_of
+from shoal.runtime.worker.census import TRANSFER_S
+from shoal.runtime.worker.member_state import MemberState, RecoveryPlan, Transfer
+from shoal.runtime.worker.setup import Parts
+
+STATE = "state"
+BEHIND = -1
+"""Priority of transfers that training does not wait for."""
+STATE_VECTORS = 3
+"""Size of a bucket's state in timing mode, as a multiple of its parameters."""
+
+
+async def give(world: World, parts: Parts, found: RecoveryPlan) -> dict[Peer, list[Task[None]]]:
+    """Copy what others need of me; it travels while I go on."""
+    copies, sends = dict[tuple[int | None, bool], Payload](), dict[Peer, list[Task[None]]]()
+    for move in found.takes:
+        if world.me not in move.givers or move.to == world.me:
+            continue
+        what = move.block, move.whole
+        if what not in copies:
+            work = Work("copy", touched_bytes=_touched(parts, [move]), lane="serve")
+            size = only_bytes(0 if move.block is None else STATE_VECTORS * parts.blocks[move.block].nbytes)
+            copies[what] = await world.run(partial(_told, parts, move), work, timing=size)
+        priority = BEHIND if move.whole else 0  # who is new can wait; training cannot
+        send = world.send(move.to, _tag(world, move), copies[what], priority=priority)
+        sends.setdefault(move.to, []).append(world.spawn(send, STATE))
+    return sends
+
+
+async def take(world: World, parts: Parts, found: RecoveryPlan, said: Mapping[Peer, MemberState]) -> None:
+    """Go on with what others have. It takes effect at once, when all of it is there."""
+    mine = [move for move in found.takes if move.to == world.me]
+    messages: list[list[Message | None]] = []
+    for move in mine:
+        receive = partial(world.recv, _tag(world, move), within=TRANSFER_S)
+        messages.append([None if giver == move.to else await receive(source=giver) for giver in move.givers])
+    if mine:
+        work = Work("take", touched_bytes=_touched(parts, mine), lane="update")
+        await world.run(partial(_install, parts, mine, messages, said), work)
+    for move in () if world.numeric else mine:
+        _count(parts, move, said)
+
+
+def _tag(world: World, move: Transfer) -> Tag:
+    members = world.members
+    return Tag(STATE, members.since, (members.epoch, -1 if move.block is None else move.block))
+
+
+def _told(parts: Parts, move: Transfer) -> Payload:
+    if move.block is None:
+        assert parts.ingredients is not None
+        return transfer.pack(transfer.buffers(parts.ingredients.model))
+    return transfer.pack(_state(parts, move))
+
+
+def _state(parts: Parts, move: Transfer) -> transfer.State:
+    assert move.block is not None
+    block = parts.blocks[move.block]
+    traits = _traits(parts, block, move)
+    return transfer.told(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
+
+
+def _install(
+    parts: Parts,
+    takes: Sequence[Transfer],
+    messages: Sequence[Sequence[Message | None]],
+    said: Mapping[Peer, MemberState],
+) -> None:
+    """My state becomes what `takes` say.
+
+    Raises:
+        BadMessage: what came is not of this model.
+    """
+    for move, came in zip(takes, messages, strict=True):
+        states = [_state(parts, move) if message is None else transfer.unpack(message) for message in came]
+        try:
+            state = transfer.mean([*zip(move.givers.values(), states, strict=True)])
+            if move.block is None:
+                assert parts.ingredients is not None
+                transfer.take_buffers(parts.ingredients.model, state)
+                continue
+            block = parts.blocks[move.block]
+            transfer.take(block, state, _traits(parts, block, move).common, goes_on=move.to in move.givers)
+            _count(parts, move, said)
+        except (UserError, ValueError) as error:
+            raise BadMessage(next(iter(move.givers)), said[move.to].done, f"{STATE}: {error}") from error
+
+
+def _count(parts: Parts, move: Transfer, said: Mapping[Peer, MemberState]) -> None:
+    if move.block is not None:
+        parts.blocks[move.block].met = max(0, *(said[giver].met[move.block] for giver in move.givers))
+
+
+def _traits(parts: Parts, block: Block, move: Transfer) -> Traits:
+    return mixing_of(parts.mixing, block).traits if move.mixing is None else traits_of(move.mixing, None)
+
+
+def _touched(parts: Parts, takes: Sequence[Transfer]) -> float:
+    return sum(parts.blocks[move.block].update_bytes for move in takes if move.block is not None)
