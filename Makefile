@@ -72,7 +72,7 @@ format: $(READY) ## let ruff mend what it can
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-ON_RECORDS := $(addprefix benchmarks/,capped_stages.py lean_step.py plan_accuracy.py pooled_friends.py slow_link_pipeline.py)
+ON_RECORDS := $(addprefix benchmarks/,capped_stages.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py)
 
 bench: $(READY) ## measure; prints ratios of things measured side by side. DATA=records.jsonl adds those of published models
 	@for script in $(filter-out benchmarks/_% $(ON_RECORDS),$(wildcard benchmarks/*.py)); do \

@@ -111,7 +111,7 @@ class Member:
     def follow(self, now: float) -> None:
         if self.run is None:
             self.run = next(self.folder.glob("runs/*/*"), None)
-        for path in () if self.run is None else self.run.glob("events/*.jsonl"):
+        for path in () if self.run is None else self.run.glob(f"events/m{int(self.folder.name):02d}*.jsonl"):
             with path.open("rb") as file:
                 file.seek(self.read)
                 text = file.read()

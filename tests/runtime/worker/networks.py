@@ -65,6 +65,18 @@ class Perceptron(nn.Module):
         return self.head(self.hidden(self.flat(x)))
 
 
+class Deep(nn.Module):
+    """Six equal layers, so that each of up to five stages has parameters."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stem, self.head = nn.Linear(25, 8), nn.Linear(8, 3)
+        self.hidden = nn.Sequential(*(Dense(8, 8) for _ in range(6)))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(self.hidden(self.stem(x.flatten(1))))
+
+
 class Gated(nn.Module):
     """Wide maps, two of which read the same; what one of them makes is a view, and is written in place."""
 

@@ -22,7 +22,7 @@ from shoal.core.world import Payload, Peer, World, dense
 from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.worker import Outcome, Report, RunFolder, group, work
+from shoal.runtime.worker import Outcome, Report, RunFolder, replica_transfer, work
 from shoal.runtime.worker.member_state import Transfer
 from shoal.runtime.worker.setup import Parts
 from shoal.runtime.worker.trainer import Trainer
@@ -226,14 +226,14 @@ def test_nobody_waits_for_a_slow_worker_with_a_checkpoint(make_job: Callable[...
 def test_who_hands_over_nonsense_is_not_asked_again(
     make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original = group._told
+    original = replica_transfer._told
 
     def told(parts: Parts, take: Transfer) -> Payload:
         if parts.trainer.pipeline.world.me == "p0001":
             return dense(torch.zeros(100, dtype=torch.uint8))
         return original(parts, take)
 
-    monkeypatch.setattr(group, "_told", told)
+    monkeypatch.setattr(replica_transfer, "_told", told)
     outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", 0.1 * RUN_S), first=2)
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert {outcome.step for outcome in outcomes.values()} == {STEPS}

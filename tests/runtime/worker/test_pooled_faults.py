@@ -25,7 +25,8 @@ from soak import some
 
 STEPS = 6
 RUN = (
-    *PERCEPTRON,
+    PERCEPTRON[0].replace("Perceptron", "Deep"),
+    PERCEPTRON[1],
     *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=3", "run.sample=0", "run.eval_batches=1"),
     *("run.checkpoint_every=2", "batch={size=4, micro=2}", 'run.precision="float64"', 'memory.name="resident"'),
     *('mixing={name="all-reduce"}', 'plan={name="even", execution="graph"}'),
@@ -161,11 +162,10 @@ def test_whatever_happens_every_sample_counts_once(
     check(train(job, tmp_path, *faults, leaves=leaves, seed=seed), loss)
 
 
-@pytest.mark.parametrize(("peer", "steps"), [(A, (2, 4)), (B, (2, 4)), (C, (5,))])
+@pytest.mark.parametrize(("peer", "steps"), [(A, (2, 4)), (B, (2, 4)), (C, (2, 4))])
 def test_one_copy_of_each_shard_survives_the_only_holder_of_a_stage(
     job: Job, undisturbed: Ran, loss: float, tmp_path: Path, peer: Peer, steps: tuple[int, ...]
 ) -> None:
-    """The last stage computes only the loss, so nothing is rolled back without it."""
     ran = train(job, tmp_path, Crash(peer, step=5))
     check(ran, loss)
     for survivor in ran.outcomes:
@@ -209,7 +209,7 @@ def test_a_pool_that_is_too_small_waits_and_says_what_it_lacks(
     ran = train(job, tmp_path, Arrive(B, 2.0), first=(A,), cluster=small)
     check(ran, loss)
     assert ran.fields(A, "waiting")[0]["text"].startswith("waiting for members: needs ")
-    with pytest.raises(UserError, match=r"in vain: needs .*, 1 member has"):
+    with pytest.raises(UserError, match=r"for more members: needs .*, 1 member has"):
         train(job, tmp_path / "alone", first=(A,), cluster=small)
 
 

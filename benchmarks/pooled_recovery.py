@@ -1,0 +1,95 @@
+"""What fault tolerance costs in a pooled run: replicating checkpoints, and the pause after a member is killed.
+
+    python benchmarks/pooled_recovery.py test.jsonl         about eight minutes on two cores; needs the lab
+
+SmolLM2-135M with LoRA in two stages, one core each, behind home routers at 50 Mbit/s. A third member is a spare. All
+have the model on disk and use the default deadline for silent members.
+
+* replication: steps that overlap a checkpoint against steps that do not, spread over the default interval.
+* recovery: from killing a stage's only holder until the spare has its layers and state and training has resumed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from itertools import pairwise
+from pathlib import Path
+
+from shoal.runtime.worker.pooling import REPLICATE_S
+
+sys.path.append(str(Path(__file__).parents[1] / "tests"))
+import friends  # pyright: ignore[reportMissingImports]
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+JOB = """
+name = "pooled"
+model = {{ pretrained = "{model}", adapt = {{ name = "lora" }} }}
+data = {{ source = "records", files = ["{data}"], sequence = 128 }}
+batch = {{ size = 2, micro = 1 }}
+plan = {{ name = "op-fence", replicas = 1 }}
+[run]
+steps = 1000
+log_every = 1
+eval_batches = 1
+checkpoint_every = {every}
+checkpoint_interval = "0 s"
+sample = 0
+threads = 1
+precision = "float32"
+"""
+EVERY, CYCLES = 6, 5
+OVERLAPPING = 2
+"""Steps after a checkpoint that are charged to it."""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--keep", type=Path, help="work in this existing folder, and keep it")
+    options = parser.parse_args()
+    from huggingface_hub import snapshot_download
+
+    snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        friends.homes(root := options.keep or Path(scratch), "50 Mbps") as start,
+    ):
+        (job := root / "job.toml").write_text(JOB.format(model=MODEL, data=options.data.resolve(), every=EVERY))
+        relay, flags = start("relay", "relay").until(None)["invitation"], ("--memory", "850 MB")
+        members = {"first": start("first", "host", str(job), "--relay", relay, *flags, hub=True)}
+        invitation = members["first"].until("invitation")["invitation"]
+        members["second"] = start("second", "join", invitation, *flags, hub=True)
+        members["first"].until("plan", friends.with_members(2))
+        members["third"] = start("third", "join", invitation, *flags, hub=True)
+        plan = members["third"].until("plan", friends.with_members(3))
+        if len(plan["spares"]) != 1:
+            sys.exit(f"expected two stages and a spare, got {plan['layers']}")
+        victim, witness = (members[peer.partition("-")[0]] for peer in plan["layers"])
+        first = (plan["step"] // EVERY + 1) * EVERY
+        ends = [
+            witness.until("step", lambda line, n=n: line["step"] == n) for n in range(first, first + CYCLES * EVERY + 4)
+        ]
+        victim.signal(signal.SIGKILL)
+        killed = time.monotonic()
+        resumed = witness.from_now().until("plan")
+        stepped = witness.until("step")
+    seconds = [b["seconds"] - a["seconds"] for a, b in pairwise(ends)][: CYCLES * EVERY]
+    usual = statistics.median(s for n, s in enumerate(seconds) if n % EVERY >= OVERLAPPING)
+    cost = statistics.median(
+        sum(seconds[n : n + OVERLAPPING]) - OVERLAPPING * usual for n in range(0, len(seconds), EVERY)
+    )
+    print(f"step {usual:.2f} s; a replicated checkpoint adds {cost:.2f} s,", end=" ")
+    print(f"{cost / REPLICATE_S:.1%} of the default interval of {REPLICATE_S:g} s")
+    print(
+        f"training resumed {resumed['at'] - killed:.1f} s after the kill, {resumed['rolled_back']} steps back;", end=" "
+    )
+    print(f"the next step was done after {stepped['at'] - killed:.1f} s")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,61 @@
+"""The scenario of benchmarks/pooled_friends.py with a miniature Llama: routers, a relay, LoRA and failures."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+
+import friends
+from miniature import TEXT
+from shoal.data.tokenizer import save_bytes
+from shoal.runtime.launch.heap import MEMBER_BYTES
+from simulation.lab.conftest import own_labs
+
+__all__ = ["own_labs"]
+
+JOB = """
+name = "pooled"
+model = { pretrained = "model", adapt.name = "lora" }
+data = { source = "files", files = ["text.txt"], sequence = 16, held_out = 0.2 }
+batch = { size = 2, micro = 1 }
+plan.name = "op-fence"
+compress.name = "none"
+[run]
+steps = 40
+log_every = 1
+eval_batches = 2
+checkpoint_every = 4
+sample = 0
+threads = 1
+precision = "float32"
+peer_deadline = "5 s"
+"""
+STAGE_BYTES = 550e3
+"""Four members with this much can hold the model, and three cannot."""
+
+
+@pytest.mark.timeout(600)
+def test_friends_finish_although_members_fail_join_and_sleep(
+    own_labs: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+    sizes = {"num_hidden_layers": 8, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
+    torch.manual_seed(0)
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=256, **sizes)).save_pretrained(tmp_path / "model")
+    save_bytes(tmp_path / "model")
+    (tmp_path / "text.txt").write_text(TEXT * 100)
+    (job := tmp_path / "job.toml").write_text(JOB)
+    monkeypatch.setattr(friends, "PATIENCE_S", 240.0)
+
+    with friends.homes(tmp_path, "50 Mbps") as start:
+        flags = ("--memory", f"{MEMBER_BYTES + STAGE_BYTES:.0f} B")
+        fifth, loss = friends.scenario(start, job, suspend_s=8.0, flags=flags, prefetch=False)
+
+    found = friends.check(fifth, job, str(tmp_path / "model"))
+    assert loss == pytest.approx(found.alone, rel=1e-5)
+    assert found.trained and all(found.trained)
+    explained = json.loads(fifth.run("explain", friends.RUN, "--json"))
+    assert len(explained["workers"]) == 4 and explained["waited_for"]

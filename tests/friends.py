@@ -1,0 +1,180 @@
+"""Members of an elastic run as real commands in the lab, and a scenario of failures; benchmarks use them too."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from shoal import cluster as clusters
+from shoal.runtime.launch.logs import read_events
+from shoal.simulation import lab as labs
+from shoal.simulation.lab.nat import Kind
+
+CLUSTER = """
+defaults.within_island = { latency = "20 ms", bandwidth = "%s" }
+device = [{ name = "h", count = 6, speed = "40 GFLOP/s", memory = "1 GB" }]
+"""
+RUN = "runs/pooled-open/1"
+"""The folder of a job named ``pooled`` in each member's home."""
+PATIENCE_S = 900.0
+Line = dict[str, Any]
+BEGAN = time.monotonic()
+
+
+def say(text: str) -> None:
+    print(f"{time.monotonic() - BEGAN:6.1f}  {text}", flush=True)  # noqa: T201
+
+
+class Member:
+    """A command on one host of the lab, and the lines that it prints."""
+
+    def __init__(
+        self, lab: labs.Lab, host: str, home: Path, *words: str, kilobytes: int | str = "unlimited", hub: bool = False
+    ) -> None:
+        home.mkdir()
+        self.home, self.lines, self._seen = home, list[Line](), 0
+        own = {f"XDG_{name}_HOME": str(home / name.lower()) for name in ("CONFIG", "CACHE", "STATE")}
+        cache = os.environ.get("HF_HOME", str(Path.home() / ".cache" / "huggingface")) if hub else str(home / "hub")
+        self.environment = os.environ | own | {"HF_HUB_OFFLINE": "1", "HF_HOME": cache}
+        limited = ["sh", "-c", f'ulimit -d {kilobytes} && exec "$@"', "sh", sys.executable, "-m", "shoal"]
+        argv = lab.command(host, [*limited, *words, "--name", home.name, "--json"])
+        self.process = subprocess.Popen(argv, cwd=home, env=self.environment, stdout=subprocess.PIPE, text=True)
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def _read(self) -> None:
+        assert self.process.stdout is not None
+        for text in self.process.stdout:
+            self.lines.append(line := json.loads(text) | {"at": time.monotonic()})
+            shown = {
+                key: line[key] for key in ("step", "loss", "text", "layers", "spares", "rolled_back") if key in line
+            }
+            if line.get("kind") in ("plan", "waiting", "step", "eval", "unsaved"):
+                say(f"{self.home.name} {line['kind']} {shown}")
+
+    def until(self, kind: str | None, fits: Callable[[Line], bool] = lambda line: True) -> Line:
+        deadline = time.monotonic() + PATIENCE_S
+        while time.monotonic() < deadline:
+            ended = self.process.poll() is not None
+            time.sleep(0.05)
+            while self._seen < len(self.lines):
+                line, self._seen = self.lines[self._seen], self._seen + 1
+                if line.get("kind") == kind and fits(line):
+                    return line
+            if ended:
+                break
+        raise AssertionError(f"{self.home.name} has not reported {kind}")
+
+    def run(self, *words: str) -> str:
+        """The output of another command in this member's home; it must not need the network."""
+        argv = [sys.executable, "-m", "shoal", *words]
+        return subprocess.run(
+            argv, cwd=self.home, env=self.environment, check=True, stdout=subprocess.PIPE, text=True
+        ).stdout
+
+    def from_now(self) -> Member:
+        self._seen = len(self.lines)
+        return self
+
+    def signal(self, number: int) -> None:
+        """To the launcher and its worker."""
+        pid = self.process.pid
+        for process in (*map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()), pid):
+            os.kill(process, number)
+
+    def end(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+@contextmanager
+def homes(root: Path, bandwidth: str, *, kilobytes: int | str = "unlimited") -> Iterator[Callable[..., Member]]:
+    """Yields ``start(name, *words)``, which runs a command on the next host. All but the first are behind routers."""
+    cluster = clusters.parse(CLUSTER % bandwidth)
+    routers: tuple[tuple[str, Kind], ...] = tuple((host, "home") for host in list(cluster.hosts)[1:])
+    with labs.up(cluster, labs.Settings(routers=routers)) as lab, ExitStack() as stack:
+        hosts = iter(lab.hosts)
+
+        def start(name: str, *words: str, hub: bool = False) -> Member:
+            member = Member(lab, next(hosts), root / name, *words, kilobytes=kilobytes, hub=hub)
+            stack.callback(member.end)
+            return member
+
+        yield start
+
+
+def with_members(count: int) -> Callable[[Line], bool]:
+    return lambda plan: len(plan["layers"]) + len(plan["spares"]) == count
+
+
+def scenario(
+    start: Callable[..., Member], job: Path, *, suspend_s: float, flags: Sequence[str] = (), prefetch: bool = True
+) -> tuple[Member, float]:
+    """Four members train; the first host is killed, a fifth member joins, and the third is suspended and returns.
+
+    Returns the fifth member and its held-out loss.
+
+    Args:
+        flags: for ``host`` and ``join``.
+        prefetch: kill the host only when the others have downloaded their neighbours' layers, since no Hub is in reach.
+    """
+    relay = start("relay", "relay").until(None)["invitation"]
+    first = start("first", "host", str(job), "--relay", relay, *flags, hub=True)
+    invitation = first.until("invitation")["invitation"]
+    second, third, fourth = (start(name, "join", invitation, *flags) for name in ("second", "third", "fourth"))
+    second.until("plan", with_members(4))
+    second.until("checkpoint")
+    while prefetch and not all(prefetched(member) for member in (second, third, fourth)):
+        second.until("step")
+
+    first.signal(signal.SIGKILL)
+    say("the first host is killed")
+    fifth = start("fifth", "join", invitation, *flags)
+    fifth.until("plan", with_members(4))
+    fifth.until("step")
+
+    third.signal(signal.SIGSTOP)
+    say("the third is suspended")
+    time.sleep(suspend_s)
+    third.from_now().signal(signal.SIGCONT)
+    say("the third returns")
+    third.until("plan", with_members(4))
+    loss = fifth.until("summary")["held_out_loss"]
+    assert fifth.process.wait(60) == 0
+    return fifth, loss
+
+
+def prefetched(member: Member) -> bool:
+    """Has it finished a download in the background?"""
+    logs = (member.home / RUN / "events").glob("*.jsonl")
+    return any(e.kind == "fetched" and e.fields.get("background") for log in logs for e in read_events(log))
+
+
+@dataclass(frozen=True)
+class Checked:
+    """The held-out loss of one undisturbed process; and whether each B factor that peft loads is trained."""
+
+    alone: float
+    trained: list[bool]
+
+
+def check(member: Member, job: Path, model: str) -> Checked:
+    """Export the adapter on `member`, load it with peft, and train `job` in a single process."""
+    from peft import PeftModel
+    from transformers import AutoModelForCausalLM
+
+    member.run("export", RUN, "--layout", "huggingface", "--out", "adapter")
+    train = [sys.executable, "-m", "shoal", "train", job.name, "--workers", "1", "--json"]
+    lines = subprocess.run(train, cwd=job.parent, check=True, stdout=subprocess.PIPE, text=True).stdout.splitlines()
+    loaded = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(model), member.home / "adapter")
+    trained = [bool(p.any()) for name, p in loaded.named_parameters() if "lora_B" in name]
+    return Checked(json.loads(lines[-1])["held_out_loss"], trained)
