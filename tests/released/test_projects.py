@@ -9,11 +9,11 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from shoal.launch import luggage
 
 from offline import offline
 from released import projects
 from shoal.errors import UserError
+from shoal.runtime.launch import manifest
 
 RECORDED = json.loads((projects.PROJECT / "went_on.json").read_text())
 QUICK = ("cp1252", "bom", "decoded", "nf4")
@@ -52,4 +52,4 @@ def test_joining_a_released_host_is_refused_with_both_versions(tmp_path: Path) -
     listed = (projects.PROJECT / "stored/friends/job-open/1/network/luggage.json").read_bytes()
     porter = mock.Mock(fetch_bytes=mock.AsyncMock(return_value=listed))
     with pytest.raises(UserError, match=r"shoal 0\.1\.0 \(protocol 1\), and here is .*; ask the host to update"):
-        asyncio.run(luggage.take(porter, mock.Mock(), "anna", home=tmp_path))
+        asyncio.run(manifest.take(porter, mock.Mock(), "anna", home=tmp_path))

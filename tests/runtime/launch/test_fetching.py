@@ -31,9 +31,9 @@ from shoal.runtime.launch.prepare import Prepared, here, prepare
 from shoal.runtime.worker.export import export, newest
 from shoal.runtime.worker.weights import Weights, WeightsUnavailable
 from shoal.simulation.jobs import rehearse
-from shoal.transport.peering.downloads import Parcel
 from shoal.transport.peering.lobby import Lobby
 from shoal.utils import pieces, placeholders
+from shoal.utils.pieces import Artifact
 
 pytestmark = pytest.mark.system
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
@@ -68,7 +68,7 @@ class Member:
     lobby: Lobby
     job: Job
     weights: Weights
-    catalogue: Parcel
+    catalogue: Artifact
     events: list[dict[str, Any]]
 
     async def fetch(self, *layers: int) -> None:
@@ -116,7 +116,7 @@ class Pool:
         self.offline()
         return self.seated(await self.run.peer("host"), job, made.folder.root)
 
-    async def join(self, name: str, catalogue: Parcel, **how: Any) -> Member:
+    async def join(self, name: str, catalogue: Artifact, **how: Any) -> Member:
         self.use(name)
         lobby, folder = await self.run.peer(name), self.root / name / "run"
         folder.mkdir(parents=True)

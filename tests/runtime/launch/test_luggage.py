@@ -21,7 +21,7 @@ from shoal.models.gpt import GPT
 from shoal.runtime.launch.manifest import RunManifest, Taken, pack, shelf, take
 from shoal.runtime.launch.prepare import Prepared, prepare
 from shoal.runtime.launch.published_files import name_of
-from shoal.transport.peering.downloads import Parcel
+from shoal.utils.pieces import Artifact
 
 pytestmark = pytest.mark.system
 
@@ -217,7 +217,7 @@ def test_own_code_has_to_be_here_allowed_and_the_same(
 
 
 def test_no_parcel_is_listed_with_hashes_of_another_size() -> None:
-    artifact = Parcel.of(b"abc").model_copy(update={"size": 10**9})
+    artifact = Artifact.of(b"abc").model_copy(update={"size": 10**9})
     with pytest.raises(ValueError, match="bytes of hashes"):
         artifact.hashes  # noqa: B018
     assert RunManifest(shoal="", torch="", corpus="", parcels={"job": artifact}).parcels["job"] == artifact

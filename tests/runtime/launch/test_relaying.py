@@ -17,11 +17,12 @@ from shoal.runtime.launch.hosting import begin
 from shoal.runtime.launch.relaying import Serving
 from shoal.runtime.launch.visit import Guest
 from shoal.transport.peering.admission import Doorkeeper
-from shoal.transport.peering.downloads import Parcel, Shelf
+from shoal.transport.peering.downloads import Shelf
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
 from shoal.transport.peering.lobby import Lobby, unheard
+from shoal.utils.pieces import Artifact
 
 pytestmark = pytest.mark.system
 
@@ -59,7 +60,7 @@ async def member(label: str, charter: RunCredentials, hub: Contact) -> AsyncIter
     """Connected to the relay. Its catalogue is made of its label."""
     secret = label.encode().ljust(32)
     key = public_key(secret)
-    door = Doorkeeper(peer_name(label, key), key, charter=charter, catalogue=Parcel.of(label.encode()))
+    door = Doorkeeper(peer_name(label, key), key, charter=charter, catalogue=Artifact.of(label.encode()))
     lobby = Lobby(Endpoint(door.me, secret, door, listen="127.0.0.1:0"), door, Shelf())
     await lobby.start()
     try:
@@ -100,7 +101,7 @@ def test_an_invitation_opens_no_later_run_on_the_same_relay(tmp_path: Path) -> N
             assert len({first, second, OWN}) == 3
             async with member("second", second, line.contacts[0]) as there:
                 async with Guest(invite(second, line), "friend") as guest:
-                    assert await guest.catalogue() == Parcel.of(b"second")
+                    assert await guest.catalogue() == Artifact.of(b"second")
                 async with Guest(invite(first, line), "former", patience=2.0) as guest:
                     with pytest.raises(UserError, match=r"the relay hub-\w+ answers, but none of them is connected"):
                         await guest.catalogue()
@@ -134,7 +135,7 @@ def test_a_run_and_a_line_from_when_all_runs_shared_the_relays_secret_still_work
     async def test() -> None:
         async with relay(tmp_path) as line, member("old", OWN, line.contacts[0]):
             async with Guest(old := invite(OWN, line), "friend") as guest:
-                assert await guest.catalogue() == Parcel.of(b"old")
+                assert await guest.catalogue() == Artifact.of(b"old")
             async with member("new", await registered(old), line.contacts[0]) as new:
                 assert not new._door.heard_of
 

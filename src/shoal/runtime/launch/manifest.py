@@ -39,9 +39,10 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker.handshake import torch_release
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.weights import LocalWeights, Weights, WeightsUnavailable
-from shoal.transport.peering.downloads import Downloader, Parcel, Shelf
+from shoal.transport.peering.downloads import Downloader, Shelf
 from shoal.utils import pieces
 from shoal.utils.files import Source, write_whole
+from shoal.utils.pieces import Artifact
 
 MOST_BYTES = {"luggage": 64e6, "job": 1e6, "tokens": math.inf, published_files.WEIGHTS: math.inf}
 """The largest that a newcomer accepts of each parcel, if it fits on the disk; of any other, `SETTINGS_BYTES`."""
@@ -75,7 +76,7 @@ class RunManifest(Versions):
 
     corpus: str
     rows: str = ""
-    parcels: dict[str, Parcel]
+    parcels: dict[str, Artifact]
     skeleton: list[Extent] = []
     tensors: dict[str, list[Extent]] = {}
 
@@ -113,7 +114,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
         torch=torch_release(),
         corpus=corpus.digest(),
         rows=rows,
-        parcels={label: Parcel.of(path) for label, path in held.items() if label != published_files.PRETRAINED},
+        parcels={label: Artifact.of(path) for label, path in held.items() if label != published_files.PRETRAINED},
         skeleton=skeleton,
         tensors=tensors,
     )
@@ -128,7 +129,7 @@ def keep(folder: Path, manifest: bytes, held: Mapping[str, Path], downloaded_byt
         write_whole(folder / _DOWNLOADED, str(downloaded_bytes))
 
 
-def shelf(folder: Path) -> tuple[Shelf, Parcel]:
+def shelf(folder: Path) -> tuple[Shelf, Artifact]:
     """What `keep` has noted, for newcomers to take; and the parcel that lists all others."""
     found, content = Shelf(), (folder / _LUGGAGE).read_bytes()
     manifest = RunManifest.model_validate_json(content)
@@ -174,7 +175,7 @@ class Taken:
 
 async def take(
     downloader: Downloader,
-    catalogue: Parcel,
+    catalogue: Artifact,
     host: str,
     *,
     allowed: Collection[str] = (),

@@ -15,11 +15,12 @@ from shoal.runtime.launch.manifest import Progress, Taken, take
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.dialing import NOT_ADMITTED
-from shoal.transport.peering.downloads import Parcel, Shelf
+from shoal.transport.peering.downloads import Shelf
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import MOST_PLACES, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.transport.peering.lobby import Lobby
+from shoal.utils.pieces import Artifact
 
 MEET_S = 60.0
 """How long a newcomer looks for a member."""
@@ -116,7 +117,7 @@ class Guest:
         """Seconds by which the run's clock is ahead of this machine's."""
         return self._door.clock_offset
 
-    async def catalogue(self) -> Parcel:
+    async def catalogue(self) -> Artifact:
         """Wait for a member that trains. Returns the parcel that lists what it gives to newcomers.
 
         Raises:
