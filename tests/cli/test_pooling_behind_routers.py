@@ -33,7 +33,7 @@ threads = 1
 precision = "float32"
 peer_deadline = "5 s"
 """
-STAGE_BYTES = 550e3
+STAGE_BYTES = 480e3
 """Four members with this much can hold the model, and three cannot."""
 
 
