@@ -36,16 +36,16 @@ def test_good_drafts_pass() -> None:
 @pytest.mark.parametrize(
     ("routes", "problem", "hint"),
     [
-        ([], "without routes", "at least one"),
+        ([], "has no replicas", "at least one"),
         ([(7, GOOD)], "7 samples of a batch of 8", "sum to 8"),
-        ([(8, GOOD), (0, OTHER)], "route 1 has no samples", "leave the route out"),
-        ([(5, GOOD), (3, (GOOD[0], *OTHER[1:]))], "'d00' is in route 0 and in route 1, and not", "the same stages"),
+        ([(8, GOOD), (0, OTHER)], "replica 1 has no samples", "remove the replica"),
+        ([(5, GOOD), (3, (GOOD[0], *OTHER[1:]))], "'d00' is in replica 0 and in replica 1, and the", "the same stages"),
         ([(8, (Stage("d000", (0, 1, 2, 3)),))], "no such device", "did you mean 'd00'?"),
         ([(8, (GOOD[0], Stage("d01", (2,))))], "no stage computes 'layer03'", "give every layer to a stage"),
         ([(8, (GOOD[0], Stage("d01", (1, 2, 3))))], "'layer01' is on 'd00' and again on 'd01'", "each layer once"),
         ([(8, (GOOD[0], Stage("d01", (2, 3, 4))))], "no such layer", "0 to 3"),
         ([(8, (*GOOD, Stage("d02", ())))], "stage 2 on 'd02' has no layers: 3 stages, 4 layers", "leave the device"),
-        ([(8, GOOD[::-1])], "reads 'op1', which stage 1 on 'd00' makes after it", "order of the layers"),
+        ([(8, GOOD[::-1])], "reads 'op1', which stage 1 on 'd00' produces later", "order of the layers"),
         ([(8, (Stage("d00", (0, 2)), Stage("d01", (1, 3))))], "'op1'", "order of the layers"),
     ],
 )

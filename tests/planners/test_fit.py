@@ -102,7 +102,7 @@ def test_what_workers_refuse_is_not_planned(tmp_path: Path) -> None:
 
 
 def test_too_little_below(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"would have to live below device 'gpu', where there are 1 MB; .*below"):
+    with pytest.raises(UserError, match=r"device 'gpu' would offload .* and has 1 MB to offload to; .*below"):
         planning.plan(*posed(tmp_path, "14 MB", more=', below = "1 MB"'))
 
 

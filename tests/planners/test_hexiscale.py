@@ -71,7 +71,7 @@ def test_a_far_island_is_left_out() -> None:
 
 
 def test_more_pipelines_than_devices_are_refused() -> None:
-    with pytest.raises(UserError, match="cannot make so many pipelines"):
+    with pytest.raises(UserError, match="too few for this many pipelines"):
         planned(problem(boxes((2, 10, 8))), pipelines=3)
 
 

@@ -67,9 +67,9 @@ def test_a_share_of_ones_own_stays() -> None:
 
 
 def test_stages_are_refused_with_what_to_write() -> None:
-    with pytest.raises(UserError, match="whole models") as refused:
+    with pytest.raises(UserError, match="only available for data-parallel plans") as refused:
         planning.plan(job('plan.name="even"'), cluster(0.01))
-    assert refused.value.key == "mixing.late" and "write a share" in str(refused.value)
+    assert refused.value.key == "mixing.late" and "write a fraction" in str(refused.value)
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ def test_teams_stay_within_a_host_and_divide_the_heads() -> None:
                 hosts = [{name[:5] for name in stage.devices} for _, stages in draft.routes for stage in stages]
                 assert degrees(draft)[0] == size and all(len(host) == 1 for host in hosts)
             else:
-                with pytest.raises(UserError, match=r"cannot be divided so.*tensor"):
+                with pytest.raises(UserError, match=r"cannot be divided with these degrees.*tensor"):
                     planned(model(heads=heads), boxes(6, 6), tensor=size)
 
 

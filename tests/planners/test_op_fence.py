@@ -154,7 +154,7 @@ def test_a_model_that_hardly_fits_is_squeezed_in() -> None:
 
 def test_more_routes_than_devices_are_refused() -> None:
     made = Problem(graph=chain([1.0] * 4), cluster=cluster([1.0] * 3), batch=4, micro=1)
-    with pytest.raises(UserError, match="so many routes") as caught:
+    with pytest.raises(UserError, match="too few for this many pipelines") as caught:
         planned(made, replicas=4)
     assert caught.value.hint == "write 3 or less"
 

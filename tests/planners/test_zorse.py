@@ -79,5 +79,5 @@ def test_state_that_is_shared_out_lets_a_group_hold_more() -> None:
 
 @pytest.mark.parametrize("options", [{"groups": 4}, {"ministages": 100}])
 def test_too_many_are_refused(options: dict[str, int]) -> None:
-    with pytest.raises(UserError, match="cannot be divided so"):
+    with pytest.raises(UserError, match="too few for these options"):
         planned(problem(boxes((3, 10, 8))), **options)

@@ -178,7 +178,7 @@ def test_activations_are_held_until_the_weights_gradient() -> None:
         ("0F1 0F0 0B0 0B1", "1F0 1F1 1B0 1B1", "stage 0, micro-batch 1: F comes before that of micro-batch 0"),
         ("0F0 0F1 0B1 0B0", "1F0 1F1 1B0 1B1", "stage 0, micro-batch 1: B comes before that of micro-batch 0"),
         ("0F0 0F1 0B0 0B1 0B1", "1F0 1F1 1B0 1B1", "device 'a', stage 0, micro-batch 1: B comes twice"),
-        ("0F0 0F1 0F2 0B0 0B1", "1F0 1F1 1B0 1B1", "micro-batch 2: F is too much: the micro-batches are 0 to 1"),
+        ("0F0 0F1 0F2 0B0 0B1", "1F0 1F1 1B0 1B1", "micro-batch 2: F is out of range: the micro-batches are 0 to 1"),
         ("0F0 0F1 0W0 0I0 0B1", "1F0 1F1 1B0 1B1", "stage 0, micro-batch 0: W comes without an I before it"),
         ("0F0 0F1 0B0 0W0 0B1", "1F0 1F1 1B0 1B1", "stage 0, micro-batch 0: W comes without an I before it"),
         ("0F0 0F1 0I0 0I1 0W1 0W0", "1F0 1F1 1B0 1B1", "micro-batch 1: W comes before that of micro-batch 0"),
@@ -186,7 +186,7 @@ def test_activations_are_held_until_the_weights_gradient() -> None:
         ("0F0 0F1 0I0 0W0 0I1", "1F0 1F1 1B0 1B1", "device 'a', stage 0, micro-batch 1: W is missing"),
         ("0F0 0F1 0B0 0B1 1F0", "1F0 1F1 1B0 1B1", "device 'b', stage 1, micro-batch 0: F is done by device 'a'"),
         ("0F0 0F1 0B0 0B1 2F0", "1F0 1F1 1B0 1B1", "device 'a': there is no stage 2, only 2 from 0"),
-        ("0F0 0F1 0X0 0B1", "1F0 1F1 1B0 1B1", "micro-batch 0: X is no action; the kinds are F, B, I and W"),
+        ("0F0 0F1 0X0 0B1", "1F0 1F1 1B0 1B1", "micro-batch 0: X is not an action; the kinds are F, B, I and W"),
     ],
 )  # fmt: skip
 def test_what_is_no_schedule_is_refused(a: str, b: str, message: str) -> None:

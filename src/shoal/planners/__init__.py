@@ -1,10 +1,11 @@
-"""From a job and a cluster to a plan: who does what.
+"""Planners: assign the model's layers and the batch to the devices of a cluster.
 
-A planner cuts the layers of an operator graph into stages, gives each to a device, and decides how many such routes
-share a step's samples: from a `Problem` to a `Draft`. `estimate` says what a draft would come to, `as_run` writes
-out what several devices compute together, `check` refuses one that cannot be run, and `routes_of` writes it out as the
-routes of a plan. Implementations: one file each, listed by ``shoal list planners``. To score many drafts of one
-problem, make one `Estimator` and call it. `tried` says which planners are worth a try where none is named.
+A planner maps a `Problem` to a `Draft`, a candidate plan: it cuts the layers into stages, places the stages on devices
+and chooses the number of pipeline replicas. Each planner is one module, listed by ``shoal list planners``.
+
+`estimate` predicts a candidate's step time and memory (an `Estimator` does so for many candidates), `as_run` expands
+its tensor-parallel groups, `check` validates it, and `routes_of` converts it to the routes of a plan. `tried` lists the
+planners that ``"auto"`` runs.
 """
 
 from shoal.planners._assemble import routes_of

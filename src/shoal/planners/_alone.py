@@ -16,7 +16,7 @@ CLEARLY = 0.9
 
 
 def faster_alone(problem: Problem, plan: Plan) -> list[str]:
-    """A line that says so, if a single device can train the model faster than `plan` by offloading."""
+    """A note for the user if a single device that offloads would be faster than `plan`."""
     if plan.prediction is None or len(plan.peers) < 2 or problem.graph.whole:
         return []
     estimator, layers = Estimator(replace(problem, memory=AUTO)), tuple(range(len(problem.graph.layers)))

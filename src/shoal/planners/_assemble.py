@@ -1,4 +1,4 @@
-"""From a draft to the plan's routes: operators, work, and the values that cross between segments."""
+"""Convert a candidate to a plan's routes: the operators and work of each segment, and the edges between segments."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from shoal.planners._protocol import Draft, Problem, Stage
 def routes_of(problem: Problem, draft: Draft, stays: Mapping[str, Stay] | None = None) -> tuple[Route, ...]:
     """The routes of `draft`, named ``route-0`` …, with segments ``stage-0`` … in topological order.
 
-    `draft` is one that `check` accepts. What holds the whole model is named after its device.
+    `draft` must pass `check`. A route that holds the uncut model is named after its device.
 
     Args:
-        stays: as `Score.stays` says it.
+        stays: see `Score.stays`.
     """
     stays, estimator = stays or {}, Estimator(problem)
     if problem.graph.whole:
@@ -43,7 +43,7 @@ def routes_of(problem: Problem, draft: Draft, stays: Mapping[str, Stay] | None =
 def edges_of(graph: OpGraph, stages: Sequence[Stage]) -> tuple[Edge, ...]:
     """Every value that crosses between two stages, those of one device included, in the graph's order.
 
-    Placeholders never travel: every device reads its own batches. Nor do frozen parameters.
+    Placeholders and frozen parameters are never sent: every device reads its own.
     """
     place = {layer: at for at, stage in enumerate(stages) for layer in stage.layers}
     stage_of = {op: place[layer] for op, layer in graph.layer_of.items()}
@@ -58,7 +58,7 @@ def edges_of(graph: OpGraph, stages: Sequence[Stage]) -> tuple[Edge, ...]:
 
 
 def _whole(problem: Problem, estimator: Estimator, stage: Stage) -> Segment:
-    """The whole model. Its work is in the plan's costs, unless this device's own was timed."""
+    """A segment for the uncut model. Its work comes from the plan's costs, unless it was timed on this device."""
     timed = estimator.work(stage) if problem.durations else None
     work = timed if timed is not None and timed.timed is not None else None
     return Segment(name="all", device=stage.device, work=work, recompute=problem.recompute)
@@ -77,11 +77,11 @@ def _segment(problem: Problem, estimator: Estimator, stage: Stage, at: int, dept
 
 
 def _told(layer: Layer, stage: Stage) -> str:
-    """A layer as people know it; of a team's parts the whole one."""
+    """The name shown for a layer; a tensor-parallel shard has the name of the whole layer."""
     return layer.name if stage.team is None else layer.whole or layer.name
 
 
 def _kept(segment: Segment, stays: Mapping[str, Stay]) -> Segment:
-    """`segment` with its tensors where they are to be."""
+    """`segment` with its device's offloading and checkpointing settings."""
     stay = stays.get(segment.device)
     return segment if stay is None else replace(segment, memory=stay.memory, recompute=stay.recompute)

@@ -1,4 +1,4 @@
-"""What the simple planners share: one route through the devices in the order of their names."""
+"""Helpers for the simple planners, which make one pipeline through the devices in name order."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ from shoal.planners._split import over
 
 
 def devices_by_name(problem: Problem) -> list[str]:
-    """All devices by name; where there are more than layers, without the slowest."""
+    """Device names, sorted. The slowest are dropped if there are more devices than layers."""
     devices, count = problem.cluster.devices, len(problem.graph.layers)
     fastest = sorted(devices, key=lambda device: (-device.flops, device.name))[:count]
     return sorted(device.name for device in fastest)
 
 
 def one_route(problem: Problem, devices: Sequence[str | tuple[str, ...]], cuts: Sequence[int]) -> Draft:
-    """One route that all samples take: device n, or all of that place, computes the layers from ``cuts[n]`` up to
-    ``cuts[n + 1]``."""
+    """A single pipeline in which device (or tensor-parallel group) n computes layers ``cuts[n]:cuts[n + 1]``."""
     teams = [(own,) if isinstance(own, str) else own for own in devices]
     bounds = zip(teams, pairwise(cuts), strict=True)
     stages = tuple(Stage(first, tuple(range(i, j)), tuple(others)) for (first, *others), (i, j) in bounds)
@@ -28,10 +27,10 @@ def one_route(problem: Problem, devices: Sequence[str | tuple[str, ...]], cuts: 
 
 
 def checked(problem: Problem, draft: Draft, score: Callable[[Draft], Score]) -> Draft:
-    """`draft`, if it can be run.
+    """Return `draft` after validating its structure and memory.
 
     Raises:
-        UserError: it cannot.
+        UserError: it cannot be run.
     """
     graph = over(problem, draft.splits).graph
     check(graph, problem.cluster, draft, batch=problem.batch, memory={})

@@ -1,4 +1,4 @@
-"""The parameters of a plan's routes: in which blocks they are agreed on, and in which pages they come to a device."""
+"""Group a plan's parameters into buckets for synchronisation and into pages for offloading."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ def in_blocks(
     experts: Experts | None,
     factors: Sequence[LinearMap],
 ) -> tuple[tuple[Route, ...], tuple[BlockSpec, ...]]:
-    """Blocks of parameters that the same segments hold and one mixing is for; of every expert its own, and of
-    weights whose `factors` travel. What no operator uses stays with the first stage."""
+    """Bucket parameters that share their segments and synchronisation algorithm.
+
+    Each expert, and each set of weights that sends `factors`, has its own buckets. Unused parameters go to the first
+    stage.
+    """
     homes: dict[str, tuple[tuple[int, int], ...]] = {}
     order: list[str] = []
     places = {route.name: ((n, 0),) for n, route in enumerate(routes)}
@@ -66,7 +69,7 @@ def blocks_of(
 
 
 def with_pages(problem: Problem, route: Route, blocks: Sequence[BlockSpec], model: nn.Module) -> Route:
-    """`route` with what comes to its devices piece by piece, where something is below them."""
+    """`route` with pages for every segment that offloads."""
 
     def paged(segment: Segment) -> Segment:
         if segment.memory == "resident":

@@ -1,4 +1,4 @@
-"""What a trainable parameter takes in memory, under a job."""
+"""Memory per trainable parameter for a given job."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from shoal.planners._protocol import Sharded
 
 
 def state_bytes_per_element(job: Job) -> float:
-    """Bytes per trainable parameter: itself, its gradient, what the job's optimizer keeps and what its mixing keeps."""
+    """Bytes for the weight, its gradient, optimizer state and the synchronisation algorithm's state."""
     options = job.options
     mixed = mixing.traits_of(job.mixing.name, options.get("mixing")).vectors
     return loading.DTYPES[job.run.precision].itemsize * (2.0 + mixed + _optimizer_vectors(job))
 
 
 def sharded(job: Job, model: nn.Module) -> Sharded:
-    """What of that those who hold the same parameters share out."""
+    """The part of that state which replicas shard among themselves."""
     if not all(mixing.traits_of(part.mixing.name, part.options.get("mixing")).shards for part in job.by_mixing):
         return Sharded()
     bucket = job.mixing.bucket_bytes
@@ -33,9 +33,9 @@ def _optimizer_vectors(job: Job) -> float:
 
 
 def vectors_after_a_step(job: Job) -> float:
-    """What the job's optimizer keeps, in vectors of the parameters' size and dtype, found by taking a step with it.
+    """Size of the optimizer state in multiples of the parameters' size, measured by taking one step.
 
-    It is the last resort: the first optimizer that is made takes torch a second and a half.
+    This is a fallback: torch takes 1.5 s to construct its first optimizer.
     """
     parameter = nn.Parameter(torch.zeros(8, dtype=loading.DTYPES[job.run.precision]))
     made = optim.build(
@@ -52,6 +52,6 @@ def vectors_after_a_step(job: Job) -> float:
 
 
 def arriving_bytes_per_element(job: Job) -> float:
-    """Bytes per trainable parameter that a neighbour's take before they are mixed; one neighbour's at a time."""
+    """Bytes per trainable parameter for receiving neighbours' parameters, one neighbour at a time."""
     traits = mixing.traits_of(job.mixing.name, job.options.get("mixing"))
     return float(loading.DTYPES[job.run.precision].itemsize) if traits.topology else 0.0

@@ -1,4 +1,4 @@
-"""Which planners are tried where none is named: each says so of itself, by its ``most_devices``."""
+"""Run several planners and keep the best result. A planner opts in by defining ``most_devices``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.utils import registry
 
 
 def tried(devices: int) -> tuple[list[str], list[str]]:
-    """(planners that answer soon for so many devices, those that do so only for fewer)."""
+    """The planners that are fast enough for this many devices, and those that are too slow for it."""
     most = {name: getattr(registry.load("planners", name), "most_devices", 0) for name in registry.names("planners")}
     return [name for name in most if devices <= most[name]], [name for name in most if 0 < most[name] < devices]
 
@@ -20,10 +20,10 @@ def tried(devices: int) -> tuple[list[str], list[str]]:
 def best_of(
     names: Sequence[str], problem: Problem, score: Callable[[Draft], Score], enough: int | None = None
 ) -> Draft:
-    """The draft with the best score of those that these planners find, who are asked until `enough` have found one.
+    """Run the planners in order until `enough` have succeeded, and return the fastest candidate.
 
     Raises:
-        UserError: none finds one.
+        UserError: no planner finds a plan.
     """
     found, refused = list[Draft](), list[UserError]()
     for name in names:

@@ -1,4 +1,4 @@
-"""What planners came to on one problem, as files keep it; see `shoal.planners._experience`."""
+"""The stored results of planners on one problem; see `shoal.planners._experience`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ RATIOS = 13
 
 
 class Case(BaseModel):
-    """Args:
-    slower: planner → how many times longer its step took than computing alone; None: it found nothing.
-    measured: by a real run; else simulated.
+    """Results on one problem.
+
+    Args:
+        situation: the problem's features.
+        slower: planner → step time over compute-only time; None if it found no plan.
+        measured: the times are from real runs, not simulations.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)

@@ -1,4 +1,4 @@
-"""A graph's layers as a planner sees them: costs that can be summed, and the values that may have to travel."""
+"""Prefix sums of layer costs, and the tensors that cross layer boundaries."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
 _PASSES, _SUMMED = (tuple(each.name for each in fields(kind)) for kind in (Passes, Cost))
 
 Take = Callable[[np.ndarray], Any]
-"""From running sums to what is asked for: the sum over some layers, or, by `runs`, over every run of them."""
+"""Reduces prefix sums: to the total of some layers (`Chain.over`), or to the totals of all layer ranges (`runs`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traveller:
-    """A value that other layers than its own read: ``per_sample × samples + fixed`` bytes.
+    """A tensor of ``per_sample × samples + fixed`` bytes that is read outside the layer that produces it.
 
     Args:
-        maker: the layer that makes it.
+        maker: the producing layer.
         readers: the other layers that read it, ascending.
-        saved_at: the layer whose saved bytes have it, if autograd keeps it.
-        coded: a link's codec may say it in fewer bytes: it is made of floating-point numbers, and is no parameter.
+        saved_at: the layer whose saved bytes include it, if autograd saves it.
+        coded: a link's codec may compress it; true for floating-point activations.
     """
 
     value: str
@@ -68,14 +68,15 @@ class _Activations:
 
 
 class Chain:
-    """Sums over layers [i, j) of the problem's graph, made once: ``flops[j] - flops[i]`` and so on.
+    """Prefix sums over the problem's layers: ``flops[j] - flops[i]`` is the total of layers [i, j).
 
     Attributes:
-        sums: field of `shoal.core.graph.opgraph.Cost` → the running sums of the layers' costs, L + 1 of each.
-        flops, trainable: of both passes, and of trainable elements.
-        trained_bytes: of those elements as the model holds them; layer by layer, no sums.
-        other_bytes: of parameters that are not trained, and of buffers.
-        travellers: in the graph's order.
+        sums: field of `shoal.core.graph.opgraph.Cost` → its L + 1 prefix sums.
+        flops, trainable: prefix sums of the FLOPs of both passes, and of trainable elements.
+        trained_bytes: bytes of each layer's trainable parameters (not a prefix sum).
+        other_bytes: prefix sums of the bytes of frozen parameters and buffers.
+        travellers: tensors that cross layer boundaries, in graph order.
+        plain, checkpointed: activation sizes without and with per-block checkpointing (None if unavailable).
         plain, checkpointed: the layers' activations; the latter if stages checkpoint block by block, else None.
     """
 
@@ -99,20 +100,19 @@ class Chain:
         self._again: dict[str, tuple[np.ndarray, np.ndarray]] = {}
 
     def total(self, sums: np.ndarray, layers: Sequence[int]) -> float:
-        """The sum over `layers`, which need not be neighbours."""
+        """The sum over `layers`, which need not be contiguous."""
         first, last = layers[0], layers[-1] + 1
         if last - first == len(layers):
             return float(sums[last] - sums[first])
         return float(sum(sums[k + 1] - sums[k] for k in layers))
 
     def over(self, layers: Sequence[int]) -> Take:
-        """The sums over `layers`."""
         return lambda sums: self.total(sums, layers)
 
     def work(self, take: Take, device: str) -> Work:
-        """What a segment of the taken layers computes and keeps, as fast as `device` was measured to be.
+        """Compute and state of the selected layers, at the measured efficiency of `device`.
 
-        Under `runs` all numbers are matrices: the work of every run of layers at once.
+        With `runs`, every field is a matrix over all layer ranges.
         """
         return Work(
             **{name: take(self.sums[name]) for name in _PASSES},
@@ -123,7 +123,7 @@ class Chain:
         )
 
     def _recomputed(self, take: Take, device: str) -> Any:
-        """The fraction of the taken layers' forward pass that checkpointing repeats."""
+        """The fraction of the selected layers' forward pass that checkpointing repeats."""
         if self.problem.blocks is None:
             return 1.0
         if device not in self._again:
@@ -133,7 +133,7 @@ class Chain:
         return np.divide(again, forward, out=np.zeros_like(forward), where=np.greater(forward, 0.0))[()]
 
     def _took(self, take: Take, device: str) -> Passes | None:
-        """The passes over the taken layers, as FLOPs that take `device` as long; None where they were not timed."""
+        """Measured times of the selected layers as equivalent FLOPs on `device`; None if they were not timed."""
         if device not in self._timed:
             self._timed[device] = self._as_flops(device)
         sums = self._timed[device]
@@ -153,7 +153,7 @@ class Chain:
         }
 
     def _efficiency(self, take: Take, device: str) -> Any:
-        """Share of the device's speed that the taken layers reach together."""
+        """The fraction of the device's speed that the selected layers attain."""
         known, timed = self.problem.efficiency, self._took(take, device)
         if timed is not None:
             flops, slowed = take(self.flops), timed.forward_flops + timed.backward_flops
@@ -170,7 +170,7 @@ class Chain:
         return take(self.trainable) * self.problem.state_bytes_per_element + take(self.other_bytes)
 
     def kept(self, layers: Sequence[int]) -> Kept[float]:
-        """What a stage of these layers holds."""
+        """The memory of a stage of these layers."""
         take, at = self.over(layers), list(layers)
 
         def of(held: _Activations) -> Kept[float]:
@@ -180,7 +180,7 @@ class Chain:
         return replace(of(self.plain), by_block=self.checkpointed and of(self.checkpointed))
 
     def kept_by_runs(self) -> Kept[np.ndarray]:
-        """The same of every run of layers: row i, column j is of layers [i, j)."""
+        """The memory of every layer range: row i, column j is layers [i, j)."""
 
         def of(held: _Activations) -> Kept[np.ndarray]:
             saved = held.saved_sums
@@ -198,8 +198,7 @@ class Chain:
         return activations * (1.0 + self.problem.overhead.slack)
 
     def handed(self, samples: float) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """What every run of layers is handed and hands out; row i, column j is of layers [i, j). In bytes: `inputs` and
-        `borders` of a micro-batch, and `copies`, as of `shoal.planners._traffic.Traffic`."""
+        """`inputs`, `borders` and `copies` (see `shoal.planners._traffic.Traffic`) of every layer range [i, j)."""
         first, end = np.arange(self.count + 1)[:, None], np.arange(self.count + 1)[None, :]
         inputs, borders, copies = (np.zeros((self.count + 1, self.count + 1)) for _ in range(3))
         for value in self.travellers:
@@ -217,8 +216,10 @@ class Chain:
         return inputs, borders, copies
 
     def cut_bytes(self, samples: float) -> tuple[np.ndarray, np.ndarray]:
-        """Bytes that cross each cut, forward and backward: place k is the cut before layer k. Parameters are left out:
-        they travel once a step, not with every micro-batch."""
+        """Bytes of a micro-batch that cross each cut, forward and backward; index k is the cut before layer k.
+
+        Parameters are not counted, because they are sent once per step.
+        """
         there, back = np.zeros(self.count + 1), np.zeros(self.count + 1)
         for value in self.travellers:
             if not value.per_step:
@@ -229,7 +230,7 @@ class Chain:
 
 
 def runs(sums: np.ndarray) -> np.ndarray:
-    """Row i, column j: the sum over layers [i, j), of running sums."""
+    """Totals of all layer ranges from prefix sums: row i, column j is layers [i, j)."""
     return sums[None, :] - sums[:, None]
 
 
@@ -242,7 +243,7 @@ def _largest(values: Sequence[float] | np.ndarray) -> np.ndarray:
 
 
 def running(costs: Sequence[float] | np.ndarray) -> np.ndarray:
-    """0, and the sums of the first 1, 2, …"""
+    """Prefix sums, starting with 0."""
     return np.concatenate([[0.0], np.cumsum(np.array(costs, dtype=float))])
 
 

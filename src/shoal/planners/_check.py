@@ -1,4 +1,4 @@
-"""Refuse a draft that cannot be run, or would compute something else, before anything starts."""
+"""Validate a candidate plan before anything runs."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ KEY = "plan"
 
 
 class DoesNotFit(UserError):
-    """A device or a host would hold more than it has.
+    """A device or host has too little memory for the plan.
 
     Args:
-        shortage: the largest one.
-        memory: of all devices, as in `Score`.
+        shortage: the largest shortage.
+        memory: peak bytes of every device, as in `Score`.
     """
 
     def __init__(self, problem: str, *, hint: str, shortage: Shortage, memory: Mapping[str, float]) -> None:
@@ -30,14 +30,14 @@ class DoesNotFit(UserError):
 
 
 def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory: Mapping[str, float]) -> None:
-    """Check `draft`, whichever planner made it: who takes part, what they compute, what travels, and what it fills.
+    """Validate the shares, devices, layers, links and memory of `draft`.
 
     Args:
-        batch: samples per step, which the routes' shares sum to.
-        memory: device → bytes that it will hold, as `Score.memory` says it.
+        batch: samples per step; the replicas' shares must sum to it.
+        memory: device → peak bytes, as in `Score.memory`.
 
     Raises:
-        UserError: says what is wrong with which route, stage, device or layer, and what to change.
+        UserError: names the replica, stage, device or layer at fault, and a fix.
     """
     _check_shares(draft, batch, least=0 if graph.whole else 1)
     _check_devices(cluster, draft)
@@ -46,7 +46,7 @@ def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory:
     if draft.flows:
         _check_pools(draft)
     if graph.ends and (draft.flows or draft.shared):
-        problem, hint = "a micro-batch comes back the way that it went", "leave it out, or take another planner"
+        problem, hint = "local losses do not work with pools of devices", "remove it, or choose another planner"
         raise UserError(problem, key="model.local", hint=hint)
     for n, (_, stages) in enumerate(draft.routes):
         _check_layers(graph, stages, n)
@@ -56,10 +56,10 @@ def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory:
 
 
 def check_memory(limits: Memory, memory: Mapping[str, float], stays: Mapping[str, Stay] | None = None) -> None:
-    """No device, host or level below a device holds more than it can. `memory` and `stays` are as in `Score`.
+    """Check the memory limits of devices, hosts and offload tiers. `memory` and `stays` are as in `Score`.
 
     Raises:
-        DoesNotFit: names the one that lacks most; a device, if any does.
+        DoesNotFit: reports the largest shortage, preferring a device's.
     """
     found = limits.shortages(memory, stays)
     if not found:
@@ -67,7 +67,7 @@ def check_memory(limits: Memory, memory: Mapping[str, float], stays: Mapping[str
     worst = max(sorted(found, key=lambda each: each.name), key=lambda each: (each.what == "device", each.lacking))
     held, has, devices = size(worst.held), size(worst.has), ", ".join(worst.devices)
     if worst.what == "below":
-        problem = f"{held} would have to live below device {worst.name!r}, where there are {has}"
+        problem = f"device {worst.name!r} would offload {held} and has {has} to offload to"
     elif worst.what == "device":
         problem = f"device {worst.name!r} would hold {held} and has {has}"
     elif worst.offloaded:
@@ -80,17 +80,17 @@ def check_memory(limits: Memory, memory: Mapping[str, float], stays: Mapping[str
 
 def _check_shares(draft: Draft, batch: int, *, least: int) -> None:
     if not draft.routes:
-        raise UserError("a plan without routes", key=KEY, hint="give at least one route")
+        raise UserError("the plan has no replicas", key=KEY, hint="add at least one replica")
     if draft.micro < 1:
         raise UserError("a micro-batch has no samples", key=KEY, value=draft.micro, hint="write 1 or more")
     for n, (share, _) in enumerate(draft.routes):
         if share < least:
-            hint = "leave the route out, or give it at least one sample"
-            raise UserError(f"route {n} has no samples", key=KEY, value=share, hint=hint)
+            hint = "remove the replica, or give it at least one sample"
+            raise UserError(f"replica {n} has no samples", key=KEY, value=share, hint=hint)
     total = sum(share for share, _ in draft.routes)
     if total != batch:
         hint = f"the shares must sum to {batch}"
-        raise UserError(f"the routes take {total} samples of a batch of {batch}", key=KEY, hint=hint)
+        raise UserError(f"the replicas take {total} samples of a batch of {batch}", key=KEY, hint=hint)
 
 
 def _check_devices(cluster: Cluster, draft: Draft) -> None:
@@ -102,12 +102,12 @@ def _check_devices(cluster: Cluster, draft: Draft) -> None:
                     hint = schema.nearest(device, cluster.peers)
                     raise UserError("no such device in the cluster", key=KEY, value=device, hint=hint)
             if len(set(stage.devices)) < len(stage.devices):
-                problem = "a device is twice among those that compute a stage together"
+                problem = "a device appears twice in a tensor-parallel group"
                 raise UserError(problem, key=KEY, value=list(stage.devices), hint="name each once")
 
 
 def _check_shared(graph: OpGraph, draft: Draft) -> None:
-    """A device is in several routes only if one order holds for all of them."""
+    """Replicas may share a device only if one schedule can order all of them."""
     route_of: dict[str, int] = {}
     cuts = {tuple(stage.layers for stage in stages) for _, stages in draft.routes}
     for n, (_, stages) in enumerate(draft.routes):
@@ -115,30 +115,32 @@ def _check_shared(graph: OpGraph, draft: Draft) -> None:
             first = route_of.setdefault(device, n)
             if first != n and (graph.whole or len(cuts) > 1):
                 raise UserError(
-                    f"device {device!r} is in route {first} and in route {n}, and not all routes are cut alike",
+                    f"device {device!r} is in replica {first} and in replica {n}, and the replicas' cuts differ",
                     key=KEY,
-                    hint="take it out of one of them, or give all routes the same stages",
+                    hint="remove it from one of them, or give all replicas the same stages",
                 )
             if first != n and any(stage.others for stage in stages):
-                hint = "take it out of one of them, or let every device compute by itself"
-                raise UserError(f"device {device!r} is in a team of route {first} and of route {n}", key=KEY, hint=hint)
+                hint = "remove it from one of them, or do not use tensor parallelism"
+                raise UserError(
+                    f"device {device!r} is in replica {first} and in tensor-parallel replica {n}", key=KEY, hint=hint
+                )
 
 
 def _check_pools(draft: Draft) -> None:
-    """All routes are cut alike, and a device has the same stages in all of its own."""
+    """All replicas have the same cuts, and a device holds the same stages in every replica that uses it."""
     _, first = draft.routes[0]
     holds: dict[str, set[int]] = {}
     for n, (_, stages) in enumerate(draft.routes):
         if [stage.layers for stage in stages] != [stage.layers for stage in first]:
-            hint = "give the stages of all routes the same layers"
+            hint = "give the stages of all replicas the same layers"
             raise UserError(
-                f"routes 0 and {n} are cut differently, and micro-batches change between them", key=KEY, hint=hint
+                f"replicas 0 and {n} are cut differently, but micro-batches move between them", key=KEY, hint=hint
             )
         for device in dict.fromkeys(stage.device for stage in stages):
             mine = {k for k, stage in enumerate(stages) if stage.device == device}
             if holds.setdefault(device, mine) != mine:
-                hint = "let a device hold the same stages in every route"
-                raise UserError(f"device {device!r} has other stages in route {n}", key=KEY, hint=hint)
+                hint = "give a device the same stages in every replica"
+                raise UserError(f"device {device!r} has different stages in replica {n}", key=KEY, hint=hint)
 
 
 def _check_layers(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
@@ -147,25 +149,26 @@ def _check_layers(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
     for at, stage in enumerate(stages):
         if not stage.layers:
             raise UserError(
-                f"route {n}, stage {at} on {stage.device!r} has no layers: {len(stages)} stages, {len(layers)} layers",
+                f"replica {n}, stage {at} on {stage.device!r} has no layers: "
+                f"{len(stages)} stages, {len(layers)} layers",
                 key=KEY,
                 hint="leave the device out, or cut the model into more layers",
             )
         for layer in stage.layers:
             if not 0 <= layer < len(layers):
                 hint = f"layers are numbered 0 to {len(layers) - 1}"
-                raise UserError(f"route {n}, stage {at}: no such layer", key=KEY, value=layer, hint=hint)
+                raise UserError(f"replica {n}, stage {at}: no such layer", key=KEY, value=layer, hint=hint)
             if layer in seen:
                 raise UserError(
-                    f"route {n}: layer {layers[layer].name!r} is on {seen[layer]!r} and again on {stage.device!r}",
+                    f"replica {n}: layer {layers[layer].name!r} is on {seen[layer]!r} and again on {stage.device!r}",
                     key=KEY,
-                    hint="a route computes each layer once; take it out of one of the stages",
+                    hint="a replica computes each layer once; remove it from one of the stages",
                 )
             seen[layer] = stage.device
     missing = [layer.name for k, layer in enumerate(layers) if k not in seen]
     if missing:
         raise UserError(
-            f"route {n}: no stage computes {', '.join(repr(name) for name in missing[:6])}"
+            f"replica {n}: no stage computes {', '.join(repr(name) for name in missing[:6])}"
             + (f" and {len(missing) - 6} more" if len(missing) > 6 else ""),
             key=KEY,
             hint="give every layer to a stage",
@@ -173,12 +176,12 @@ def _check_layers(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
 
 
 def _check_order(graph: OpGraph, stages: Sequence[Stage], n: int) -> None:
-    """A value is made before it is read."""
+    """Every tensor is produced before it is read."""
     for source, target, value in _crossing(graph, stages):
         if source > target:
             raise UserError(
-                f"route {n}: stage {target} on {stages[target].device!r} reads {value!r}, which stage {source} on "
-                f"{stages[source].device!r} makes after it",
+                f"replica {n}: stage {target} on {stages[target].device!r} reads {value!r}, which stage {source} on "
+                f"{stages[source].device!r} produces later",
                 key=KEY,
                 hint="put the stages into the order of the layers",
             )

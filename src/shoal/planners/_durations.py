@@ -1,7 +1,7 @@
-"""How long each layer takes on each device, where the job's profile knows operators: from `shoal probe --operators`.
+"""Per-layer times on each device, from the operator models that `shoal probe --operators` adds to a profile.
 
-What was timed of a layer itself counts first, then what is learned of its operators. An operator that nothing is known
-of at its sizes takes what its device's speeds promise, and that is said.
+A timing of the layer itself takes precedence over the sum of its operators. Operators and sizes that were not measured
+fall back to the device's roofline, with a warning.
 """
 
 from __future__ import annotations
@@ -27,12 +27,11 @@ if TYPE_CHECKING:
 Durations = Mapping[tuple[str, str], Took]
 
 WORTH_SAYING = 0.02
-"""Of all seconds, so many must be guessed for it to be said."""
+"""Warn if more than this fraction of the compute time falls back to the roofline."""
 
 
 def durations(job: Job, cluster: Cluster, captured: Graph) -> Durations:
-    """(layer, device) → what its passes take per sample, for `Problem.durations`. Empty where the job's profile knows
-    no operators.
+    """(layer, device) → seconds per sample, for `Problem.durations`; empty if the profile has no operator models.
 
     Raises:
         UserError: the profile cannot be read.
@@ -46,7 +45,7 @@ def durations(job: Job, cluster: Cluster, captured: Graph) -> Durations:
     if not kinds:
         there = ", ".join(sorted({f"{c.kind} in {c.dtype}" for c in profile.operators}))
         hint = "run `shoal probe --operators` on such a device, or leave out the key"
-        raise UserError(f"operators were measured on {there} alone", file=str(path), key="operators", hint=hint)
+        raise UserError(f"operators were measured only on {there}", file=str(path), key="operators", hint=hint)
     took = {}
     for kind in sorted(kinds):
         of_kind = {curve.operator: curve for curve in curves if curve.kind == kind}
@@ -59,7 +58,7 @@ def durations(job: Job, cluster: Cluster, captured: Graph) -> Durations:
 
 
 def of_modules(job: Job, cluster: Cluster, modules: Graph, operators: Callable[[], Captured]) -> Durations:
-    """The same for a graph of modules: by ``shoal plan --measure``, else by what their `operators` take.
+    """`durations` for a graph of modules: from ``shoal plan --measure``, else from the modules' `operators`.
 
     Raises:
         UserError: the profile cannot be read, or is of another model.
@@ -87,12 +86,12 @@ def of_modules(job: Job, cluster: Cluster, modules: Graph, operators: Callable[[
 
 
 def measured_on(cluster: Cluster, device: Device, host: str | None) -> bool:
-    """Is `device` on the machine called `host`? That of a run without a cluster file is wherever the job is."""
+    """Whether `device` is on the machine `host`. Without a cluster file, all devices count as local."""
     return host is not None and (device.host == host or (cluster.name == "local" and len(cluster.hosts) == 1))
 
 
 def whole(took: Durations, layer: str, blocks: Collection[str] | None = None) -> Durations:
-    """The same of the whole model as one `layer`.
+    """Sum the durations into those of a single `layer`, for an uncut model.
 
     Args:
         blocks: the only layers that checkpointing repeats. A whole model's two passes are one computation, so the
@@ -112,7 +111,7 @@ def _sum(one: Took, other: Took) -> Took:
 def _layers(
     job: Job, captured: Graph, curves: Mapping[str, Curve], timings: Sequence[_profile.Timing], file: str
 ) -> dict[str, Took]:
-    """Layer → what it takes per sample on the device that was measured."""
+    """Layer → seconds per sample on the measured device."""
     micro, found, guessed, total = job.batch.micro, {}, Counter[str](), 0.0
     for layer in captured.graph.layers:
         shapes = _profile.shapes_of(captured, layer)
@@ -134,7 +133,7 @@ def _layers(
 
 
 def _on(device: Device, curve: Curve | _profile.Timing, layer: Layer, took: Took) -> Took:
-    """On a device of the same kind, as much faster or slower as its speeds promise for this layer."""
+    """Scale `took` to another device of the same kind by the ratio of the layer's roofline times."""
     flops, touched = (sum(amounts) for amounts in zip(layer.cost("F", 1), layer.cost("B", 1), strict=True))
     measured = roofline_s(flops, touched, curve.flops_per_s, curve.bytes_per_s)
     ratio = device.seconds(flops, touched) / measured if measured else curve.flops_per_s / device.flops

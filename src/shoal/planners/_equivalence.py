@@ -1,4 +1,4 @@
-"""Devices, teams and pipelines of which an estimate says the same: all but the first need not be estimated."""
+"""Equivalent devices, tensor-parallel groups and pipelines, of which only one needs to be estimated."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.planners._protocol import Problem
 
 
 class Alike:
-    """Of one problem."""
+    """Maps devices and tensor-parallel groups to a representative of their equivalence class."""
 
     def __init__(self, problem: Problem, wires: Wires) -> None:
         self.wires = wires
@@ -21,19 +21,19 @@ class Alike:
         self._teams: dict[Hashable, tuple[str, ...]] = {}
 
     def _team(self, team: tuple[str, ...]) -> tuple[str, ...]:
-        """The first team that is as fast as this one, and has as much memory."""
+        """The first group seen with the same speed, memory and links."""
         if len(team) == 1:
             return (self.device[team[0]],)
         return self._teams.setdefault(self.surroundings(team)[1], team)
 
     def _names(self, team: tuple[str, ...]) -> Mapping[str, str]:
-        """What devices, and what is between them, are called here that have other names in the first such team."""
+        """Device and link names in the representative group → their names in `team`."""
         first = self.team(team)
         here, there = ((*each, *self.surroundings(each)[0]) for each in (team, first))
         return dict(zip(there, here, strict=True))
 
     def surroundings(self, devices: Sequence[str]) -> tuple[tuple[str, ...], Hashable]:
-        """What is on the ways between `devices`, by its names, and all that an estimate of these devices hangs on."""
+        """Names of the resources between `devices`, and a key of everything that their estimate depends on."""
         places: dict[str, int] = {}
         looks: list[Hashable] = [self.device[name] for name in devices]
         for pair in permutations(devices, 2):
@@ -44,7 +44,7 @@ class Alike:
 
 
 def _first_of_kind(problem: Problem) -> dict[str, str]:
-    """Device → the first one that computes as fast, and has as much memory."""
+    """Device → the first device with the same speed and memory."""
     first: dict[Hashable, str] = {}
     memory = Memory(problem.cluster, problem.overhead)
     measured = {device for _, device in problem.efficiency}

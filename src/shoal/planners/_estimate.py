@@ -1,16 +1,15 @@
-"""What a draft would come to, by formula: the score that planners search with.
+"""The analytic cost model that planners search with.
 
-Routes run side by side (`_makespan`), and a step lasts at least as long as anything that they share is used by all; the
-parameters that several of them hold are then exchanged by ring all-reduce, hidden behind nothing (`_exchange`), though
-in a run they may be. With e, the measured share of a device's speed (1 where nothing was measured),
+Replicas run in parallel (`_makespan`), and a step lasts at least as long as its busiest shared link. Replicated
+parameters are then synchronised by ring all-reduce (`_exchange`), without the overlap that a real run may achieve.
+With e the measured efficiency of a device (1 if unmeasured):
 
-    a pass       max(flops / device's flops, bytes / memory bandwidth) / e; a backward pass touches twice the bytes
-    a message    latency + bytes / min(link, uplink there, downlink here)
+    pass       max(flops / device's flops, bytes / memory bandwidth) / e; a backward pass touches twice the bytes
+    message    latency + bytes / min(link, sender's uplink, receiver's downlink)
 
-Several devices that compute a stage together count as one that is as fast as they are (`_together`). Routes that
-share devices wait for each other, and are followed pass by pass (`_played`).
-Left out are the update of parameters and the jitter of links. Where a device or a link gets slower, the estimate never
-gets shorter.
+A tensor-parallel group counts as one device (`_tensor_parallel`). Replicas that share devices are replayed pass by
+pass (`_shared_devices`). Optimizer updates and link jitter are ignored. The estimate is monotonic: a slower device or
+link never shortens it.
 """
 
 from __future__ import annotations
@@ -42,8 +41,13 @@ from shoal.utils import registry
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RouteScore(Score):
-    """One route by itself. `each_s` is what a further micro-batch adds to `step_s`; `crossed` is how many seconds of a
-    step each pipe, uplink and downlink is used; `arriving` bytes are held, too, if there are other routes."""
+    """The score of one replica on its own.
+
+    Args:
+        each_s: seconds that one more micro-batch adds to `step_s`.
+        arriving: device → bytes of receive buffers, needed only if there are other replicas.
+        crossed: pipe, uplink or downlink → busy seconds per step.
+    """
 
     each_s: float
     arriving: Mapping[str, float]
@@ -51,12 +55,12 @@ class RouteScore(Score):
 
 
 def estimate(problem: Problem, draft: Draft) -> Score:
-    """What `draft` would come to. To score many drafts of one problem, make one `Estimator`."""
+    """Estimate one candidate. Use an `Estimator` for many candidates of one problem."""
     return Estimator(problem)(draft)
 
 
 class Estimator:
-    """Scores drafts of one problem; what does not depend on the draft is computed once. Drafts must pass `check`."""
+    """Scores candidates of one problem and caches what they have in common. Candidates must pass `check`."""
 
     def __init__(self, problem: Problem) -> None:
         self.problem = problem
@@ -76,7 +80,7 @@ class Estimator:
         return self.together(draft, [self.route(share, stages, draft.micro) for share, stages in draft.routes])
 
     def together(self, draft: Draft, routes: Sequence[RouteScore]) -> Score:
-        """The score of `draft` from those of its routes, which run side by side and share pipes."""
+        """Combine the scores of replicas, which run in parallel and share links."""
         crossed: Loads = defaultdict(float)
         for route in routes:
             for name, seconds in route.crossed.items():
@@ -92,8 +96,8 @@ class Estimator:
         return self._agreed(draft, passes)
 
     def _agreed(self, draft: Draft, passes: Score) -> Score:
-        """The score of `draft` from that of its passes, after which routes exchange what they share."""
-        alike = tuple((0, stages) for _, stages in draft.routes)  # whatever their shares
+        """Add gradient synchronisation and runtime memory to the score of the passes."""
+        alike = tuple((0, stages) for _, stages in draft.routes)  # shares do not matter, which helps the cache
         more = self._exchange(Draft(routes=alike, micro=1, factors=draft.factors))
         below = {device for device, stay in passes.stays.items() if stay.blocks_below}
         memory = {d: n if d in below else n + more.memory.get(d, 0.0) for d, n in passes.memory.items()}
@@ -109,7 +113,7 @@ class Estimator:
         )
 
     def _held(self, draft: Draft, routes: Sequence[RouteScore]) -> Loads:
-        """The most that each device holds. One of several routes has its parameters once."""
+        """Peak bytes of each device. A device in several replicas holds its parameters once."""
         several, seen = len(routes) > 1, set[str]()
         held: Loads = defaultdict(float)
         for route, (_, stages) in zip(routes, draft.routes, strict=True):
@@ -123,7 +127,7 @@ class Estimator:
         return held
 
     def route(self, share: int, stages: Sequence[Stage], micro: int) -> RouteScore:
-        """`share` samples a step through `stages`, in micro-batches of `micro`."""
+        """Score one replica that takes `share` samples per step in micro-batches of `micro`."""
         micro = max(1, min(micro, share))  # servers have no samples
         count = share / micro  # the last micro-batch may be a smaller one
         parts = [self.part(stage, micro) for stage in stages]
@@ -138,7 +142,7 @@ class Estimator:
             memory |= {device: stay.held for device, stay in stays.items()}
             arriving |= {device: 0.0 for device, stay in stays.items() if stay.blocks_below}
             once_s = max([0.0, *(stay.update_s for stay in stays.values())])
-            once_s += sum(stay.first_s for stay in stays.values())  # it goes from one device to the next
+            once_s += sum(stay.first_s for stay in stays.values())  # these delays accumulate along the pipeline
         lasts = makespan(self.problem.schedule, self._timing(stages, parts, traffic, micro, count))
         compute: Loads = defaultdict(float)
         send, sent, crossed = _sending(stages, traffic, count)
@@ -193,15 +197,15 @@ class Estimator:
         )
 
     def part(self, stage: Stage, micro: int = 1) -> Part:
-        """As `Parts.part`."""
+        """See `Parts.part`."""
         return self.parts.part(stage, micro)
 
     def work(self, stage: Stage) -> Work:
-        """As `Parts.work`."""
+        """See `Parts.work`."""
         return self.parts.work(stage)
 
     def efficiency(self, stage: Stage) -> float:
-        """Share of its device's speed that the stage's layers reach together: ``work(stage).efficiency``."""
+        """The fraction of its device's speed that the stage attains."""
         return self.work(stage).efficiency
 
     def _memory(
@@ -214,7 +218,7 @@ class Estimator:
         *,
         recompute: bool,
     ) -> Loads:
-        """The most that each device holds, if everything is on it."""
+        """Peak bytes of each device without offloading."""
         schedule = self.problem.schedule
         held: Loads = defaultdict(float)
         for at, stage in enumerate(stages):
@@ -240,7 +244,7 @@ class Estimator:
         return held
 
     def _helping(self, parts: Sequence[Part], traffic: Traffic, micro: int, share: int) -> Loads:
-        """The most that devices hold which compute a stage with another one."""
+        """Peak bytes of the members of tensor-parallel groups other than their leaders."""
         held: Loads = defaultdict(float)
         for at, part in enumerate(parts):
             for member in part.members[1:]:
@@ -259,7 +263,7 @@ class Estimator:
         memory: Loads,
         arriving: Loads,
     ) -> dict[str, Stay]:
-        """Where the tensors of each device are that computes its stages alone."""
+        """The offloading choice of each device outside a tensor-parallel group."""
         problem, count = self.problem, math.ceil(share / micro)
         together = {name for stage in stages if stage.others for name in stage.devices}
         held = {problem.recompute: memory}
@@ -291,7 +295,7 @@ class Estimator:
 
 
 def _slowed(stages: Sequence[Stage], parts: Sequence[Part], stays: Mapping[str, Stay], micro: int) -> list[Part]:
-    """`parts` with what passes wait for."""
+    """`parts` with the time that their passes wait for offloaded tensors."""
     seconds = {device: zip(stay.forward, stay.backward, strict=True) for device, stay in stays.items()}
     found = []
     for stage, part in zip(stages, parts, strict=True):
@@ -304,7 +308,7 @@ def _slowed(stages: Sequence[Stage], parts: Sequence[Part], stays: Mapping[str, 
 
 
 def _sum(loads: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """Over routes, of which a device may be in several."""
+    """Sum per device over replicas."""
     total: Loads = defaultdict(float)
     for load in loads:
         for device, amount in load.items():
@@ -313,7 +317,7 @@ def _sum(loads: Iterable[Mapping[str, float]]) -> dict[str, float]:
 
 
 def _sending(stages: Sequence[Stage], traffic: Traffic, count: float) -> tuple[Loads, Loads, Loads]:
-    """Per device its seconds of sending and its bytes in a step, and for how long everything on the way is used."""
+    """Per step: each device's sending time and bytes sent, and each link resource's busy time."""
     send: Loads = {stage.device: 0.0 for stage in stages}
     sent, crossed = dict(send), defaultdict(float)
     for hops, times in (((*traffic.forward, *traffic.backward), count), ((*traffic.once, *traffic.back_once), 1.0)):

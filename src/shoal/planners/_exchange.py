@@ -1,4 +1,4 @@
-"""What the exchange of parameters between routes costs: ring all-reduces at the end of the step."""
+"""The cost of synchronising replicas: ring all-reduces at the end of a step."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from shoal.planners._tensor_parallel import Teams
 
 
 def exchange(teams: Teams, draft: Draft) -> Score:
-    """What the exchange of the trainable parameters that routes share adds to a score.
+    """The time, traffic and memory that synchronising replicated parameters adds to a score.
 
-    Each run of layers that the same n devices hold is one ring, in the order of the devices' names: every device sends
-    ``2(n-1)/n`` of its bytes, in as many rounds as `ring_rounds` says. A device takes part in its rings one after
-    another, and a pipe carries all that crosses it; the slowest of these is how long it takes. Memory is
-    more by factors that travel, and less by the optimizer's state that others keep.
+    Layers held by the same n devices form one ring, in name order. Every device sends ``2(n-1)/n`` of their bytes in
+    `ring_rounds` rounds. A device serves its rings one after another and a link carries all rings that cross it; the
+    busiest device or link sets the time. Gradient factors add memory, and sharded optimizer state saves some.
     """
     busy: dict[str, float] = defaultdict(float)
     sent: dict[str, float] = defaultdict(float)
@@ -26,7 +25,7 @@ def exchange(teams: Teams, draft: Draft) -> Score:
     memory: dict[str, float] = defaultdict(float)
     problem, rings = teams.chain.problem, _shared(teams, [stages for _, stages in draft.routes])
     for ring, nbytes in rings.items() if problem.sharded.vectors else ():
-        for device in ring:  # nobody has more than a block beyond whoever has least
+        for device in ring:  # shards differ by at most one bucket
             memory[device] -= (
                 problem.sharded.vectors * max(0.0, nbytes - problem.sharded.block_bytes) * (1 - 1 / len(ring))
             )
@@ -63,23 +62,23 @@ def _loads(ways: Sequence[LinkCost], share: float) -> dict[str, float]:
 
 
 def around(wires: Wires, ring: Sequence[str]) -> list[LinkCost]:
-    """From each device to the next."""
+    """The link from each device of `ring` to the next."""
     return [*map(wires.way, ring, (*ring[1:], ring[0]))] if len(ring) > 1 else []
 
 
 def per_byte_s(wires: Wires, ring: Sequence[str]) -> float:
-    """What an all-reduce takes for each byte."""
+    """Seconds per byte of a ring all-reduce, without latency."""
     return max([0.0, *_loads(around(wires, sorted(ring)), 2.0 - 2.0 / len(ring)).values()])
 
 
 def multiplying_s(problem: Problem, one: LinearMap, ring: Sequence[str]) -> float:
-    """What the slowest of `ring` takes to make the gradient of a step from its factors."""
+    """Seconds that the slowest device of `ring` takes to compute a step's gradient from its factors."""
     flops = 2.0 * problem.batch * one.rows * one.inputs * one.outputs
     return max(problem.cluster.device(name).seconds(flops, one.nbytes) for name in ring)
 
 
 def holders(draft: Draft) -> dict[int, tuple[str, ...]]:
-    """Layer → the devices that hold it, sorted, in a draft without teams."""
+    """Layer → the sorted devices that hold it, in a candidate without tensor parallelism."""
     found: dict[int, set[str]] = defaultdict(set)
     for stage in {stage for _, stages in draft.routes for stage in stages}:
         for layer in stage.layers:
@@ -88,7 +87,7 @@ def holders(draft: Draft) -> dict[int, tuple[str, ...]]:
 
 
 def _shared(teams: Teams, routes: Sequence[Sequence[Stage]]) -> dict[tuple[str, ...], float]:
-    """Devices of several routes that hold the same parameters → bytes of those that are trained."""
+    """Devices of different replicas that hold the same parameters → the trainable bytes that they share."""
     chain = teams.chain
     owners: list[dict[tuple[str, ...], None]] = [{} for _ in range(chain.count)]
     for stages in routes if len(routes) > 1 else ():

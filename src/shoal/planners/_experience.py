@@ -1,11 +1,11 @@
-"""How well planners did before, and what follows from that for a problem that none of them has seen.
+"""Predict each planner's step time on a new problem from its results on earlier ones.
 
-A problem is told by a few ratios, its `situation`. What is learned is the logarithm of how many times longer a step
-takes than if all devices did nothing but compute. It is the sum of two Gaussian processes: how hard the situation is,
-and how a planner differs from the others there. So a run of one planner says something of all.
+A problem is described by a few ratios, its `situation`. The target is the logarithm of step time over compute-only
+time. It is modelled as the sum of two Gaussian processes, the problem's difficulty and each planner's deviation from
+it, so a result of one planner informs the predictions of all.
 
-``experience.json`` has what simulations have shown, and the kernels that fit it; ``benchmarks/claims/metainf.py``
-writes it. Users' own cases are added as they are, without fitting anything again.
+``experience.json`` holds simulated cases and the kernels fitted to them; ``benchmarks/claims/metainf.py`` writes it.
+A user's own cases are added without refitting.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from shoal.planners._protocol import Problem
 
 FILE = Path(__file__).with_name("experience.json")
 WORST = 3.0
-"""A planner that is slower than so many times the best one, or finds nothing, counts as that slow."""
+"""Step times are capped at this multiple of the best planner's; finding no plan counts as the cap."""
 SURE = 1.645
-"""Standard deviations within which nine of ten lie."""
+"""Half-width of a 90% interval, in standard deviations."""
 NEWEST = 300
-"""So many cases of a user count: time grows with the cube of their number."""
+"""The number of a user's cases that are used; inference is cubic in it."""
 
 
 class Kernel(BaseModel):
-    """Variances: `signal` falls off with the distance in `lengths`, `chance` is a situation's own."""
+    """A Matérn 3/2 kernel with length scales `lengths` and variance `signal`, plus per-problem variance `chance`."""
 
     lengths: tuple[float, ...]
     signal: float
@@ -49,7 +49,7 @@ class Kernel(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class Guess:
-    """Seconds of a step, and between which it is in nine cases of ten."""
+    """A predicted step time and its 90% interval, in seconds."""
 
     step_s: float
     low_s: float
@@ -57,16 +57,14 @@ class Guess:
 
 
 class Experience(BaseModel):
-    """Args:
-    hard, own: of what all planners have in common, and of what each has beyond that.
-    """
+    """Known cases, with the kernels of the problem's difficulty (`hard`) and of each planner's deviation (`own`)."""
 
     hard: Kernel
     own: Kernel
     cases: tuple[Case, ...]
 
     def guess(self, at: Sequence[float], planners: Sequence[str], least_s: float = 1.0) -> dict[str, Guess]:
-        """What each planner's step would take in this situation, in which computing alone takes `least_s`."""
+        """Predict each planner's step time for features `at` and a compute-only time of `least_s`."""
         rows = [(k, name, log) for k, case in enumerate(self.cases) for name, log in logs(case).items()]
         seen, everywhere = len(rows), fmean(log for *_, log in rows)
         names = np.array([*(name for _, name, _ in rows), *planners])
@@ -85,33 +83,33 @@ class Experience(BaseModel):
 
 
 def logs(case: Case) -> dict[str, float]:
-    """Planner → what is learned of it."""
+    """Planner → its regression target."""
     worst = WORST * min(each for each in case.slower.values() if each is not None)
     return {name: math.log(min(each or worst, worst)) for name, each in case.slower.items()}
 
 
 @cache
 def simulated() -> Experience:
-    """What Shoal comes with."""
+    """The built-in cases."""
     return Experience.model_validate_json(FILE.read_bytes())
 
 
 def guesses(problem: Problem, planners: Sequence[str]) -> dict[str, Guess]:
-    """What each planner's step would take, by `simulated` and the problem's own experience; the fastest first."""
+    """Predict each planner's step time from the built-in cases and the user's, fastest first."""
     at, least_s = situation(problem)
     known = simulated().model_copy(update={"cases": (*simulated().cases, *problem.experience[-NEWEST:])})
     return dict(sorted(known.guess(at, planners, least_s).items(), key=lambda each: (each[1].step_s, each[0])))
 
 
 def case_of(problem: Problem, steps: Mapping[str, float | None], *, measured: bool = False) -> Case:
-    """Of planners whose steps took so many seconds; None: it found nothing."""
+    """A case from each planner's step time in seconds; None if it found no plan."""
     at, least_s = situation(problem)
     slower = {name: step_s and float(f"{step_s / least_s:.4g}") for name, step_s in steps.items()}
     return Case(situation=at, slower=slower, measured=measured)
 
 
 def situation(problem: Problem) -> tuple[tuple[float, ...], float]:
-    """Logarithms of ratios that hang on no names, and the seconds of a step if all devices did nothing but compute."""
+    """The problem's features (logarithms of ratios) and its compute-only step time."""
     estimator, devices = Estimator(problem), problem.cluster.devices
     chain, names, count = estimator.chain, problem.cluster.peers, len(devices)
     every = chain.over(range(chain.count))
@@ -129,14 +127,14 @@ def situation(problem: Problem) -> tuple[tuple[float, ...], float]:
         count / len({device.host for device in devices}),
         max(speeds) / min(speeds),
         problem.batch / problem.micro / count,
-        count * flops.max(),  # the largest layer, of what a device is to do
-        np.abs(flops - trained).sum(),  # parameters are not where the work is
+        count * flops.max(),  # the largest layer relative to a device's share
+        np.abs(flops - trained).sum(),  # mismatch between compute and parameters
         kept.state / min(device.memory_bytes for device in devices),
         (kept.state + count * problem.micro * kept.saved * (not problem.recompute)) / memory,
         per_byte_s(estimator.wires, names) * sum(chain.trained_bytes) / least_s,
         crossing / min(way.rate for way in ways) / least_s,
         crossing / max(way.rate for way in ways) / least_s,
         count * max(way.latency_s for way in ways) / least_s,
-        problem.batch * rows / 1e3,  # factors are small
+        problem.batch * rows / 1e3,  # size of gradient factors
     )
     return tuple(round(math.log(0.03 + min(ratio, 1e3)), 3) for ratio in ratios), least_s

@@ -1,4 +1,4 @@
-"""Where the experts of a model live."""
+"""Place the experts of a mixture-of-experts model on devices."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from shoal.planners._protocol import Draft, Problem
 
 
 def spread(experts: Experts, model: nn.Module, cluster: Cluster) -> Experts:
-    """`experts` with the layers of `model`. A device that computes twice as fast holds twice as many.
+    """`experts` with the expert layers of `model`, assigned to devices in proportion to their speed.
 
     Raises:
-        UserError: the model has none, or does not say where it needs them.
+        UserError: the model has no experts, has no ``walk`` method, or has frozen experts.
     """
     if not hasattr(model, "walk") or not any(_layers(model)):
         hint = 'take "shoal.models.mixture_gpt:MixtureGPT", or leave plan.name out'
-        raise UserError("the model has no experts to share out", key="plan.name", value="experts", hint=hint)
+        raise UserError("the model has no experts to distribute", key="plan.name", value="experts", hint=hint)
     if not all(p.requires_grad for _, layer in _layers(model) for p in layer.experts.parameters()):
         hint = "train all of them, or leave plan.name out"
-        raise UserError("experts that are frozen cannot be shared out", key="plan.name", value="experts", hint=hint)
+        raise UserError("frozen experts cannot be distributed", key="plan.name", value="experts", hint=hint)
     held = dict.fromkeys(cluster.peers, 0)
 
     def home() -> str:
@@ -47,13 +47,13 @@ def spread(experts: Experts, model: nn.Module, cluster: Cluster) -> Experts:
 
 
 def elsewhere(model: nn.Module, devices: int) -> int:
-    """Parameters of experts that one of so many devices does without."""
+    """The number of expert parameters that a device does not hold when `devices` share them equally."""
     return sum(_numel(layer) for _, layer in _layers(model)) * (devices - 1) // devices
 
 
 def with_experts(problem: Problem, draft: Draft, experts: Experts, memory: Mapping[str, float]) -> dict[str, float]:
-    """`memory`, estimated for equal shares of the experts and one micro-batch at a time, for the experts that each
-    device really holds and the micro-batches that it has in flight."""
+    """Correct `memory`, estimated for equal shares and one micro-batch, for each device's actual experts and
+    micro-batches in flight."""
     equal = sum(layer.numel * len(layer.homes) for layer in experts.layers) / len(problem.cluster.peers)
     passing = problem.graph.layers[0].saved_fixed_bytes * (1.0 + problem.overhead.slack)
     found = {}

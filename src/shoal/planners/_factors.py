@@ -1,8 +1,8 @@
-"""Which gradients travel as their factors (`shoal.mixing._factors`), and the blocks that this makes.
+"""Choose the gradients that are sent as factors (`shoal.mixing._factors`), and bucket their weights.
 
-A weight whose factors travel spares its all-reduce, and costs the way of what its map made, a product at every owner,
-and the way of its input. Maps that read the same input pay for that once. The best choice is a minimum cut: between a
-source that stands for the gains, and a sink for the inputs.
+Sending a weight's factors saves its all-reduce. It costs the transfer of the linear map's output gradient and input,
+and a matrix product on every replica. Maps that read the same input share its transfer, so the best choice is a minimum
+cut between a source for the gains and a sink for the inputs.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from shoal.planners._protocol import Draft
 
 T = TypeVar("T", bound=Hashable)
 TICKS = 1e12
-"""Of a second. Flows are exact in whole numbers."""
+"""Ticks per second: the minimum cut is exact only with integer capacities."""
 
 
 def with_factors(estimator: Estimator, draft: Draft) -> Draft:
-    """`draft`, which has no teams, with the factors that shorten its exchange most."""
+    """`draft`, which has no tensor parallelism, with the factors that shorten its synchronisation most."""
     problem = estimator.problem
     gains, costs, held = dict[LinearMap, float](), dict[Hashable, float](), holders(draft)
     per_byte = {ring: per_byte_s(estimator.wires, ring) for ring in {held[one.layer] for one in problem.linear}}
@@ -38,10 +38,10 @@ def with_factors(estimator: Estimator, draft: Draft) -> Draft:
 
 
 def worth(gains: Mapping[T, float], costs: Mapping[Hashable, float], needs: Mapping[T, Sequence[Hashable]]) -> list[T]:
-    """Those of `gains` with which most is left when all that they need is paid, each thing once."""
+    """The subset of `gains` that maximises total gain minus the cost of its `needs`, each paid once."""
     if not gains:
         return []
-    import networkx  # it takes a fifth of a second
+    import networkx  # slow import
 
     flows = networkx.DiGraph()
     flows.add_nodes_from(["source", "sink"])
@@ -55,10 +55,10 @@ def worth(gains: Mapping[T, float], costs: Mapping[Hashable, float], needs: Mapp
 
 
 def by_input(blocks: Sequence[BlockSpec], factors: Sequence[LinearMap], routes: Sequence[Route]) -> list[BlockSpec]:
-    """`blocks`, with one for all weights of `factors` that read the same input, which says its `rows`.
+    """Merge the buckets of all `factors` weights that read the same input, and set their `rows`.
 
     Args:
-        blocks: none has such weights beside others.
+        blocks: no bucket mixes such weights with others.
     """
     of = {one.weight: one for one in factors}
     parts: dict[Hashable, list[BlockSpec]] = defaultdict(list)

@@ -1,4 +1,4 @@
-"""Where to cut the layers for teams in a given order: fences between islands, balance inside, memory everywhere."""
+"""Choose a pipeline's cuts: balance the stages within their memory, with cheap cuts (fences) between islands."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from shoal.planners._tensor_parallel import Team
 from shoal.schedule._stages import chain
 
 SLACK = (1.0, 1.3)
-"""How much busier than necessary the busiest stage may be, if that makes the way of a single micro-batch shorter."""
+"""Factors by which the bottleneck stage may exceed its minimum if that shortens a single micro-batch's latency."""
 
 FINE = 200
-"""Places between layers at which cuts are looked for; of longer models those where the fewest bytes cross. Local search
-moves them by single layers."""
+"""The maximum number of cut positions. Longer models use those that the fewest bytes cross; local search then moves
+cuts by single layers."""
 
 KNOWN = 1000
-"""So many matrices of what stages hold are remembered: some ten MB."""
+"""Cache size for stage matrices; tens of MB."""
 
 
 class Fences:
-    """Cuts for pipelines of one problem."""
+    """Computes and caches pipeline cuts for one problem."""
 
     def __init__(self, estimator: Estimator, tolerance: float) -> None:
         self.estimator, self.problem, self.chain = estimator, estimator.problem, estimator.chain
@@ -47,14 +47,14 @@ class Fences:
         self._like = estimator.alike.team
 
     def cuts(self, teams: Group, share: int, micro: int, island: Mapping[str, int] | None = None) -> list[int]:
-        """Cuts ``[0, …, L]`` for a pipeline through `teams` that works on `share` samples a step.
+        """Cuts ``[0, …, L]`` for a pipeline through `teams` that takes `share` samples per step.
 
         Args:
-            island: if given, first the layers are split among islands in proportion to their speed, each fence where
-                the fewest bytes cross within the tolerance; then each island's among its teams.
+            island: device → island. If given, layers are first split among islands in proportion to speed, where the
+                fewest bytes cross within the tolerance, and then within each island.
 
         Returns:
-            The best of several balances; empty if the devices' memory allows none.
+            The best of several balances; empty if none fits into memory.
         """
         micro = min(micro, share)
         fences = None if island is None else tuple(island[a[0]] != island[b[0]] for a, b in pairwise(teams))
@@ -64,13 +64,13 @@ class Fences:
         return self._cuts[key]
 
     def looks(self, teams: Group) -> Hashable:
-        """What cuts depend on: pipelines through other devices of the same kinds, as far apart, have the same ones."""
+        """A cache key that is equal for pipelines with equivalent devices and links."""
         if self.problem.codecs_see_names:
             return teams
         return tuple(self._like(team) for team in teams), self._ways([team[0] for team in teams])
 
     def _ways(self, devices: Sequence[str]) -> Hashable:
-        """How far each device is from the one before it, there and back."""
+        """Latency and bandwidth between consecutive devices, in both directions."""
         ways = [self.estimator.wires.way(*ends) for a, b in pairwise(devices) for ends in ((a, b), (b, a))]
         return tuple((way.latency_s, way.rate) for way in ways)
 
@@ -85,11 +85,11 @@ class Fences:
         return self._whole(min(found, key=lambda cuts: self._length(cuts, busy, adds, share / micro)))
 
     def loose_cuts(self, teams: Group, micro: int) -> list[int]:
-        """Cuts that balance seconds whatever the memory: where to begin to shift layers from."""
+        """Cuts that balance compute time and ignore memory, as a starting point for local search."""
         return self._whole(partition([self._compute(self._like(team), micro) for team in teams]))
 
     def _make_compute(self, team: Team, micro: int) -> np.ndarray:
-        """Seconds of a micro-batch for every run of layers; infinite where there are none."""
+        """Seconds per micro-batch for every layer range; infinite for empty ranges."""
         if len(team) == 1:
             return micro * self._seconds(team[0])
         seconds = sum(self.estimator.teams.seconds(team, runs, micro, kind) for kind in "FB")
@@ -103,10 +103,10 @@ class Fences:
         return float(first + (count - 1.0) * max(cost[i, j] for cost, (i, j) in zip(busy, spans, strict=True)))
 
     def _matrices(self, teams: Group, share: int, micro: int) -> tuple[list[np.ndarray], list[np.ndarray]]:
-        """For each stage and every run of layers: how long a micro-batch keeps the stage or its way in busy, infinite
-        where the memory does not allow it; and what it adds to the way of a single micro-batch."""
+        """Two matrices over layer ranges for each stage: the busy time of the stage or its incoming link per
+        micro-batch (infinite if it does not fit), and its contribution to a micro-batch's latency."""
         depth, devices = len(teams), [team[0] for team in teams]
-        there, back = (sizes[self._places] for sizes in self._crossing(micro))  # as if all went to the next team
+        there, back = (sizes[self._places] for sizes in self._crossing(micro))  # as if only the next stage read it
         busy, adds = [], []
         coded = self._codec(devices, there, back)
         for at, device in enumerate(devices):
@@ -119,7 +119,7 @@ class Fences:
                 back_s = coded((device, devices[at - 1]), back, True) / backward.rate
                 cost = np.maximum(compute, np.maximum(ahead_s, back_s)[:, None])
                 add = compute + (forward.latency_s + ahead_s + backward.latency_s + back_s)[:, None]
-            if self.problem.memory == "resident":  # else what does not fit is below the device
+            if self.problem.memory == "resident":  # otherwise the excess is offloaded
                 cost = np.where(
                     self._fits(teams[at], self._keeps(at, depth, share, micro, team=len(teams[at]) > 1), share, micro),
                     cost,
@@ -130,7 +130,7 @@ class Fences:
         return busy, adds
 
     def _fits(self, team: Team, keeps: Occupancy, share: int, micro: int) -> np.ndarray:
-        """Of every run of layers: can the team hold it?"""
+        """Whether each layer range fits on `team`."""
         if len(team) == 1:
             return self._most(keeps, share, micro) <= self.estimator.memory.capacity(team[0])
         return self._team_fits(self._like(team), keeps, share, micro)
@@ -140,18 +140,18 @@ class Fences:
         for kept, name in zip(self.estimator.teams.kept(team, runs, self.costs.kept), team, strict=True):
             held = self._count_most(keeps, share, micro, kept, handed)
             fits = fits & (held <= self.estimator.memory.capacity(name))
-            handed = tuple(np.zeros_like(nbytes) for nbytes in handed)  # the first one alone is handed values
+            handed = tuple(np.zeros_like(nbytes) for nbytes in handed)  # only the leader receives activations
         return fits[self._here]
 
     def held(self, place: int, depth: int, share: int, micro: int) -> np.ndarray:
-        """The most bytes that stage `place` of `depth` holds if it computes layers [i, j): row i, column j."""
+        """Peak bytes of stage `place` of `depth` for every layer range [i, j)."""
         return self._held(self._keeps(place, depth, share, micro), share, micro)
 
     def _keeps(self, place: int, depth: int, share: int, micro: int, *, team: bool = False) -> Occupancy:
         return occupancy(self.problem.schedule, place, chain(depth), math.ceil(share / micro), team=team)
 
     def _whole(self, cuts: Sequence[int]) -> list[int]:
-        """Places among all layers."""
+        """Convert indices of cut positions to layer indices."""
         return [int(self._places[cut]) for cut in cuts]
 
     def _count_most(
@@ -171,7 +171,7 @@ class Fences:
     def _codec(
         self, devices: Sequence[str], there: np.ndarray, back: np.ndarray
     ) -> Callable[[Link, np.ndarray, bool], np.ndarray]:
-        """Bytes that travel, as if each link of the pipeline carried what crosses an average cut."""
+        """The compressed size on each link, assuming that every link carries an average cut."""
         if self.problem.codecs is None:
             return lambda _, sizes, __: sizes
         links = {pair: float(there[1:-1].mean()) for pair in pairwise(devices)}
@@ -180,7 +180,7 @@ class Fences:
         return lambda link, sizes, back: np.array([coded(link, float(size), back) for size in sizes])
 
     def _put_fences(self, busy: list[np.ndarray], teams: Group, island: Mapping[str, int], micro: int) -> None:
-        """Let a stage that is its island's last end at the island's fence, and nowhere else."""
+        """Force the last stage of each island to end at the island's fence."""
         flops = self.chain.flops[self._places]
         speed = np.cumsum([sum(self.problem.cluster.device(name).flops for name in team) for team in teams])
         crossing = np.add(*self._crossing(micro))[self._places]
@@ -195,7 +195,7 @@ class Fences:
 
 
 def _places(crossing: np.ndarray) -> np.ndarray:
-    """Both ends, and what is between them or, of many, the one in each of equal parts that the fewest bytes cross."""
+    """Cut positions: all of them, or for long models both ends and the cheapest one in each of equal intervals."""
     last = len(crossing) - 1
     if last <= FINE:
         return np.arange(last + 1)

@@ -1,7 +1,7 @@
-"""What a device that lacks memory has below it: of the choices that fit, the one with which it is done first.
+"""Choose the fastest offloading strategy that fits a device.
 
-The seam ``memory`` says what each choice takes on the device and below it, and what passes move. Room that is left is
-given to what would move otherwise.
+`shoal.memory` gives each strategy's memory use and transfers. Spare device memory goes to tensors that would otherwise
+be moved.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from shoal.utils import registry
 from shoal.utils.registry import Chosen
 
 AUTO = "auto"
-"""`Problem.memory`: what is cheapest, device by device."""
+"""The value of `Problem.memory` that chooses a strategy for each device."""
 
 FILLED = 0.9
-"""Up to this share of a device's memory what is left is given away; the rest is a safety margin."""
+"""Spare memory is used up to this fraction of a device; the rest is a safety margin."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stay:
-    """Where the tensors of a device's stages are.
+    """A device's offloading choice and its cost.
 
     Args:
-        memory, recompute: as of `shoal.core.plan.Segment`.
-        held, beneath: bytes on the device, and below it.
-        forward, backward: seconds of a micro-batch, of each of its stages.
-        first_s: what a step's first micro-batch takes longer.
-        update_s: what an update takes longer than on the device.
-        blocks_below: nothing that arrives for blocks is on the device either.
+        memory, recompute: as in `shoal.core.plan.Segment`.
+        held, beneath: bytes on the device, and bytes offloaded.
+        forward, backward: seconds per micro-batch for each of its stages.
+        first_s: extra time of a step's first micro-batch.
+        update_s: extra time of the optimizer update.
+        blocks_below: receive buffers for buckets are offloaded too.
     """
 
     memory: Chosen
@@ -50,15 +50,15 @@ class Stay:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hold:
-    """A device's stages with everything on it.
+    """The requirements of a device's stages without offloading.
 
     Args:
-        parts: of each stage, for a micro-batch; their seconds are those of the stage's passes.
-        held: bytes at most.
-        arriving: of these, what arrives for its blocks.
-        flying: micro-batches that wait for their backward pass, at most.
-        updated: bytes that an update reads and writes.
-        pinned: of `held`, bytes that are not in `parts` and cannot be offloaded.
+        parts: the parts of each stage, with their times for one micro-batch.
+        held: peak bytes.
+        arriving: the part of `held` that is receive buffers for buckets.
+        flying: the maximum number of micro-batches in flight.
+        updated: bytes that an optimizer update reads and writes.
+        pinned: the part of `held` that is not in `parts` and cannot be offloaded.
     """
 
     parts: tuple[tuple[Part, ...], ...]
@@ -78,14 +78,14 @@ def cheapest(
     chosen: Chosen = AUTO,
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False,
 ) -> Stay:
-    """The best choice for `device`; if none fits, the one that lacks least.
+    """The fastest choice that fits `device`, or else the one with the smallest shortage.
 
     Args:
-        room: bytes that there are on the device.
-        holds: the same stages, with activations kept and, if that is possible, made a second time.
-        count: micro-batches of a step.
-        chosen: what a person has chosen, if not `AUTO`.
-        refuses: as of `Problem`; of what a person has chosen nobody is asked here.
+        room: bytes available on the device.
+        holds: the stages without activation checkpointing and, if allowed, with it.
+        count: micro-batches per step.
+        chosen: the user's strategy, or `AUTO`.
+        refuses: as in `Problem`; not applied to the user's strategy.
     """
     found = []
     for hold in holds:
@@ -104,7 +104,7 @@ def cheapest(
 
 
 def _choices(device: Device, room: float, hold: Hold) -> Iterator[Chosen]:
-    """Each strategy with the least on the device, and with as much more as there is room for."""
+    """Each strategy, configured to use the device's spare memory if there is any."""
     known = registry.names("memory")
     yield "resident"
     for least, grows in (
@@ -123,7 +123,7 @@ def _choices(device: Device, room: float, hold: Hold) -> Iterator[Chosen]:
 
 
 def _with(spare: float, least: Mapping[str, Any], key: str, hold: Hold) -> float:
-    """What there is for parameters, or for activations, if they get all that is left."""
+    """The budget for parameters or activations (`key`) if they get all spare memory."""
     if least["name"] == "offload" or key == "activations":
         return spare
     sizes = [part.parameters for stage in hold.parts for part in stage]

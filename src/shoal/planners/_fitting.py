@@ -22,7 +22,7 @@ from shoal.planners._squeeze import MANY, squeezed
 
 
 def smaller(job: Job, model: nn.Module, largest: int) -> list[Job]:
-    """`job`, and unless it sets ``batch.micro`` the same with half of `largest` samples, a quarter, and so on."""
+    """`job`, followed by copies with micro-batches of `largest` / 2, / 4, … unless it sets ``batch.micro``."""
     found, micro = [job], largest // 2
     least = 2 if any(isinstance(module, _BatchNorm) for module in model.modules()) else 1
     while micro >= least and "micro" not in job.batch.model_fields_set:
@@ -32,27 +32,27 @@ def smaller(job: Job, model: nn.Module, largest: int) -> list[Job]:
 
 
 def checkpointed(job: Job) -> list[Job]:
-    """`job` with activation checkpointing; nothing if it says whether it wants that."""
+    """`job` with activation checkpointing; empty if it sets ``plan.recompute``."""
     if "recompute" in job.plan.model_fields_set:
         return []
     return [job.model_copy(update={"plan": job.plan.model_copy(update={"recompute": True})})]
 
 
 def chosen(asked: Job, job: Job) -> list[str]:
-    """A line that says what was chosen for `asked`, if anything was."""
+    """A note that lists the settings in which `job` differs from `asked`, if any."""
     told = [f"batch.micro = {job.batch.micro}"] * (job.batch.micro != asked.batch.micro)
     told += ["plan.recompute = true (activation checkpointing)"] * (job.plan.recompute != asked.plan.recompute)
     return [f"chosen to fit into memory: {', '.join(told)}"] if told else []
 
 
 def state_bytes(problem: Problem) -> float:
-    """Of one copy of the model: weights, gradients and optimizer state."""
+    """Bytes of one copy of the weights, gradients and optimizer state."""
     chain = Chain(problem)
     return chain.kept(range(chain.count)).state
 
 
 def offloads_state(problem: Problem) -> bool:
-    """May weights and optimizer state live below the devices?"""
+    """Whether weights and optimizer state may be offloaded."""
     return problem.memory == AUTO or make(problem.memory).updates_below
 
 
@@ -72,7 +72,7 @@ def state_fits(problem: Problem) -> bool:
 
 
 def may_fit(problem: Problem, micro: int) -> bool:
-    """Is it worth planning with micro-batches of `micro` samples, which are at most those of `problem`?"""
+    """False if micro-batches of `micro` samples, at most `Problem.micro`, are known not to fit."""
     if not state_fits(problem):
         return False
     if problem.memory != "resident" or problem.sharded.vectors:

@@ -1,4 +1,4 @@
-"""Streaming mixings synchronise a model in fragments, so each worker needs at least one block per fragment. Small
+"""Streaming algorithms synchronise a model in fragments, so each worker needs at least one bucket per fragment. Small
 models and LoRA adapters fill fewer buckets than that; their buckets are made smaller."""
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ def with_smaller_buckets(job: Job, blocks: Sequence[BlockSpec], mixing: Mapping[
     """`job` with a smaller bucket size; None if there are enough `blocks`, or none can be divided further.
 
     Args:
-        mixing: parameter → the index in `Job.by_mixing` of its mixing.
+        mixing: parameter → the index of its synchronisation algorithm in `Job.by_mixing`.
     """
     held = defaultdict[tuple[int, str], list[BlockSpec]](list)
     for block in blocks:
@@ -33,7 +33,7 @@ def with_smaller_buckets(job: Job, blocks: Sequence[BlockSpec], mixing: Mapping[
 
 
 def _fragments(job: Job) -> int:
-    """How many the job's mixing asks for, itself or between islands."""
+    """The number of fragments that the job's algorithm uses, itself or between islands."""
     between = job.mixing.extra.get("between")
     asked = (between if isinstance(between, dict) else job.mixing.extra).get("fragments")
     return asked if isinstance(asked, int) else 1

@@ -1,4 +1,4 @@
-"""Devices that are alike and on one host, of which teams are made, along a path on which neighbours are near."""
+"""Groups of identical devices on one host, from which tensor-parallel groups are formed, ordered by proximity."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from shoal.planners._order import island_path, shortest_path
 from shoal.planners._state import Team
 
 FEW = 48
-"""Of so many hosts islands are found in what is between any two of them; of more the cluster file's are taken."""
+"""Up to this many hosts, islands are detected from the links; beyond it, the cluster file's islands are used."""
 
 
 Kind = tuple[int, float, float]
-"""Devices, and FLOP/s and bytes of each."""
+"""The number of devices, and the FLOP/s and memory bytes of each."""
 
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """`kind` is the number of devices, and what each of them can do; `island` counts along the path."""
+    """Identical devices on one host. `island` is the position of its island on the path through the cluster."""
 
     devices: tuple[str, ...]
     kind: Kind
     island: int
 
     def teams(self, size: int) -> list[Team]:
-        """So many devices each, and what is left over."""
+        """Tensor-parallel groups of `size` devices; the last may be smaller."""
         return [self.devices[n : n + size] for n in range(0, len(self.devices), size)]
 
 
 def boxes(estimator: Estimator) -> list[Box]:
-    """All devices, in the order of the path. Near is what hands over a sample's activations in little time."""
+    """All groups, on a path that minimises the time to transfer a sample's activations between neighbours."""
     cluster, wires, nbytes = estimator.problem.cluster, estimator.wires, float(estimator.chain.cut_bytes(1)[0].max())
     alike: dict[str, dict[tuple[float, float], list[str]]] = {}
     for device in cluster.devices:
@@ -47,8 +47,10 @@ def boxes(estimator: Estimator) -> list[Box]:
 
 
 def machines(estimator: Estimator, most: int, *, apart: bool = False) -> list[tuple[str, ...]]:
-    """The devices of each box, or each one `apart`, along the path. If these are more than `most`, neighbours become
-    one: those with the widest way between them, and of equals the smallest."""
+    """The devices of each group in path order, or single devices if `apart`.
+
+    Neighbours are merged until at most `most` remain: those with the fastest link first, then the smallest.
+    """
     found = [team for box in boxes(estimator) for team in box.teams(1 if apart else len(box.devices))]
     while len(found) > most:
         far = [(-estimator.wires.way(a[-1], b[0]).rate, len(a) + len(b)) for a, b in pairwise(found)]

@@ -1,4 +1,4 @@
-"""Which devices take part, and how they are grouped into routes."""
+"""Enumerate subsets of the devices and their groupings into pipeline replicas."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ from typing import TypeVar
 from shoal.cluster import Cluster
 
 T = TypeVar("T", str, tuple[str, ...])
-"""A device, or a team."""
+"""A device or a tensor-parallel group."""
 
 SLOWER_THAN = (0.0, 0.1, 0.3, 0.6)
-"""Devices slower than this share of the fastest one are left out, for trial."""
+"""Thresholds to try: devices slower than this fraction of the fastest are left out."""
 
 Group = tuple[str, ...]
 
 
 def choices(path: Sequence[Sequence[str]], cluster: Cluster) -> list[Group]:
-    """Sets of devices worth trying, in the order of the path, each once: everybody, everybody but the slow ones, and
-    what is on neighbouring islands."""
+    """Distinct device sets to try, in path order: all devices, all but the slow ones, and runs of adjacent islands."""
     everybody = [name for island in path for name in island]
     fastest = max(cluster.device(name).flops for name in everybody)
     found: dict[Group, None] = {}
@@ -36,7 +35,7 @@ def choices(path: Sequence[Sequence[str]], cluster: Cluster) -> list[Group]:
 
 
 def counts(devices: int, islands: int, batch: int) -> list[int]:
-    """Numbers of routes worth trying: 1, 2, 3, 4, 6, 8, 12, …, and one for each island or for each device."""
+    """Replica counts to try: 1, 2, 3, 4, 6, 8, 12, …, one per island and one per device."""
     most = min(devices, batch)
     tried = {1, 2, 3, islands, devices, most}
     tried |= {base << power for base in (2, 3) for power in range(12)}
@@ -46,11 +45,13 @@ def counts(devices: int, islands: int, batch: int) -> list[int]:
 def groupings(
     members: Sequence[T], routes: int, island: Callable[[T], int], speed: Callable[[T], float]
 ) -> Iterator[tuple[tuple[T, ...], ...]]:
-    """Ways to make `routes` groups of almost equal speed: along the path, so that few routes cross a slow link; and
-    across the islands, so that the parameters are exchanged inside them. Each group is in the order of the path.
+    """Split `members` into `routes` groups of nearly equal speed, each in path order.
+
+    The first grouping follows the path, so that few pipelines cross a slow link. The second spans the islands, so that
+    gradients are synchronised inside them.
 
     Args:
-        members: devices, or teams, in that order.
+        members: devices or tensor-parallel groups, in path order.
     """
     along = _along(members, routes, speed)
     yield along
@@ -61,7 +62,7 @@ def groupings(
 
 
 def _along(members: Sequence[T], routes: int, speed: Callable[[T], float]) -> tuple[tuple[T, ...], ...]:
-    """Runs of the path. The next run begins where the speed so far is nearest to its part of the whole."""
+    """Contiguous groups, cut where the cumulative speed is nearest to an equal share."""
     sums = [0.0]
     for member in members:
         sums.append(sums[-1] + speed(member))
@@ -78,7 +79,7 @@ def _along(members: Sequence[T], routes: int, speed: Callable[[T], float]) -> tu
 def _across(
     members: Sequence[T], routes: int, island: Callable[[T], int], speed: Callable[[T], float]
 ) -> tuple[tuple[T, ...], ...]:
-    """Each island's members are dealt out, the fastest first, each to the group that is slowest so far."""
+    """Deal out each island's members, fastest first, to the group that is slowest so far."""
     slowest, group_of = [(0.0, n) for n in range(routes)], dict[T, int]()
     inside: dict[int, list[T]] = {}
     for member in members:

@@ -1,4 +1,4 @@
-"""``late = "auto"``: which sums of gradients cannot be there when a step's computing ends, and may come a step late."""
+"""Resolve ``late = "auto"``: the fraction of gradients whose all-reduce cannot finish within its own step."""
 
 from __future__ import annotations
 
@@ -14,13 +14,12 @@ from shoal.job import Job
 from shoal.utils import registry
 
 WAIT = 0.06
-"""What a step may wait for sums, as a share of its computing, before more of the model comes late: a loss suffers more
-from that than from a few steps less."""
+"""A step may wait this fraction of its compute time before more gradients are delayed: staleness harms the loss more
+than slightly fewer steps do."""
 
 
 def settled(job: Job, cluster: Cluster, plan: Plan) -> Plan:
-    """`plan` with a share wherever it says that ``late`` is to be found; `shoal.planners.sync.check` refuses that where
-    the model is cut."""
+    """Replace ``late = "auto"`` in `plan` by a fraction. `shoal.planners.sync.check` rejects "auto" for a cut model."""
     return replace(plan, sync=tuple(_settled(job, cluster, plan, sync) for sync in plan.sync))
 
 
@@ -36,8 +35,10 @@ def _settled(job: Job, cluster: Cluster, plan: Plan, sync: Sync) -> Sync:
 
 
 def _share(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec], nbytes: Sequence[int]) -> float:
-    """Of the elements of `blocks`, which are in the order in which their gradients are there. Their sums go one after
-    another, in two hops, to all others at once. Where they hardly fit into a step, none may wait for the others."""
+    """The fraction of the elements of `blocks`, which are in gradient-ready order, to apply one step late.
+
+    Buckets are reduced one after another by a direct all-reduce. If that takes longer than a step, all are late.
+    """
     n, ways = len(plan.peers), [*permutations(plan.peers, 2)]
     if n == 1:
         return 0.0
@@ -56,7 +57,7 @@ def _share(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec], 
 
 
 def _slowest(job: Job, cluster: Cluster, plan: Plan) -> tuple[float, float]:
-    """Seconds that the worker who computes longest takes for a step, and for its last micro-batch."""
+    """The slowest worker's compute time for a step and for its last micro-batch."""
 
     def seconds(samples: int) -> float:
         forward, backward = work.cost("F", samples), work.cost("B", samples)

@@ -1,4 +1,4 @@
-"""The ways between devices as an estimate sees them: latency, rate, and what each way shares with others."""
+"""Links between devices in the cost model: latency, bandwidth and shared resources."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from shoal.core.network import ways
 
 @dataclass(frozen=True, slots=True)
 class LinkCost:
-    """From one device to another.
+    """The link from one device to another.
 
     Args:
-        rate: bytes/s, if nobody else sends.
-        crosses: (name, bytes/s) of everything that its transfers share with others.
+        rate: bytes/s without contention.
+        crosses: (name, bytes/s) of each pipe, uplink and downlink that it may share with other links.
     """
 
     latency_s: float
@@ -28,7 +28,7 @@ class LinkCost:
 
 
 class Wires:
-    """The ways of `cluster`, each made when first asked for."""
+    """The links of `cluster`, computed on demand and cached."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

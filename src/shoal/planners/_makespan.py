@@ -1,20 +1,20 @@
-"""How long a step of one route lasts, by formula.
+"""Closed-form step time of one pipeline replica.
 
-One micro-batch's way through the route, forward and back, is followed exactly (longest path over computations and
-transfers). The others add to it as the schedule lets them; a resource is a device, a pipe, an uplink or a downlink,
-and F, B and W (the part of B that makes gradients of weights) are the seconds for which a micro-batch uses it:
+The latency of one micro-batch, forward and backward, is exact: the longest path over computations and transfers. The
+other micro-batches add to it depending on the schedule. F, B and W (the weight-gradient part of B) are the seconds for
+which a micro-batch occupies a resource: a device, pipe, uplink or downlink.
 
-    gpipe        way + (count - 1) × (max F + max B)
-    ministages   the same for one stage on each device; else the first and the last micro-batch are followed
-    1f1b         way + (count - 1) × max (F + B); a stage that may have w micro-batches in flight adds at least
-                 its round trip to the end of the route and back / w, if the step has more than w
-    zero-bubble  the same for links; a device is used from the first micro-batch's arrival on, without a pause, and the
-                 way back, which waits for no W, begins when it has left what W it may leave for later
-    interleaved  the same for links; a device with several stages is used from the first micro-batch's arrival at its
-                 first stage until the last one's gradient leaves there, without a pause
+    gpipe        latency + (count - 1) × (max F + max B)
+    ministages   as gpipe with one stage per device; otherwise the first and last micro-batch are traced
+    1f1b         latency + (count - 1) × max (F + B); if count exceeds the w micro-batches that a stage may have in
+                 flight, each adds at least that stage's round trip to the end of the pipeline / w
+    zero-bubble  as 1f1b for links; a device is busy from the first micro-batch's arrival on, and the last input
+                 gradient leaves it before the W passes that it may postpone
+    interleaved  as 1f1b for links; a device with several stages is busy from the first micro-batch's arrival at its
+                 first stage until the last gradient leaves that stage
 
-Parts of a model that learn by losses of their own do not wait for each other, and are ahead by as much as their queues
-hold. So a step lasts as long as that of the slowest part, or as the busiest way between two of them is used.
+Parts of a model with local losses do not wait for each other and run ahead as far as their queues allow. The step time
+is then that of the slowest part or of the busiest link between parts.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from shoal.planners._traffic import Hop, Traffic
 Loads = dict[str, float]
 Crossing = Hop | Handed
 After = Sequence[Sequence[tuple[int, float, float]]]
-"""As `Traffic.after`."""
+"""See `Traffic.after`."""
 
 
 class Makespan(NamedTuple):
-    """Seconds of a step, and what a further micro-batch would add."""
+    """The step time, and the time that one more micro-batch would add."""
 
     step_s: float
     each_s: float
@@ -44,18 +44,18 @@ class Makespan(NamedTuple):
 
 @dataclass(frozen=True)
 class Timing:
-    """A route under one schedule.
+    """The costs of one pipeline replica.
 
     Args:
-        devices: of each stage.
-        forward, backward: seconds of each stage for a micro-batch.
-        weight: the part of `backward` that waits for W; 0 where it is not split.
-        count: micro-batches; the last may be a smaller one.
-        windows: of each stage, how many it may have in flight.
-        queue: micro-batches that may wait between two parts.
-        busy: of each stage the seconds, forward and backward, for which a micro-batch keeps its busiest device; less
-            than it takes there, where several devices wait for each other. Empty: as long.
-        inside: what these send each other, forward and backward.
+        devices: the device of each stage.
+        forward, backward: seconds per micro-batch for each stage.
+        weight: the part of `backward` that is postponed to W; 0 if the backward pass is not split.
+        count: micro-batches per step; fractional if the last one is smaller.
+        windows: the maximum number of micro-batches in flight at each stage.
+        queue: micro-batches that may wait between two parts with local losses.
+        busy: (forward, backward) seconds of each stage's busiest device. With tensor parallelism this is less than
+            the stage's duration, since members wait for each other. Empty: equal to the duration.
+        inside: transfers within tensor-parallel groups, forward and backward.
     """
 
     devices: Sequence[str]
@@ -70,7 +70,7 @@ class Timing:
     inside: tuple[Sequence[Crossing], Sequence[Crossing]] = ((), ())
 
     def within(self, part: Sequence[int]) -> Timing:
-        """Of these stages alone."""
+        """The costs of the stages in `part` only."""
         lists = {
             name: [getattr(self, name)[at] for at in part] for name in ("devices", "forward", "backward", "weight")
         }
@@ -80,7 +80,7 @@ class Timing:
 
     @property
     def between(self) -> float:
-        """Seconds for which a micro-batch uses the busiest way between parts, or holds a place in a queue."""
+        """Seconds for which a micro-batch occupies the busiest link or queue slot between parts."""
         ways = [load for name, load in self._both.items() if name not in self.devices]
         return max([0.0, *ways, *((hop.seconds + hop.way.latency_s) / self.queue for hop in self.traffic.forward)])
 
@@ -115,8 +115,7 @@ class Timing:
         return Makespan(max(ends), max(usual.each_s, *(self._both[device] for device in self.devices)))
 
     def ministages(self) -> Makespan:
-        """Of the first and the last micro-batch it is followed when they come to each stage. A device is done with all
-        at one of its stages before it begins the next."""
+        """Trace the first and last micro-batch through the stages. A device finishes a stage before the next."""
         wire = {
             (hop.source, hop.target): hop.nbytes / hop.way.rate
             for hop in (*self.traffic.forward, *self.traffic.backward)
@@ -152,8 +151,7 @@ class Timing:
 
     @property
     def _trips(self) -> list[float]:
-        """What a further micro-batch adds at least, since a stage may only have so many in flight. Meanwhile others are
-        on their ways, too, and share uplinks and downlinks with it."""
+        """Lower bounds on the time per micro-batch from each stage's in-flight limit, with contention on links."""
         crowded = {
             (hop.source, hop.target): hop.way.latency_s + max([0.0, *(self._both[name] for name, _ in hop.way.crosses)])
             for hop in (*self.traffic.forward, *self.traffic.backward)
@@ -174,7 +172,7 @@ class Timing:
         return self._back(self.traffic.after)
 
     def _forth(self, after: After) -> list[float]:
-        """Of one micro-batch: from the start of a stage's forward pass until the route's last one is done."""
+        """For each stage, a micro-batch's time from the start of its forward pass to the end of the last stage's."""
         found = list(self.forward)
         for at in range(len(found) - 1, -1, -1):
             own = found[at]
@@ -183,8 +181,7 @@ class Timing:
         return found
 
     def _back(self, after: After) -> list[float]:
-        """Of one micro-batch: from the end of the route's last forward pass until a stage's backward pass is done, but
-        for its W."""
+        """For each stage, a micro-batch's time from the last forward pass to the end of its backward pass without W."""
         found = [whole - later for whole, later in zip(self.backward, self.weight, strict=True)]
         for at in range(len(found) - 1, -1, -1):
             own = found[at]
@@ -194,7 +191,7 @@ class Timing:
 
     @cached_property
     def _arrival(self) -> list[float]:
-        """Of the first micro-batch: when a stage's forward pass can start."""
+        """When each stage can start the first micro-batch."""
         found = [0.0] * len(self.forward)
         for hop in self.traffic.once:
             found[hop.target] = max(found[hop.target], hop.seconds)
@@ -205,12 +202,12 @@ class Timing:
 
     @property
     def _fill(self) -> float:
-        """From the start of the step until the first micro-batch's last forward pass; parameters travel meanwhile."""
+        """Time until the first micro-batch's forward pass ends; borrowed parameters are sent meanwhile."""
         return max([*self._ahead, *(hop.seconds + self._ahead[hop.target] for hop in self.traffic.once)])
 
     @property
     def _drain(self) -> float:
-        """From the last micro-batch's last forward pass until all gradients are where their parameters are."""
+        """Time from the last micro-batch's forward pass until all gradients have reached their parameters."""
         return max([*self._behind, *(self._behind[hop.source] + hop.seconds for hop in self.traffic.back_once)])
 
     @cached_property
@@ -233,14 +230,14 @@ class Timing:
 
 
 def cross(loads: Loads, hops: Sequence[Crossing], times: float = 1.0) -> None:
-    """Add to `loads` for how long these hops use everything on their ways."""
+    """Add the busy time that `hops` cause on each link resource to `loads`."""
     for hop in hops:
         for name, capacity in hop.way.crosses:
             loads[name] += times * hop.nbytes / capacity
 
 
 def makespan(schedule: str, timing: Timing) -> Makespan:
-    """Of `timing` under the schedule of this name; one that has no formula counts as 1f1b."""
+    """The step time under `schedule`; a schedule without a formula is treated as 1f1b."""
     if len(parts := timing.traffic.parts) > 1 and timing.traffic.local:
         step_s = max([timing.count * timing.between, *(makespan(schedule, timing.within(p)).step_s for p in parts)])
         return Makespan(step_s, step_s / timing.count)

@@ -1,4 +1,4 @@
-"""The memory limits that every plan is held to: of each device, of the level below it, and of each host."""
+"""The memory limits of each device, its offload tier and its host."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from shoal.planners._overhead import Overhead
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shortage:
-    """Args:
-    what: a device's memory, the level below a device, or a host's main memory.
-    devices: those whose bytes these are.
-    offloaded: the part of `held` that devices have offloaded.
+    """An exceeded memory limit.
+
+    Args:
+        what: a device's memory, its offload tier ("below"), or a host's main memory.
+        devices: the devices that use this memory.
+        offloaded: the part of `held` that devices have offloaded.
     """
 
     what: Literal["device", "below", "host"]
@@ -55,7 +57,7 @@ class Memory:
         return max(1.0, self._device[device] - self.runtime[device])
 
     def room(self, device: str) -> float:
-        """The same if the CPU devices of its host get equal parts of the main memory."""
+        """`capacity` if the CPU devices of its host get equal parts of the main memory."""
         host = self._cluster.device(device).host
         if device not in self._cpus.get(host, ()):
             return self.capacity(device)

@@ -1,4 +1,4 @@
-"""Small changes that the search tries: to cuts, to who computes what, and to shares of the samples."""
+"""Moves of the local search: small changes to cuts, device order and batch shares."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from itertools import combinations
 from shoal.planners._state import Group, Move, Pipe, State, alone
 
 SMALL = 8
-"""In pipelines of up to so many teams any two may change places; in longer ones only neighbours."""
+"""Up to this pipeline depth any two stages may swap devices; in deeper pipelines only neighbours."""
 
 Recut = Callable[[Pipe, int], Pipe]
-"""(pipeline, samples of a micro-batch) → the same with cuts for the teams that it has got."""
+"""(pipeline, micro-batch size) → the pipeline with new cuts for its current devices."""
 
 
 def usual(state: State, peers: Sequence[str], recut: Recut) -> Iterator[Move]:
-    """Changes to try, for `state` and what becomes of it."""
+    """The default moves. They remain applicable to states derived from `state`."""
     used = {name for pipe in state.pipes for name in pipe.devices}
     spare = alone([name for name in peers if name not in used])
     for n, pipe in enumerate(state.pipes):
@@ -39,7 +39,7 @@ def usual(state: State, peers: Sequence[str], recut: Recut) -> Iterator[Move]:
 
 
 def shift(n: int, at: int, by: int) -> Move:
-    """Route n's cut number `at` moves by a layer."""
+    """Move cut `at` of replica `n` by `by` layers."""
 
     def move(state: State) -> State | None:
         pipe = state.pipes[n]
@@ -54,7 +54,7 @@ def shift(n: int, at: int, by: int) -> Move:
 
 
 def pass_on(giver: int, taker: int, samples: int) -> Move:
-    """Samples go from one route to another."""
+    """Move samples from one replica to another."""
 
     def move(state: State) -> State | None:
         here, there = state.pipes[giver], state.pipes[taker]
@@ -67,7 +67,7 @@ def pass_on(giver: int, taker: int, samples: int) -> Move:
 
 
 def rearranged(n: int, last: int, change: Callable[[Group], Group], recut: Recut | None) -> Move:
-    """Route n after `change`, if it still has a team at place `last`, with new cuts if `recut` makes them."""
+    """Apply `change` to the devices of replica `n` if it still has a stage `last`, and recut it if `recut` is given."""
 
     def move(state: State) -> State | None:
         pipe = state.pipes[n]
@@ -82,27 +82,27 @@ def rearranged(n: int, last: int, change: Callable[[Group], Group], recut: Recut
 
 
 def _exchanged(n: int, a: int, b: int, recut: Recut | None) -> Move:
-    """Two teams of a route change places."""
+    """Swap the devices of two stages."""
     return rearranged(n, b, lambda old: spliced(spliced(old, a, 1, old[b]), b, 1, old[a]), recut)
 
 
 def _moved(n: int, a: int, b: int, recut: Recut) -> Move:
-    """A team of a route goes to another place."""
+    """Move the devices of stage `a` to position `b`."""
     return rearranged(n, max(a, b), lambda old: spliced(spliced(old, a, 1), b, 0, old[a]), recut)
 
 
 def _dropped(n: int, at: int, recut: Recut) -> Move:
-    """A team is left out."""
+    """Remove a stage's devices."""
     return rearranged(n, at, lambda old: spliced(old, at, 1), recut)
 
 
 def _replaced(n: int, at: int, team: tuple[str, ...], recut: Recut) -> Move:
-    """A device that has nothing to do takes the place of a team."""
+    """Replace a stage's devices by an unused device."""
     return _if_spare(team, rearranged(n, at, lambda old: spliced(old, at, 1, team), recut))
 
 
 def _added(n: int, at: int, team: tuple[str, ...], recut: Recut) -> Move:
-    """A device that has nothing to do joins a route."""
+    """Insert an unused device."""
     return _if_spare(team, rearranged(n, at - 1, lambda old: spliced(old, at, 0, team), recut))
 
 
@@ -114,5 +114,5 @@ def _if_spare(team: tuple[str, ...], move: Move) -> Move:
 
 
 def spliced(teams: Group, at: int, gone: int, *new: tuple[str, ...]) -> Group:
-    """`teams` with `new` in the place of so many from place `at` on."""
+    """`teams` with `gone` entries from index `at` replaced by `new`."""
     return (*teams[:at], *new, *teams[at + gone :])

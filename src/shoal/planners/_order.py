@@ -1,4 +1,4 @@
-"""Devices along a path: islands of fast links one after another, so that a pipeline crosses each slow link once."""
+"""Order devices island by island, so that a pipeline crosses each slow link once."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from shoal.cluster.islands import find_islands
 from shoal.planners._links import Wires
 
 EXACT = 9
-"""Up to so many places the shortest path is found exactly, O(2^n n^2); beyond it grows from place to place."""
+"""Up to this many nodes the shortest path is exact, O(2^n n^2); beyond it a nearest-neighbour heuristic is used."""
 
 Distance = Callable[[int, int], float]
 
 
 def island_path(devices: Sequence[str], wires: Wires, nbytes: float) -> list[list[str]]:
-    """The islands of `devices` in an order in which neighbours are near, and the devices of each likewise.
+    """The islands of `devices`, and the devices within each, in shortest-path order.
 
-    Near is what hands over `nbytes`, there and back, in little time.
+    The distance between two devices is the time to send `nbytes` in both directions.
     """
     if len(devices) == 1:
         return [list(devices)]
@@ -41,11 +41,11 @@ def island_path(devices: Sequence[str], wires: Wires, nbytes: float) -> list[lis
 
 
 STARTS = 100
-"""At most so many paths are grown, each from another place."""
+"""The maximum number of start nodes for the heuristic."""
 
 
 def shortest_path(count: int, distance: Distance) -> list[int]:
-    """An order of 0 … count - 1 in which the distances between neighbours sum to little; the first of equals."""
+    """A short path through nodes 0 … count - 1; ties go to the first found."""
     between = [[0.0 if a == b else distance(a, b) for b in range(count)] for a in range(count)]
     if count <= EXACT:
         return _exact(count, between)
@@ -54,7 +54,7 @@ def shortest_path(count: int, distance: Distance) -> list[int]:
 
 
 def _exact(count: int, between: Sequence[Sequence[float]]) -> list[int]:
-    """Held and Karp's dynamic programme over the sets of places that were visited."""
+    """Held and Karp's dynamic programme over sets of visited nodes."""
     best: dict[tuple[int, int], tuple[float, list[int]]] = {(1 << a, a): (0.0, [a]) for a in range(count)}
     for _ in range(count - 1):
         longer: dict[tuple[int, int], tuple[float, list[int]]] = {}
@@ -68,7 +68,7 @@ def _exact(count: int, between: Sequence[Sequence[float]]) -> list[int]:
 
 
 def _grow(start: int, count: int, between: Sequence[Sequence[float]]) -> list[int]:
-    """From `start` always to the nearest place that was not visited yet."""
+    """The nearest-neighbour path from `start`."""
     path, left = [start], [n for n in range(count) if n != start]
     while left:
         nearest = min(left, key=lambda n: between[path[-1]][n])

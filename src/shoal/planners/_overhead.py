@@ -32,24 +32,26 @@ CPU_SLACK, GPU_SLACK = 0.4, 0.15
 """Freed memory that an allocator keeps and cannot reuse, as a fraction of the activations. The C library's heap has a
 hole wherever a temporary lay between two saved tensors; a worker returns what exceeds this to the system."""
 WHOLE_CPU_SLACK = 0.7
-"""The same for a model that is not cut, of the activations that lie in the heap. That is about all the holes: returning
-them costs page faults in every step, which only stages, where memory is short, put up with."""
+"""The same for an uncut model, as a fraction of the activations on the heap. This covers nearly all holes: returning
+them costs page faults in every step, which is worthwhile only for pipeline stages, where memory is short."""
 MESSAGE_COPIES = 2
-"""Of a tied weight that travels, at its owner: the gradient that arrives, and that of the step before. A borrower has
-one fewer, since it computes with the message itself."""
+"""Message buffers of a tied weight on its owner: the arriving gradient and the previous step's. A borrower has one
+fewer, since it computes with the message itself."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overhead:
-    """Args:
-    process_bytes: main memory of each worker.
-    context_bytes, driver_bytes: for a worker on a GPU: on that device, and more in main memory.
-    slack: allocator fragmentation, as a fraction of the activations.
-    reading_bytes: main memory for the largest tensor on its way to a GPU.
-    loading_bytes: for the largest tensor that is converted or quantised while it is loaded, as it was read.
-    message_copies: of a trained tied weight, on the device that owns it.
-    evaluation_bytes, summing_bytes: per trainable element: of the mean model where replicas differ, and of the other
-        replicas' gradients, which may all arrive before they are added.
+    """Memory that a worker needs in addition to its tensors.
+
+    Args:
+        process_bytes: main memory of each worker.
+        context_bytes, driver_bytes: for a GPU worker, on the GPU and in main memory.
+        slack: allocator fragmentation, as a fraction of the activations.
+        reading_bytes: main memory to stage the largest tensor for a GPU.
+        loading_bytes: the original size of the largest tensor that is converted or quantised during loading.
+        message_copies: buffers of a trainable tied weight on the device that owns it.
+        evaluation_bytes: per trainable element, for the averaged model if replicas differ.
+        summing_bytes: per trainable element, for other replicas' gradients, which may all arrive before being added.
     """
 
     process_bytes: float = 0.0
@@ -64,11 +66,11 @@ class Overhead:
 
     @property
     def borrowed_copies(self) -> int:
-        """Of a trained tied weight on a device that borrows it: value, gradient, what is added to that, messages."""
+        """Copies of a trainable tied weight on a borrower: value, gradient, gradient increment and messages."""
         return 3 + max(0, self.message_copies - 1)
 
     def on_device(self, kind: str) -> float:
-        """Bytes of the memory of a device of this kind."""
+        """Overhead in the memory of a device of this kind."""
         return self.process_bytes if kind == "cpu" else self.context_bytes
 
     @property
@@ -85,7 +87,7 @@ def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: floa
     """The overhead of the workers that train `model`.
 
     Args:
-        mapped_share: of the activations of a model that is not cut, see `shoal.core.costs.Profile`.
+        mapped_share: for an uncut model; see `shoal.core.costs.Profile`.
     """
     if is_miniature(model):
         return Overhead()

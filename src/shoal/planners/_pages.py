@@ -1,4 +1,4 @@
-"""The parameters of a segment as they come to a device that does not hold them all."""
+"""Split a segment's parameters into pages, the units of offloading."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from shoal.memory import is_large
 def pages_of(
     model: nn.Module, blocks: Sequence[BlockSpec], *, saved_bytes: float, wanted: Collection[str] | None = None
 ) -> tuple[Page, ...]:
-    """A page for each block, and for each large parameter that is not trained, in the model's order.
+    """One page per bucket and per large frozen parameter, in model order.
 
-    Computing, and what it saves, is taken to be in proportion to their elements.
+    Compute and saved activations are assumed to be proportional to the number of elements.
 
     Args:
-        saved_bytes: per sample, by the whole segment.
-        wanted: names of the segment's parameters; None: the model's.
+        saved_bytes: activations that the whole segment saves per sample.
+        wanted: the segment's parameter names; None for the whole model.
     """
     block_of = {piece.name: block.name for block in blocks for piece in block.slices}
     sizes: dict[str, list[float]] = {}
@@ -29,7 +29,7 @@ def pages_of(
     for name, p in model.named_parameters():
         if name in block_of or (not p.requires_grad and is_large(p) and (wanted is None or name in wanted)):
             page = block_of.get(name, name)
-            units.setdefault(page, repeats.get(id(p)) if wanted is None else 0)  # a stage is made again as a whole
+            units.setdefault(page, repeats.get(id(p)) if wanted is None else 0)  # a stage is recomputed as a whole
             size = sizes.setdefault(page, [0.0, 0.0, 0.0])
             size[0] += p.nbytes
             size[1] += p.nbytes * p.requires_grad

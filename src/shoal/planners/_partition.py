@@ -1,4 +1,4 @@
-"""Sharing out: layers in a row among devices in a given order, by dynamic programming; and whole units by weight."""
+"""Partition layers among ordered devices by dynamic programming, and apportion integers by weight."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROUNDING = 1e-9  # relative
 
 
 class StageCosts:
-    """For each device, what every run of layers would cost there: matrices whose row i, column j is layers [i, j)."""
+    """Cost matrices for each device: row i, column j is layers [i, j)."""
 
     def __init__(self, chain: Chain) -> None:
         self.chain = chain
@@ -25,7 +25,7 @@ class StageCosts:
         self.kept = chain.kept_by_runs()
 
     def _seconds(self, name: str) -> np.ndarray:
-        """Forward and backward of one sample; infinite where there are no layers."""
+        """Forward and backward time per sample; infinite for empty ranges."""
         device, work = self.chain.problem.cluster.device(name), self.chain.work(runs, name)
         total = 0.0
         for kind in "FB":
@@ -35,7 +35,7 @@ class StageCosts:
 
 
 def narrowest(costs: Sequence[np.ndarray]) -> float:
-    """The smallest possible greatest cost of a stage; infinite if no partition is possible. Arguments: `partition`."""
+    """The minimum bottleneck cost over all partitions; infinite if none is feasible. `costs` is as in `partition`."""
     best = np.full(len(costs[0]), math.inf)
     best[0] = 0.0
     for cost in costs:
@@ -46,18 +46,18 @@ def narrowest(costs: Sequence[np.ndarray]) -> float:
 def partition(
     costs: Sequence[np.ndarray], adds: Sequence[np.ndarray] | None = None, limit: float | None = None
 ) -> list[int]:
-    """Cuts ``[0, …, L]`` so that no stage costs more than `limit` and what the stages add sums to the least.
+    """Cuts ``[0, …, L]`` that minimise the sum of `adds` while no stage costs more than `limit`.
 
     Args:
-        costs: for each stage in order, the cost of layers [i, j) in row i, column j; infinite where it cannot be.
-        adds: what is summed; the costs themselves by default.
-        limit: the smallest that is possible by default.
+        costs: for each stage, the cost of layers [i, j) in row i, column j; infinite if infeasible.
+        adds: the costs to sum; `costs` by default.
+        limit: the minimum bottleneck by default.
 
     Returns:
-        Stage n computes the layers from ``cuts[n]`` up to ``cuts[n + 1]``; empty if no partition is possible.
+        Stage n computes layers ``cuts[n]:cuts[n + 1]``; empty if no partition is feasible.
     """
     limit = narrowest(costs) * (1.0 + ROUNDING) if limit is None else limit
-    limit = min(limit, sys.float_info.max)  # what cannot be stays out, even without a limit
+    limit = min(limit, sys.float_info.max)  # excludes infeasible ranges even without a limit
     best = np.full(len(costs[0]), math.inf)
     best[0] = 0.0
     choices = []
@@ -74,7 +74,7 @@ def partition(
 
 
 def apportion(total: int, weights: Sequence[float], *, least: int) -> list[int]:
-    """Whole numbers that sum to `total`, in proportion to `weights` and none below `least` (largest remainders)."""
+    """Integers of at least `least` that sum to `total`, proportional to `weights` (largest remainder method)."""
     free = total - least * len(weights)
     exact = [free * weight / sum(weights) for weight in weights]
     parts = [int(part) for part in exact]

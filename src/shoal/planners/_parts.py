@@ -1,4 +1,4 @@
-"""Stages by themselves, as an estimate sees them: their seconds, what they hold, and where that is."""
+"""The time, memory and offloading choice of individual stages."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from shoal.planners._tensor_parallel import Handed, Member, Teams
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A stage on its device: seconds per sample (`weight_s` of `backward_s` make weights' gradients), what it holds.
+    """The cost of a stage: seconds per sample (`weight_s` is the weight-gradient part of `backward_s`) and memory.
 
-    Where several devices compute it, `members` says what each of them does with a micro-batch, and `inside` what they
-    send each other, forward and backward.
+    With tensor parallelism, `members` has each device's cost per micro-batch and `inside` their transfers, forward and
+    backward.
     """
 
     forward_s: float
@@ -35,7 +35,7 @@ class Part:
 
 
 class Parts:
-    """Of one problem."""
+    """Computes and caches stage costs for one problem."""
 
     def __init__(self, teams: Teams, alike: Alike, memory: Memory) -> None:
         self.teams, self.alike, self.memory = teams, alike, memory
@@ -43,7 +43,7 @@ class Parts:
         self._part, self._team = cache(self._make_part), cache(self._make_team)
 
     def part(self, stage: Stage, micro: int = 1) -> Part:
-        """What `stage` computes and keeps; several devices hand each other something with every `micro` samples."""
+        """The cost of `stage`. `micro` matters only for tensor parallelism, which communicates per micro-batch."""
         if not stage.others:
             return self._part(stage)
         first = self.alike.team(stage.devices)
@@ -51,7 +51,7 @@ class Parts:
         return part if first == stage.devices else _renamed(part, self.alike.names(stage.devices))
 
     def work(self, stage: Stage) -> Work:
-        """What `stage` computes and keeps."""
+        """The FLOPs, bytes and state of `stage`."""
         return self.chain.work(self.chain.over(stage.layers), stage.device)
 
     def _make_part(self, stage: Stage) -> Part:
@@ -68,7 +68,7 @@ class Parts:
 
     @property
     def recomputing(self) -> tuple[bool, ...]:
-        """What a device may choose from: does it make activations a second time?"""
+        """The activation checkpointing settings that a device may choose from."""
         problem = self.problem
         return (False, True) if problem.memory == AUTO and not problem.recompute else (problem.recompute,)
 
@@ -83,12 +83,12 @@ class Parts:
         arriving: float,
         copies: float,
     ) -> Stay:
-        """Where the tensors of a device are that computes these stages alone.
+        """The offloading choice of a device that computes the stages `own` without tensor parallelism.
 
         Args:
-            held: for each of `recomputing` the most that it holds if everything is on it, but for what is `arriving`.
-            count, flying: its micro-batches of a step, and those that wait for their backward pass at most.
-            copies: bytes of other stages' parameters that it holds.
+            held: for each setting in `recomputing`, peak bytes without offloading, excluding `arriving`.
+            count, flying: its micro-batches per step, and the maximum number in flight.
+            copies: bytes of parameters borrowed from other stages.
         """
         problem, name = self.problem, own[0].device
         holds = [
@@ -150,12 +150,12 @@ class Parts:
         )
 
     def elements(self, stage: Stage) -> float:
-        """That are trained."""
+        """The number of trainable elements."""
         return self.chain.total(self.chain.trainable, stage.layers)
 
 
 def _renamed(part: Part, new: Mapping[str, str]) -> Part:
-    """The same of a team like this one."""
+    """`part` with the device and link names of an equivalent group."""
 
     def named(handed: Handed) -> Handed:
         crosses = tuple((new[name], capacity) for name, capacity in handed.way.crosses)

@@ -1,12 +1,12 @@
-"""The integer program of DLPlacer: which device computes which unit of one copy of the model.
+"""DLPlacer's integer program, which assigns the units of one model replica to devices.
 
     x[u, d]        device d computes unit u, a set of layers
-    z[e][c, d]     edge e, from a unit to one that reads a value of it, goes from device c to device d
-    sent[v, c, d]  value v goes from c to d, once for all its readers there
-    start[u]       of a single micro-batch, in the forward pass and in the backward pass
+    z[e][c, d]     edge e, from a unit to one of its consumers, goes from device c to device d
+    sent[v, c, d]  tensor v is sent from c to d, once for all consumers there
+    start[u]       start time for a single micro-batch, in the forward and in the backward pass
 
-What is least is the way of one micro-batch, forth and back, and what each further one adds: for how long the busiest
-device or link is used. Of two units that do not wait for each other and are on one device, either may come first.
+The objective is the latency of one micro-batch plus, for each further one, the busy time of the busiest device or link.
+Independent units on one device may run in either order.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Pair = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """`stages` in topological order; `least_s` is the least that a step takes with these or with any found later."""
+    """A placement: `stages` in topological order, and a lower bound on its step time and that of all later ones."""
 
     stages: tuple[Stage, ...]
     least_s: float
@@ -37,7 +37,7 @@ class Placed:
 
 @dataclass(frozen=True, slots=True)
 class _Value:
-    """What a unit makes and others read, with every micro-batch. `saved_by` is the unit for which autograd keeps it."""
+    """An activation that passes between units. `saved_by` is the unit for which autograd saves it."""
 
     maker: int
     readers: tuple[int, ...]
@@ -47,11 +47,11 @@ class _Value:
 
 
 class Placing:
-    """Places for one copy of the model, the best first; each is found when asked for.
+    """Enumerates placements of one model replica lazily, best first.
 
     Args:
         units: layers that stay together, in topological order.
-        share: samples a step that this copy works on.
+        share: the replica's samples per step.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Placing:
         self._build()
 
     def best(self) -> Iterator[Placed]:
-        """Until there is none that fits."""
+        """Yield placements until none is feasible."""
         while (solved := self.program.solve()) is not None:
             found, least_s = solved
             where = [max(self.places, key=lambda d, u=u: found[self.x[u, d]]) for u in self.numbers]
@@ -75,7 +75,7 @@ class Placing:
             self.program.row([(self.x[u, d], 1.0) for u, d in enumerate(where)], 0.0, len(where) - 1.0)
 
     def below(self, step_s: float) -> None:
-        """Look only for what may be faster."""
+        """Restrict the search to placements that may be faster than `step_s`."""
         self.program.row(list(enumerate(self.program.cost)), 0.0, step_s * (1.0 - GAP))
 
     def _values(self) -> list[_Value]:
@@ -90,7 +90,7 @@ class Placing:
         return found
 
     def _order(self, starts: Sequence[float]) -> list[int]:
-        """Units as they start, each after what it reads."""
+        """Units by start time, each after its producers."""
         order: list[int] = []
         left = sorted(self.numbers, key=lambda u: (starts[u], u))
         while left:
@@ -100,7 +100,7 @@ class Placing:
         return order
 
     def _stages(self, where: Sequence[int], order: Sequence[int]) -> tuple[Stage, ...]:
-        """Units of one device are one stage unless that would let another device wait for longer."""
+        """Merge a device's units into one stage unless that would delay another device."""
         stages: list[tuple[int, list[int]]] = []
         of: dict[int, int] = {}
         for u in order:
@@ -125,7 +125,7 @@ class Placing:
         for u in self.numbers:
             self.program.row([(self.x[u, d], 1.0) for d in self.places], 1.0, 1.0)
         for c, d in combinations(self.places, 2):
-            if self._alike(c, d):  # then which of them has more to do makes no difference
+            if self._alike(c, d):  # break the symmetry
                 more = [(self.x[u, c], 1.0) for u in self.numbers] + [(self.x[u, d], -1.0) for u in self.numbers]
                 self.program.row(more, 0.0)
         self._build_edges()
@@ -135,7 +135,7 @@ class Placing:
             self._build_memory()
 
     def _alike(self, c: int, d: int) -> bool:
-        """Are two devices as fast, as large and as far from all others?"""
+        """Whether two devices have equal speed, memory and links to all others."""
         first, second = (self.problem.cluster.device(self.devices[k]) for k in (c, d))
         parts = all(self.parts[u, c] == self.parts[u, d] for u in self.numbers)
         others = [k for k in self.places if k not in (c, d)]
@@ -158,7 +158,7 @@ class Placing:
                     row([(self.sent[n, *pair], 1.0), (self.z[value.maker, reader][pair], -1.0)], 0.0)
 
     def _build_loads(self) -> None:
-        """What a further micro-batch adds."""
+        """Constrain the time that each further micro-batch adds."""
         passes = [self.program.variable(self.count - 1.0)]
         if self.problem.schedule in ALL_AT_A_TIME:  # the busiest in one pass may not be that in the other
             passes.append(self.program.variable(self.count - 1.0))
@@ -183,9 +183,9 @@ class Placing:
         return self.estimator.wires.way(there, here) if back else self.estimator.wires.way(here, there)
 
     def _build_ways(self) -> None:
-        """Of a single micro-batch: when units start, forth and back."""
+        """Constrain the units' start times for a single micro-batch, forward and backward."""
         make, row = self.program.variable, self.program.row
-        # Of two that do not wait for each other: does the second come first? On the way back it is the last then.
+        # For two independent units: whether the second runs first. The backward pass reverses that order.
         turns = {(a, b): make(most=1.0, whole=True) for a, b in combinations(self.numbers, 2) if b not in self.after[a]}
         if not turns and self.problem.schedule != "interleaved":
             self._visit_once()
@@ -209,7 +209,7 @@ class Placing:
                 self.starts = starts
 
     def _visit_once(self) -> None:
-        """In a chain a device that comes a second time would keep the others waiting."""
+        """Give each device one contiguous range: in a chain, revisiting a device would stall the others."""
         for d in self.places:
             begins = [self.program.variable(most=1.0) for _ in self.numbers]
             for u in self.numbers:
@@ -218,8 +218,7 @@ class Placing:
             self.program.row([(at, 1.0) for at in begins], 0.0, 1.0)
 
     def _wait(self, free: Terms, edge: Pair, back: int) -> None:
-        """`free`, which is 0 for a unit that starts when another ends, is the way between them at least: that of what
-        one reads of the other, and of everything that goes with it."""
+        """Require the gap `free` between two units to cover the transfer of their edge and all sent along with it."""
         mine = [v for v in self.values if v.maker == edge[0] and edge[1] in v.readers and (v.gradient or not back)]
         alone = []
         for pair in self.pairs if mine else ():
@@ -234,8 +233,8 @@ class Placing:
         self.program.row([*free, *alone], 0.0)
 
     def _build_memory(self) -> None:
-        """State, the largest gradient, and what autograd saves of every micro-batch in flight: under 1F1B one more for
-        each device that waits for this one."""
+        """Constrain state, the largest gradient and the activations of micro-batches in flight: under 1F1B, one more
+        for each downstream device."""
         make, row, count = self.program.variable, self.program.row, math.ceil(self.count)
         flying = count if self.problem.schedule in ALL_AT_A_TIME else 1
         more = min(1.0, (count - 1.0) / max(1, len(self.places) - 1)) if flying == 1 else 0.0
@@ -275,7 +274,7 @@ class Placing:
 
 
 def _after(count: int, edges: Sequence[Pair]) -> list[set[int]]:
-    """Unit → those that wait for it."""
+    """Unit → the units that depend on it, transitively."""
     after: list[set[int]] = [set() for _ in range(count)]
     for a, b in sorted(edges, reverse=True):
         after[a] |= {b} | after[b]

@@ -1,7 +1,7 @@
-"""Drafts in which every stage has a pool of devices, each of which takes as many of the samples as it is fast.
+"""Candidates in which every stage has a pool of devices that share its samples in proportion to their speed.
 
-Pools may be of any sizes, and a device may be in several. A sample stays on its device from one stage to the next where
-it can, else on its host or island. The ways that samples take are the draft's routes, which share devices.
+Pools may have any size, and a device may be in several. From stage to stage a sample stays on its device if it can,
+else on its host or island. The samples' paths become the candidate's routes, which share devices.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ Way = tuple[str, ...]
 """The device of each stage."""
 
 FINALISTS, CHANGES = 3, 60
-"""So many drafts are improved by trying so many changes, and judged by the caller's score."""
+"""The number of candidates that local search refines and the caller evaluates, and the moves tried for each."""
 MICRO_BATCHES = 32
-"""An estimate takes as long as there are micro-batches: of more than so many, fewer drafts are tried."""
+"""An estimate's cost is linear in the micro-batches; beyond this many, fewer candidates are tried."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,21 +37,21 @@ class Pooled:
 
     @classmethod
     def of(cls, layers: Sequence[Pool]) -> Pooled:
-        """With these pools, one for each layer."""
+        """From the pool of each layer."""
         runs = [(pool, len(list(same))) for pool, same in groupby(layers)]
         return cls(tuple(pool for pool, _ in runs), (0, *np.cumsum([count for _, count in runs]).tolist()))
 
     @property
     def layers(self) -> list[Pool]:
-        """The pool of each."""
+        """The pool of each layer."""
         return [pool for pool, (i, j) in zip(self.pools, pairwise(self.cuts), strict=True) for _ in range(i, j)]
 
 
 class Pooling:
-    """`search` for such drafts.
+    """The search space of pooled candidates.
 
     Args:
-        finish: what a planner adds to a draft before it is estimated.
+        finish: a planner's changes to each candidate before it is estimated.
     """
 
     def __init__(self, search: Search, finish: Callable[[Draft], Draft] = lambda draft: draft) -> None:
@@ -60,14 +60,14 @@ class Pooling:
         self.costed = cache(self._costed)
 
     def affords(self, drafts: int) -> int:
-        """So many, or fewer where a step has many micro-batches."""
+        """A budget of `drafts` candidates, reduced if a step has many micro-batches."""
         return max(drafts // 10, round(drafts * min(1.0, MICRO_BATCHES * self.micro / self.problem.batch)))
 
     def cost(self, pooled: Pooled) -> Cost:
         return self.costed(pooled)[0]
 
     def _costed(self, pooled: Pooled) -> tuple[Cost, Draft]:
-        """Devices with several stages do one after another, unless that takes more memory than the job's schedule."""
+        """Devices with several stages use ``ministages``, or the job's schedule if that helps to fit into memory."""
         layers = [tuple(range(i, j)) for i, j in pairwise(pooled.cuts)]
         shares: dict[Pool, dict[str, int]] = {}
         for pool, own in zip(pooled.pools, layers, strict=True):
@@ -85,7 +85,7 @@ class Pooling:
         return min(costed, key=lambda pair: pair[0])
 
     def shares(self, pool: Pool, layers: Sequence[int]) -> dict[str, int]:
-        """Device → its samples of a step, with which the last one is done with these layers soonest."""
+        """Device → its samples per step, so that the slowest device finishes `layers` soonest."""
         seconds, batch = self.search.fences.costs.seconds, self.problem.batch
         each = {name: float(seconds(name)[layers[0], layers[-1] + 1]) or 1.0 for name in pool}
         speed = sum(1.0 / one for one in each.values())
@@ -95,7 +95,7 @@ class Pooling:
         return {name: samples for name, samples in found.items() if samples}
 
     def balanced(self, pools: Sequence[Pool], first: int = 0, end: int | None = None) -> list[Pool]:
-        """For each layer of [first, end) its pool, so that all compute equally long; there are enough layers."""
+        """The pool of each layer in [first, end), balancing compute time. There must be a layer for each pool."""
         within = slice(first, (self.search.layers if end is None else end) + 1)
         seconds = self.search.fences.costs.seconds
         with np.errstate(divide="ignore"):
@@ -103,7 +103,7 @@ class Pooling:
         return Pooled(tuple(pools), tuple(partition(costs))).layers
 
     def roomy(self, pools: Sequence[Pool]) -> list[Pool]:
-        """For each layer its pool, so that the smallest devices of all pools are equally full."""
+        """The pool of each layer, balancing the memory use of each pool's smallest device."""
         costs, room = self.search.fences.costs, self.search.estimator.memory.room
         state = np.where(costs.impossible, np.inf, costs.kept.state)
         return Pooled(tuple(pools), tuple(partition([state / min(map(room, pool)) for pool in pools]))).layers
@@ -123,7 +123,7 @@ class Pooling:
         return fastest([self.costed(pooled)[1] for _, pooled in found], score)
 
     def _moves(self, pooled: Pooled) -> Iterator[Callable[[Pooled], Pooled | None]]:
-        """A cut moves by a layer; a host is left out."""
+        """Move a cut by one layer, or remove a host."""
         yield from (partial(_shifted, at, by) for at in range(1, len(pooled.pools)) for by in (1, -1))
         hosts: dict[str, set[str]] = {}
         for name in sorted({name for pool in pooled.pools for name in pool}):
@@ -132,7 +132,7 @@ class Pooling:
 
 
 def _shifted(at: int, by: int, pooled: Pooled) -> Pooled | None:
-    """A stage that loses its last layer is gone."""
+    """Move a cut; a stage that loses its last layer is removed."""
     cuts = pooled.cuts
     if at >= len(pooled.pools):
         return None
@@ -140,14 +140,14 @@ def _shifted(at: int, by: int, pooled: Pooled) -> Pooled | None:
 
 
 def _without(names: set[str], pooled: Pooled) -> Pooled | None:
-    """Layers that nobody is left for go to the pool before them."""
+    """Remove devices; the layers of an emptied pool go to the previous pool."""
     layers = [tuple(name for name in pool if name not in names) for pool in pooled.layers]
     last = next(filter(None, layers), None)
     return None if last is None else Pooled.of([last := pool or last for pool in layers])
 
 
 def ways(cluster: Cluster, shares: Sequence[Mapping[str, int]]) -> dict[Way, int]:
-    """Way → its samples, so that at each stage every device has its `shares`, which sum alike."""
+    """Path → its samples, such that each device gets its `shares` at every stage. All stages have the same total."""
     found: dict[Way, int] = {(name,): samples for name, samples in shares[0].items()}
     for at, wanted in enumerate(shares[1:], start=1):
         if (before := shares.index(wanted)) < at:
@@ -158,7 +158,7 @@ def ways(cluster: Cluster, shares: Sequence[Mapping[str, int]]) -> dict[Way, int
 
 
 def _onward(cluster: Cluster, left: dict[Way, int], room: dict[str, int]) -> dict[Way, int]:
-    """The ways one stage further, each sample to the nearest device that has `room`; both are used up."""
+    """Extend the paths by one stage, each sample to the nearest device with `room`. Consumes both arguments."""
     found: dict[Way, int] = {}
     nearness: tuple[Callable[[str], Hashable], ...] = (
         lambda name: name,

@@ -1,9 +1,9 @@
-"""What was measured of devices, as planners use it: each layer's share of its device's speed.
+"""The profile file: measured layer times, which planners use as efficiencies.
 
-The file holds one entry for each layer, micro-batch size, dtype and kind of device, by ``shoal plan --measure``. An
-entry counts for every device of its kind, whatever that one's speed; of several sizes the nearest to the job's counts.
-What single operators take, by ``shoal probe --operators``, stands beside them: see `shoal.planners._durations`.
-So does what planners came to, by ``shoal plan --learn``: see `shoal.planners._experience`.
+``shoal plan --measure`` writes one entry per layer, micro-batch size, dtype and device kind. An entry applies to every
+device of its kind, whatever its speed; the size nearest to the job's is used. The file also holds operator models from
+``shoal probe --operators`` (`shoal.planners._durations`) and planner results from ``shoal plan --learn``
+(`shoal.planners._experience`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from shoal.core.graph.choice import Graph
 
 Shapes = tuple[tuple[int, ...], ...]
-"""Of all that a layer reads, in the graph's order, for one sample."""
+"""The shapes of a layer's inputs for one sample, in graph order."""
 Key = tuple[str, Shapes, int, str, str]
 """Layer, shapes, samples, dtype, kind of device."""
 
@@ -41,10 +41,10 @@ class Timing(BaseModel):
         dtype: ``run.precision``.
         kind: torch device type, as in the cluster file.
         forward_s, backward_s: medians, in seconds.
-        roofline_s: what both would take together at `flops_per_s` and `bytes_per_s`.
+        roofline_s: the time of both passes predicted from `flops_per_s` and `bytes_per_s`.
         flops_per_s, bytes_per_s: the device's speed in large matrix products and large copies.
-        repeats: how many runs the medians are of.
-        host: the machine, as `shoal probe` names it, where that was noted.
+        repeats: the number of measurements.
+        host: the machine's name as in `shoal probe`, if recorded.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
@@ -72,13 +72,12 @@ class Timing(BaseModel):
 
     @property
     def ratio(self) -> float:
-        """Roofline over measured. More than 1 where what the layer touches stays in a cache that large copies do not
-        fit into; 1 where nothing was counted, or nothing could be measured."""
+        """Roofline time over measured time; 1 if either is zero. It exceeds 1 if the layer's data stays in cache."""
         return self.roofline_s / self.seconds if self.roofline_s and self.seconds else 1.0
 
     @property
     def efficiency(self) -> float:
-        """`ratio`, 1 at most: a plan never promises more than the cluster file."""
+        """`ratio` capped at 1, so that a plan never assumes more speed than the cluster file states."""
         return min(1.0, self.ratio)
 
 
@@ -94,18 +93,17 @@ class Profile(BaseModel):
 
     @classmethod
     def of(cls, entries: Iterable[Timing] = (), operators: Iterable[Curve] = (), cases: Iterable[Case] = ()) -> Profile:
-        """A profile of these."""
         return cls(format=FORMAT, entries=tuple(entries), operators=tuple(operators), cases=tuple(cases))
 
     def merged(self, new: Profile) -> Profile:
-        """Both; of two with the same key the new one."""
+        """The union of both profiles; `new` wins on equal keys."""
         entries = {timing.key: timing for timing in (*self.entries, *new.entries)}
         operators = {curve.key: curve for curve in (*self.operators, *new.operators)}
         cases = {case.key: case for case in (*self.cases, *new.cases)}
         return Profile.of(entries.values(), operators.values(), cases.values())
 
     def as_text(self) -> str:
-        """The file, a line for each entry, operator and case."""
+        """The file's JSON, with one line per entry, operator and case."""
 
         def lines(rows: Sequence[BaseModel]) -> str:
             return ",\n".join(f"  {row.model_dump_json(exclude_none=isinstance(row, Timing))}" for row in rows)
@@ -136,14 +134,14 @@ def read(path: Path) -> Profile:
 
 
 def shapes_of(captured: Graph, layer: Layer) -> Shapes:
-    """The shapes of what `layer` reads, the batch and other layers' parameters included."""
+    """The shapes of the inputs of `layer`, including the batch and other layers' parameters."""
     graph = captured.graph
     wanted = {name for op in layer.ops for name in graph.by_name[op].inputs} - set(layer.ops)
     return tuple(captured.shape(op.name, 1) for op in graph.ops if op.name in wanted)
 
 
 def nearest(timings: Iterable[Timing], samples: int) -> Timing:
-    """The one whose micro-batch is nearest to `samples` by ratio; of two equally near the smaller."""
+    """The timing whose micro-batch size is nearest to `samples` by ratio; ties go to the smaller."""
     return min(timings, key=lambda timing: (abs(math.log(timing.samples / samples)), timing.samples))
 
 
@@ -153,10 +151,10 @@ def choose(
     """Layer → its timing on devices of this kind.
 
     Args:
-        shapes: layer → what it reads, for all layers of the model.
+        shapes: layer → its input shapes, for all layers of the model.
 
     Raises:
-        UserError: a layer was not measured like this: shares of some layers alone would push work to the others.
+        UserError: a layer has no matching entry. A partial profile would shift work to the unmeasured layers.
     """
     found = {}
     for layer, wanted in shapes.items():
@@ -172,7 +170,7 @@ def choose(
 
 
 def named(job: Job) -> tuple[Path, Profile] | None:
-    """The profile that `job` names, and where it is; None if it names none.
+    """The path and contents of the job's profile; None if it has none.
 
     Raises:
         UserError: it cannot be read.
@@ -190,7 +188,7 @@ def named(job: Job) -> tuple[Path, Profile] | None:
 def by_kind(job: Job, cluster: Cluster, captured: Graph) -> dict[str, dict[str, Timing]]:
     """Kind of device → layer → timing, for the kinds that are in the cluster and were measured.
 
-    Empty where the job names no profile, or one of cases alone.
+    Empty if the job has no profile, or the profile holds only planner results.
 
     Raises:
         UserError: the profile cannot be read, or is of other layers or other devices.
@@ -211,7 +209,7 @@ def by_kind(job: Job, cluster: Cluster, captured: Graph) -> dict[str, dict[str, 
 
 
 def efficiency(job: Job, cluster: Cluster, captured: Graph) -> dict[tuple[str, str], float]:
-    """(layer, device) → share of the device's speed, for `Problem.efficiency`. Raises: as `by_kind`."""
+    """(layer, device) → fraction of the device's speed, for `Problem.efficiency`. Raises as `by_kind` does."""
     chosen = by_kind(job, cluster, captured)
     return {
         (layer, device.name): timing.efficiency
@@ -221,9 +219,9 @@ def efficiency(job: Job, cluster: Cluster, captured: Graph) -> dict[tuple[str, s
 
 
 def of_whole(chosen: Mapping[str, Timing], flops: float) -> float:
-    """Share of the device's FLOP/s that all layers together attain, 1 at most.
+    """The fraction of the device's FLOP/s that the whole model attains, at most 1.
 
-    Unlike a layer's efficiency this counts bytes as lost time: it is for costs that are said in FLOPs alone.
+    Unlike a layer's efficiency, this counts memory traffic as lost time, because it scales costs given in FLOPs only.
 
     Args:
         flops: of the whole model, forward and backward, per sample.

@@ -1,4 +1,4 @@
-"""Mixed integer linear programs, row by row, solved by HiGHS."""
+"""A builder for mixed-integer linear programs, solved by HiGHS."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ import numpy as np
 from shoal.errors import UserError
 
 Terms = list[tuple[int, float]]
-"""(variable, factor) each."""
+"""(variable, coefficient) pairs."""
 
 NODES = 5_000
-"""Of the tree that is searched at most. A limit of time would let two hosts find two plans."""
+"""The branch-and-bound node limit. A time limit would make plans differ between hosts."""
 
 
 GAP = 1e-4
-"""What is found may cost so much more than the best, as a share."""
+"""The accepted relative optimality gap."""
 
 
 @dataclass(slots=True)
 class Program:
-    """The least of ``cost · x`` for x from 0 to `most`, some `whole`, with ``low <= row · x <= high`` for all rows."""
+    """Minimise ``cost · x`` for 0 <= x <= `most`, integer where `whole`, with ``low <= row · x <= high`` per row."""
 
     cost: list[float] = field(default_factory=list)
     most: list[float] = field(default_factory=list)
@@ -33,14 +33,14 @@ class Program:
     bounds: list[tuple[float, float]] = field(default_factory=list)
 
     def variable(self, cost: float = 0.0, *, most: float = math.inf, whole: bool = False) -> int:
-        """A new one's number."""
+        """Add a variable and return its index."""
         self.cost.append(cost)
         self.most.append(most)
         self.whole.append(whole)
         return len(self.cost) - 1
 
     def row(self, terms: Sequence[tuple[int, float]], low: float, high: float = math.inf) -> None:
-        """Factors of a variable that is named more than once add up."""
+        """Add a constraint. Coefficients of a repeated variable are summed."""
         row: dict[int, float] = defaultdict(float)
         for at, factor in terms:
             row[at] += factor
@@ -48,7 +48,7 @@ class Program:
         self.bounds.append((low, high))
 
     def solve(self) -> tuple[np.ndarray, float] | None:
-        """The best x that was found, and less than which no other one costs; None if there is none.
+        """The best solution found and a lower bound on the cost; None if none was found.
 
         Raises:
             UserError: scipy is not installed.

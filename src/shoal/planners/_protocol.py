@@ -1,4 +1,4 @@
-"""The seam's signature: from a graph and a cluster to a draft of who computes what."""
+"""The planner interface: problems, candidate plans and their scores."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from shoal.planners._overhead import Overhead
 from shoal.utils.registry import Chosen
 
 Link = tuple[str, str]
-"""From a device to another."""
+"""(source device, target device)."""
 Splits = tuple[tuple[str, tuple[int, ...]], ...]
-"""Regions of the graph, and the units of each of their parts."""
+"""(region name, units in each of its shards) for every split region."""
 
 
 class Coded(Protocol):
-    """(link, dense bytes, are they of gradients?) → bytes that travel."""
+    """(link, uncompressed bytes, whether they are gradients) → bytes sent."""
 
     def __call__(self, link: Link, nbytes: float, back: bool = False, /) -> float: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Took:
-    """Seconds of both passes, per sample."""
+    """Forward and backward seconds per sample."""
 
     forward_s: float
     backward_s: float
@@ -39,7 +39,7 @@ class Took:
 
 @dataclass(frozen=True, slots=True)
 class Sharded:
-    """One of a block's owners keeps so many `vectors` of its length for all; none has more than `block_bytes`."""
+    """Sharded state: one replica keeps `vectors` bucket-sized vectors for all; buckets are at most `block_bytes`."""
 
     vectors: float = 0.0
     block_bytes: float = 0.0
@@ -47,34 +47,34 @@ class Sharded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """What there is to plan.
+    """The input of a planner.
 
     Args:
-        batch: samples per step, over all routes.
-        micro: samples per micro-batch that the job asks for; a planner may choose fewer if `micro_free`.
-        schedule: name of the schedule at seam ``schedule`` that routes of several segments follow.
-        state_bytes_per_element: of a trainable parameter: itself, its gradient and the optimizer's vectors.
-        arriving_bytes_per_element: of a trainable parameter of several routes: a neighbour's, before it is mixed.
-        efficiency: (layer name, device) → share of the device's speed that was measured; 1.0 where nothing was.
-        durations: (layer name, device) → what its passes take a sample; of a device all layers or none. It counts
-            before `efficiency`.
-        codecs: what a route's links would carry dense → how many bytes really travel on one of them for so many dense
-            ones. A policy may compress a link by how slow it is beside the others.
-        anonymous_codecs: `codecs` depends on speeds alone, not on devices' names, so results may be reused for others.
-        recompute: forget activations and make them again.
-        blocks: names of the layers that are then checkpointed one by one; None: each stage is, as a whole.
-        memory: what all segments get for their own, see `Segment.memory`; or "auto": a device that lacks memory gets
-            what is fastest of all that fits.
-        refuses: (of such a choice, kind of a device) → would its worker refuse it?
-        pages: of a model that is not cut, where some of it may have to be below a device.
-        forgotten_bytes: of such a model, what a pass does not keep with `recompute`.
+        batch: samples per step, over all replicas.
+        micro: the job's micro-batch size; a planner may reduce it if `micro_free`.
+        schedule: the name of the pipeline schedule.
+        state_bytes_per_element: bytes per trainable parameter for weight, gradient and optimizer state.
+        arriving_bytes_per_element: bytes per replicated trainable parameter for receive buffers.
+        efficiency: (layer name, device) → measured fraction of the device's speed; 1.0 by default.
+        durations: (layer name, device) → seconds per sample, for all of a device's layers or none. It takes
+            precedence over `efficiency`.
+        codecs: maps the uncompressed traffic on a pipeline's links to a function for compressed sizes. A policy may
+            compress a link according to its speed relative to the others.
+        anonymous_codecs: `codecs` depends only on speeds, not device names, so equivalent pipelines share results.
+        recompute: use activation checkpointing.
+        blocks: the layers that are checkpointed individually; None checkpoints each stage as a whole.
+        memory: the offloading strategy of all segments (see `Segment.memory`), or "auto" for the fastest that fits
+            each device.
+        refuses: (offloading strategy, device kind) → whether a worker would reject it.
+        pages: the offloading units of an uncut model, if it may be offloaded.
+        forgotten_bytes: activation bytes that `recompute` saves for an uncut model.
         queue: micro-batches that may wait for a device which returns no gradients.
-        servers: so many devices, the first ones, hold parameters for the others and take no samples.
-        sharded: what of `state_bytes_per_element` those who hold the same parameters share out.
-        linear: the maps whose gradients may travel as their factors.
-        experience: what planners came to in the user's own runs and rehearsals.
+        servers: the number of leading devices that are parameter servers and take no samples.
+        sharded: the part of `state_bytes_per_element` that replicas shard among themselves.
+        linear: the linear maps whose gradients may be sent as factors.
+        experience: planner results from the user's own runs and simulations.
         overhead: the memory that a worker needs in addition to its tensors.
-        progress: called with what is being done, for the user.
+        progress: called with a description of the current phase.
     """
 
     graph: OpGraph
@@ -110,13 +110,13 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """A device, and the layers (places in ``graph.layers``) that it computes for one route.
+    """A pipeline stage: a device and its layers, as indices into ``graph.layers``.
 
     Args:
-        others: devices that compute them with `device`, as a team: the regions of these layers are divided among all of
-            them, by speed. To the rest of a draft it is one stage.
-        team: the number of such a stage, where it has been written out and this is what a member does between hearing
-            from the others; None: a whole stage.
+        others: the other members of a tensor-parallel group led by `device`. The layers' regions are divided among all
+            members by speed.
+        team: after `as_run`, the index of the tensor-parallel stage that this is a piece of (one member's work between
+            two exchanges); None for an ordinary stage.
     """
 
     device: str
@@ -131,18 +131,17 @@ class Stage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Draft:
-    """Routes without the details: (samples per step, stages in topological order) each.
-
-    Routes may share devices if all of them are cut alike.
+    """A candidate plan.
 
     Args:
-        micro: samples of a micro-batch.
-        flows: as of `Plan`.
-        schedule: what its routes follow; None: the schedule of the problem.
-        experts: as of `Plan`, still without layers.
-        splits: these regions are in parts, and stages name layers of the graph that `shoal.core.graph.split` makes so.
-        factors: those of `Problem.linear` whose gradients travel as their factors.
-        found_by: as of `Plan`.
+        routes: (samples per step, stages in topological order) of each pipeline replica. Replicas may share devices if
+            all have the same cuts.
+        micro: samples per micro-batch.
+        flows, found_by: as in `Plan`.
+        schedule: overrides the problem's schedule.
+        experts: as in `Plan`, but without layers.
+        splits: the split regions; stages then refer to the graph that `shoal.core.graph.split` returns.
+        factors: the maps of `Problem.linear` whose gradients are sent as factors.
     """
 
     routes: tuple[tuple[int, tuple[Stage, ...]], ...]
@@ -156,17 +155,19 @@ class Draft:
 
     @property
     def shared(self) -> bool:
-        """As of `Plan`."""
+        """Whether replicas share devices, as in `Plan`."""
         used = [device for _, stages in self.routes for device in {each for one in stages for each in one.devices}]
         return not self.flows and len({*used}) < len(used)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Score:
-    """What a draft would come to. `memory` is each device's peak, with `Problem.overhead`; `overfull` are the devices
-    that exceed a limit: their own, their host's, or that of the level below them.
+    """The predicted cost of a step.
 
-    `stays` says where the tensors of a device are, unless everything is on it.
+    Args:
+        memory: each device's peak bytes, including `Problem.overhead`.
+        overfull: the devices that exceed their own memory, their host's or their offload tier's.
+        stays: each device's offloading choice; empty without offloading.
     """
 
     step_s: float
@@ -179,21 +180,21 @@ class Score:
 
 
 class Planner(Protocol):
-    """A strategy's ``strategy`` is a function of this signature; its ``Options`` are what else stands in ``[plan]``.
+    """The signature of a planner module's ``strategy``. The module's ``Options`` are the other keys of ``[plan]``.
 
-    Where its module binds ``whole = True`` nothing is captured: the graph has one layer, the whole model.
+    If the module sets ``whole = True``, no graph is captured and the whole model is a single layer.
 
-    One that binds ``most_devices = N`` answers for up to N devices within some ten seconds, and is tried then by
-    ``plan.name = "auto"``. Others are asked only where they are named.
+    If it sets ``most_devices = N``, it must plan N devices in about ten seconds, and ``plan.name = "auto"`` runs it on
+    clusters up to that size. Other planners run only when named.
     """
 
     def __call__(self, problem: Problem, options: BaseModel, score: Callable[[Draft], Score]) -> Draft:
-        """The best draft that this planner finds. Deterministic.
+        """Return the best candidate found, deterministically.
 
         Args:
-            score: may rehearse the draft, so it is for the last few; an `Estimator` is for the search.
+            score: may simulate the candidate, so call it only for finalists; search with an `Estimator`.
 
         Raises:
-            UserError: there is none: no draft fits into the devices' memory, or the options cannot be met.
+            UserError: no candidate fits into memory, or the options cannot be met.
         """
         ...

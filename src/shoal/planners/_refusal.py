@@ -1,4 +1,4 @@
-"""What to tell a user whose job fits into no plan: how much memory is lacking, and the changes that can help."""
+"""Explain why a job does not fit: how much memory is lacking, and which changes can help."""
 
 from __future__ import annotations
 
@@ -28,9 +28,7 @@ def explained(error: DoesNotFit, job: Job, problem: Problem) -> DoesNotFit:
 
 
 def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Iterator[str]:
-    """Args:
-    short: all devices together have too little, so that no other cut can fit.
-    """
+    """The applicable fixes. `short` means that the total memory is too small, so no other cut can fit."""
     planner, worst = registry.load("planners", job.plan.name), error.shortage
     spreads = getattr(planner, "spreads", False)
     if state_fits(problem) or (worst.what == "device" and offloads_state(problem)):

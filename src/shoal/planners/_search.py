@@ -27,25 +27,25 @@ from shoal.planners._state import Group, Move, Pipe, State, Team
 S = TypeVar("S")
 
 JUDGED = 8
-"""So many drafts, and so many of a single route, are judged by the caller's score."""
+"""The caller's `score` evaluates this many candidates, and as many single-replica ones."""
 
 SHORT = 16
-"""Of pipelines with up to so many devices those that are alike are estimated once."""
+"""Equivalent pipelines of up to this many devices are estimated only once."""
 
 Cost = tuple[float, float]
-"""Bytes that devices lack, and seconds of a step: the first must be 0 before the second counts."""
+"""(missing bytes of memory, step seconds), compared in that order."""
 Costed = tuple[Cost, State]
 Moves = Callable[[State, Sequence[str], Recut], Iterator[Move]]
-"""(state, all devices, what makes new cuts) → changes to try."""
+"""(state, all devices, recut function) → the moves to try."""
 
 
 class Search:
-    """Costs of drafts of one problem, and the way down from one to a local minimum. Deterministic.
+    """The search space of pipeline replicas: starting points, costs and local search. Deterministic.
 
     Args:
-        tolerance: how far, as a share of all FLOPs, a fence between islands may be from its proportional place.
-        moves: kinds of changes, tried one after another.
-        keep_all: no route may end up without samples.
+        tolerance: how far a cut between islands may be from its balanced position, as a fraction of all FLOPs.
+        moves: the kinds of moves, tried in order.
+        keep_all: every replica must keep at least one sample.
     """
 
     def __init__(
@@ -59,19 +59,19 @@ class Search:
 
     @property
     def budget(self) -> int:
-        """Changes to try from one beginning: fewer where each costs more to judge."""
+        """Moves to try from one starting point; fewer for large problems, whose estimates cost more."""
         return max(250, 10_000 // (len(self.problem.cluster.devices) + self.layers))
 
     @property
     def micros(self) -> list[int]:
-        """Sizes of micro-batches that may be tried, the largest first."""
+        """The allowed micro-batch sizes, largest first."""
         found = [min(self.problem.micro, self.problem.batch)]
         while self.problem.micro_free and found[-1] > 1:
             found.append(found[-1] // 2)
         return found
 
     def _route(self, pipe: Pipe, micro: int) -> RouteScore:
-        """The score of a pipeline like one before is that one's, with other names."""
+        """Score a pipeline, reusing the score of an equivalent one with its names replaced."""
         names = pipe.devices
         repeats = len(names) > len({*names})
         if repeats or len(names) > SHORT or self.problem.codecs_see_names:
@@ -97,8 +97,8 @@ class Search:
         """Pipelines through `groups` with balanced cuts, and shares in proportion to their speed.
 
         Args:
-            island: of each device; if given, layers are first split among islands, with fences where few bytes cross.
-            batch: samples of a step, if not the problem's.
+            island: device → island; see `Fences.cuts`.
+            batch: overrides the problem's samples per step.
         """
         groups = [self._at_most_layers(group) for group in groups]
         speeds = [sum(self.flops(team) for team in group) for group in groups]
@@ -114,17 +114,17 @@ class Search:
         return sum(self.problem.cluster.device(name).flops for name in team)
 
     def _at_most_layers(self, group: Group) -> Group:
-        """`group` without the slowest, if it has more teams than there are layers."""
+        """`group` without its slowest members if it has more than there are layers."""
         fastest = sorted(group, key=lambda team: (-self.flops(team), team))[: self.layers]
         return tuple(team for team in group if team in fastest)
 
     def recut(self, pipe: Pipe, micro: int) -> Pipe:
-        """`pipe` with balanced cuts; by seconds alone where the memory allows none, to be shifted later."""
+        """`pipe` with balanced cuts. If none fit into memory, they balance time only and local search repairs them."""
         cuts = self.fences.cuts(pipe.teams, pipe.share, micro) or self.fences.loose_cuts(pipe.teams, micro)
         return replace(pipe, cuts=tuple(cuts))
 
     def level(self, state: State) -> Costed:
-        """Shares with which all routes take equally long, as far as whole samples allow; cuts stay."""
+        """Adjust the batch shares so that all replicas take equally long, keeping the cuts."""
         best, least = state, self.cost(state)
         for _ in range(2):
             if len(state.pipes) < 2:
@@ -135,7 +135,7 @@ class Search:
         return least, best
 
     def _leveled(self, state: State) -> State:
-        """One step of Newton's method: a route takes ``fixed + slope × share`` seconds."""
+        """One step of Newton's method: a replica takes ``fixed + slope × share`` seconds."""
         batch = sum(pipe.share for pipe in state.pipes)
         lines = []
         for pipe in state.pipes:
@@ -151,7 +151,7 @@ class Search:
         return replace(state, pipes=tuple(pipes))
 
     def improve(self, state: State, budget: int | None = None) -> Costed:
-        """As `descend`; with `Search.budget` by default."""
+        """`descend` from `state`, with `Search.budget` by default."""
 
         def moves(state: State) -> Iterator[Move]:
             return (move for kind in self.moves for move in kind(state, self.problem.cluster.peers, self.recut))
@@ -163,8 +163,11 @@ class Search:
         return fastest([state.draft for _, state in self.leading(sorted(found, key=by_cost), JUDGED)], score, enough)
 
     def leading(self, costed: Sequence[Costed], count: int) -> list[Costed]:
-        """The first `count`, and the first `count` of a single route: the estimate hides nothing of what several routes
-        exchange, and a run may hide it all, so neither kind must crowd out the other."""
+        """The first `count` candidates, and the first `count` with a single replica.
+
+        The estimate never overlaps gradient synchronisation with compute, while a run may hide all of it, so neither
+        kind may crowd out the other.
+        """
         if self.keep_all:
             return list(costed[:count])
         single = [each for each in costed if len(each[1].pipes) == 1][:count]
@@ -174,7 +177,7 @@ class Search:
 def descend(
     state: S, cost: Callable[[S], Cost], moves: Callable[[S], Iterable[Callable[[S], S | None]]], budget: int
 ) -> tuple[Cost, S]:
-    """Make every change that lowers the cost until none does, or so many were tried."""
+    """First-improvement local search, until no move lowers the cost or `budget` moves were tried."""
     least, tried, better = cost(state), 0, True
     while better:
         better = False
@@ -191,10 +194,10 @@ def descend(
 
 
 def fastest(drafts: Iterable[Draft], score: Callable[[Draft], Score], enough: int | None = None) -> Draft:
-    """The draft with the best score, of the first `enough` that have one; one that fits into the memory, if any does.
+    """The best-scoring candidate, preferring those that fit. Scoring stops once `enough` fit.
 
     Raises:
-        UserError: `score` refuses all of them.
+        UserError: `score` rejects all of them.
     """
     judged, refused = list[tuple[Score, Draft]](), list[UserError]()
     for draft in dict.fromkeys(drafts):
@@ -210,7 +213,7 @@ def fastest(drafts: Iterable[Draft], score: Callable[[Draft], Score], enough: in
 
 
 def _renamed(score: RouteScore, new: Mapping[str, str]) -> RouteScore:
-    """The same of devices and ways with other names."""
+    """`score` with other device and link names."""
     loads = ("compute_s", "send_s", "sent_bytes", "memory", "stays", "arriving", "crossed")
     named = {load: {new[name]: amount for name, amount in getattr(score, load).items()} for load in loads}
     return replace(score, **named, overfull=tuple(new[name] for name in score.overfull))

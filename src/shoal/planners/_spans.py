@@ -17,8 +17,8 @@ def with_spans(graph: OpGraph, draft: Draft, routes: tuple[Route, ...]) -> tuple
     """`routes` with a `Span` in every segment; as they are if one of them needs the operator graph.
 
     Raises:
-        UserError: the graph has only modules, and a route is no chain of consecutive layers; or a micro-batch would
-            have a single sample, which the model refuses.
+        UserError: the graph has only modules and a replica is not a chain of consecutive layers; or a micro-batch would
+            have a single sample, which the model rejects.
     """
     if graph.cuts is None:
         return routes
@@ -38,12 +38,14 @@ def with_spans(graph: OpGraph, draft: Draft, routes: tuple[Route, ...]) -> tuple
 def _check_micro_batches(cuts: Cuts, draft: Draft) -> None:
     for share, _ in draft.routes if cuts.single_sample_error else ():
         if share and 1 in (draft.micro, share % draft.micro):
-            problem = f"{share} samples in micro-batches of {draft.micro} leave one alone: {cuts.single_sample_error}"
+            problem = (
+                f"{share} samples in micro-batches of {draft.micro} leave a single sample: {cuts.single_sample_error}"
+            )
             raise UserError(problem, key="batch.micro", hint="change batch.size or batch.micro")
 
 
 def _spans(graph: OpGraph, cuts: Cuts, route: Route) -> list[Span]:
-    """Of each segment; none if the route is cut elsewhere."""
+    """The span of each segment; empty if a cut does not fall between modules."""
     layers = [sorted({graph.layer_of[op] for op in segment.ops}) for segment in route.segments]
     if [k for each in layers for k in each] != list(range(len(graph.layers))):
         return []
@@ -58,7 +60,7 @@ def _spans(graph: OpGraph, cuts: Cuts, route: Route) -> list[Span]:
         ):
             return []
         if not graph.of_modules and (len(entering), len(cuts.intervals[start].inputs)) != (1, 1):
-            return []  # nothing says which operator's value is which argument
+            return []  # operator outputs cannot be matched to module arguments
         starts.append(start)
     spans = []
     for place, (start, stop) in enumerate(pairwise([*starts, len(cuts.intervals)])):

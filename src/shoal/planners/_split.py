@@ -1,4 +1,4 @@
-"""The problem that is left when a draft has regions of the model in parts, or a schedule of its own."""
+"""Derive the problem for a candidate that splits regions of the model or has its own schedule."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from shoal.planners._tensor_parallel import TINY
 
 
 def over(problem: Problem, splits: Splits, schedule: str | None = None) -> Problem:
-    """`problem` with the graph that is split so, and another schedule. What was measured of a layer holds for its
-    pieces.
+    """`problem` with `splits` applied to its graph and with `schedule`. Shards inherit their layer's measurements.
 
     Raises:
         UserError: as `shoal.core.graph.split`.
@@ -31,7 +30,7 @@ def over(problem: Problem, splits: Splits, schedule: str | None = None) -> Probl
 
 
 def _durations(problem: Problem, graph: OpGraph) -> dict[tuple[str, str], Took]:
-    """What a layer was timed at is shared out among its pieces, as the device's speeds promise."""
+    """Divide each layer's measured time among its shards in proportion to their roofline times."""
     found = {}
     for name in {device for _, device in problem.durations}:
         device, whole = problem.cluster.device(name), defaultdict[str, float](float)

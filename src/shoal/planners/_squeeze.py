@@ -1,9 +1,8 @@
-"""Pipelines that fit where memory is short: which devices in which order, and where to cut.
+"""Find pipelines that fit when memory is tight: a device order and cuts.
 
-Sets of devices grow by one device at a time (Held and Karp), with all the layers up to which each set can get in some
-order. Of the sets of one size the `WIDTH` that waste the least room are followed: all there are, up to twelve devices.
-With more devices that is only a part, and only pipelines through nearly all of them are looked for, since they have
-most memory: something that fits may be missed.
+A beam search in the style of Held and Karp grows device sets one device at a time and records the layer prefixes that
+each set can hold in some order. It keeps the `WIDTH` sets of each size that waste least memory, which is exhaustive up
+to twelve devices. For more devices it only tries pipelines through nearly all of them, and may miss one that fits.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ MANY = 12
 WIDTH, WIDTH_OF_MANY, LEFT_OUT = 1000, 300, 2
 
 Set = frozenset[int]
-"""Places in the cluster's list of devices."""
+"""Indices into the cluster's devices."""
 Ends = np.ndarray
-"""For every layer: can the layers before it be computed?"""
+"""For each layer, whether a device set can hold exactly the layers before it."""
 
 
 def squeezed(fences: Fences, share: int, micro: int) -> Iterator[tuple[tuple[str, ...], tuple[int, ...]]]:
-    """Devices in order, and cuts ``[0, …, L]``, of at most one pipeline per number of stages.
+    """Yield (device order, cuts ``[0, …, L]``) for at most one pipeline of each depth.
 
-    Main memory that devices of one host share is not looked at.
+    The main memory that devices of one host share is ignored.
     """
     names = fences.problem.cluster.peers
     most = min(len(names), fences.chain.count)
@@ -58,7 +57,7 @@ def _pipeline(fences: Fences, depth: int, share: int, micro: int) -> tuple[list[
 
 
 def _leading(sets: Mapping[Set, Ends], room: Sequence[float], state: np.ndarray, count: int) -> dict[Set, Ends]:
-    """Those that waste the least room: what they have beyond the state of the layers up to which they get."""
+    """The `count` sets with the least memory beyond the state of the longest prefix that they can hold."""
 
     def rank(used: Set) -> tuple[float, list[int]]:
         return sum(room[k] for k in used) - float(state[sets[used]][-1]), sorted(used)
@@ -69,7 +68,7 @@ def _leading(sets: Mapping[Set, Ends], room: Sequence[float], state: np.ndarray,
 def _back(
     sizes: Sequence[Mapping[Set, Ends]], fits: Sequence[Sequence[np.ndarray]], used: Set
 ) -> tuple[list[int], tuple[int, ...]]:
-    """The way to all layers: from the last stage to the first."""
+    """Recover the device order and cuts by backtracking from the last stage."""
     order: list[int] = []
     cuts = [len(fits[0][0]) - 1]
     for place in range(len(fits) - 1, -1, -1):

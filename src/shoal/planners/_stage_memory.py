@@ -1,9 +1,9 @@
-"""How many bytes a stage holds at most: its state, the micro-batches in flight, and what comes and goes.
+"""The peak memory of a stage: its state, its micro-batches in flight and its temporaries.
 
-A micro-batch in flight keeps what autograd saved, from its forward pass (F) until its backward pass. A split backward
-pass (I, W) lets that go at I, and keeps until W what weights' gradients are made of. With recomputing a micro-batch in
-flight keeps what the stage was handed, and only the one that is on its way back has anything saved. A stage
-that checkpoints block by block keeps each block's input, and has one block's activations at a time.
+A micro-batch holds its saved activations from the forward pass (F) until the backward pass. A split backward pass frees
+them at I and holds the operands of the weight gradients until W. With activation checkpointing, a micro-batch in flight
+holds only the stage's inputs, and only the one in its backward pass has activations. With per-block checkpointing it
+holds each block's input, and one block's activations exist at a time.
 """
 
 from __future__ import annotations
@@ -24,16 +24,15 @@ Bytes = TypeVar("Bytes", float, np.ndarray)
 
 @dataclass(frozen=True, slots=True)
 class Kept(Generic[Bytes]):
-    """What a stage holds, in bytes; of one stage, or of every run of layers at once.
+    """The memory of one stage, or of every layer range at once, in bytes.
 
     Args:
-        state: whatever the samples: parameters, gradients, optimizer, buffers.
-        largest: of the gradient that is about to be added to a parameter's.
-        fixed: saved by every micro-batch, whatever its samples.
-        saved, deferred, peak: per sample; the latter while it is computed, forward or back. See
-        `shoal.core.graph.Layer`.
-        loading: more than its state while its weights are loaded.
-        by_block: what it holds instead with recomputing, if it checkpoints each block rather than itself as a whole.
+        state: parameters, gradients, optimizer state and buffers.
+        largest: the temporary gradient that is about to be accumulated.
+        fixed: saved per micro-batch, independent of its size.
+        saved, deferred, peak: per sample; see `shoal.core.graph.Layer`.
+        loading: needed in addition to `state` while weights are loaded.
+        by_block: the sizes under per-block checkpointing, if the stage supports it.
     """
 
     state: Bytes
@@ -47,27 +46,28 @@ class Kept(Generic[Bytes]):
 
 
 ALL_AT_A_TIME = ("gpipe", "ministages")
-"""Schedules in which a stage is done with all forward passes before its first backward pass."""
+"""Schedules in which a stage finishes all forward passes before its first backward pass."""
 
 
 def in_flight(schedule: str, place: int, after: After, count: int) -> int:
-    """Micro-batches, of `count`, whose forward pass stage `place` has done and whose backward pass it has not: at most,
-    if no device has two stages."""
+    """The maximum number of micro-batches in flight at stage `place`, assuming one stage per device."""
     return count if schedule in ALL_AT_A_TIME else min(count, waits(after).behind[place] + 1)
 
 
 @dataclass(frozen=True, slots=True)
 class Occupancy:
-    """How many micro-batches a stage keeps, as (before their backward pass, between I and W): `computing` beside the
-    one that it computes, `resting` while it computes none. Only what no other pair exceeds."""
+    """The Pareto-maximal pairs of (micro-batches before their backward pass, micro-batches between I and W) at a stage:
+    `computing` in addition to the one being computed, `resting` between passes."""
 
     computing: tuple[tuple[int, int], ...]
     resting: tuple[tuple[int, int], ...]
 
 
 def occupancy(schedule: str, place: int, after: After, count: int, *, team: bool = False) -> Occupancy:
-    """Of stage `place`, if no device has two stages. Several devices that compute one together (`team`) have another
-    micro-batch to work on while parts travel."""
+    """The occupancy of stage `place`, assuming one stage per device.
+
+    A tensor-parallel group (`team`) holds one more micro-batch, to overlap compute with communication.
+    """
     if team:
         alone = occupancy(schedule, place, after, count)
         more = (tuple((min(n + 1, count), late) for n, late in pairs) for pairs in (alone.computing, alone.resting))
@@ -81,7 +81,7 @@ def occupancy(schedule: str, place: int, after: After, count: int, *, team: bool
 
 @cache
 def _occupancies(schedule: str, after: After, count: int) -> tuple[Occupancy, ...]:
-    """Counted from the schedule's own order."""
+    """Count occupancies from the schedule's actual order."""
     devices = Stages((str(place) for place in range(len(after))), after)
     orders = registry.strategy("schedule", schedule)(devices, count)
     return tuple(_count(orders[device]) for device in devices)
@@ -110,16 +110,16 @@ def _outermost(pairs: Collection[tuple[int, int]]) -> tuple[tuple[int, int], ...
 def most(
     kept: Kept[Bytes], inputs: Bytes, borders: Bytes, stages: Occupancy, *, recompute: bool, micro: int, share: int
 ) -> Bytes:
-    """The most that a stage holds at a time.
+    """The peak bytes of a stage.
 
     Args:
-        inputs, borders: of a micro-batch. See `shoal.planners._traffic.Traffic`.
-        micro, share: samples of a micro-batch, and of the step.
+        inputs, borders: per micro-batch; see `shoal.planners._traffic.Traffic`.
+        micro, share: samples per micro-batch and per step.
     """
     if recompute and kept.by_block is not None:
         kept, recompute = kept.by_block, False
     left = share - micro  # samples that the other micro-batches can have
-    always = kept.state + kept.largest + inputs  # one waits for its turn
+    always = kept.state + kept.largest + inputs  # one input is queued
     during = micro * kept.peak + kept.fixed + borders
 
     def keeping(before: int, late: int, samples: int) -> Bytes:
@@ -141,17 +141,13 @@ def most_by_order(
     recompute: bool,
     micro: int,
 ) -> float:
-    """The most that a device holds which does `actions` in this order, at any of its stages.
-
-    Args:
-        kept, inputs, borders: of each stage.
-    """
+    """The peak bytes of a device that runs `actions` in order; `kept`, `inputs` and `borders` are indexed by stage."""
     if recompute and all(k.by_block is not None for k in kept.values()):
         kept, recompute = {s: k.by_block or k for s, k in kept.items()}, False
     whole = {s: micro * k.saved + k.fixed + borders[s] for s, k in kept.items()}
     before = {s: inputs[s] for s in kept} if recompute else whole
     during = {s: micro * k.peak + k.fixed + borders[s] for s, k in kept.items()}
-    held = peak = sum(k.state for k in kept.values()) + max(inputs[s] for s in kept)  # one waits for its turn
+    held = peak = sum(k.state for k in kept.values()) + max(inputs[s] for s in kept)  # one input is queued
     for action in actions:
         stage, k = action.stage, kept[action.stage]
         if action.kind == "F":

@@ -1,4 +1,4 @@
-"""What the search changes: pipelines, each a row of teams with cuts between them."""
+"""The state of the local search: pipeline replicas with their devices, cuts and batch shares."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from shoal.planners._protocol import Draft, Stage
 from shoal.planners._tensor_parallel import Team
 
 Group = tuple[Team, ...]
-"""The teams of one pipeline, in order; mostly each is a single device."""
+"""The tensor-parallel group of each stage of a pipeline; usually single devices."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pipe:
-    """A route: `share` samples a step; team n computes the layers from ``cuts[n]`` up to ``cuts[n + 1]``."""
+    """A pipeline replica with `share` samples per step, in which ``teams[n]`` computes ``cuts[n]:cuts[n + 1]``."""
 
     share: int
     teams: Group
@@ -45,9 +45,9 @@ class State:
 
 
 Move = Callable[[State], State | None]
-"""A change; None if it makes no sense for a state."""
+"""Returns a neighbouring state, or None if it does not apply."""
 
 
 def alone(devices: tuple[str, ...] | list[str]) -> Group:
-    """Each device as a team of its own."""
+    """One stage per device, without tensor parallelism."""
     return tuple((name,) for name in devices)

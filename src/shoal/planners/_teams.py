@@ -1,12 +1,11 @@
-"""Teams written out: a draft whose stages have several devices becomes one of ordinary stages over a split graph.
+"""Expand tensor-parallel stages into single-device stages over a split graph.
 
-Every region in a team's stage falls into parts (`shoal.core.graph.split`), and each member gets those of its units.
-What is
-not divided is the holder's: it hands out what the parts read, and joins what they make. So a team's stage is many small
-ones, which `shoal.planners.Stage.team` numbers alike: a schedule counts them as one.
+Each region of such a stage is sharded (`shoal.core.graph.split`) among the group's members. The leader computes the
+undivided operators, distributes the shards' inputs and combines their outputs. The resulting small stages share a
+`shoal.planners.Stage.team` number, and schedules treat them as one.
 
-Where routes divide a region differently, it falls into the parts that all their cuts make together (HexiScale's
-chunks), so that whoever holds a piece of a parameter holds the same piece as others do.
+If replicas shard a region differently, it is split at the union of their boundaries (HexiScale's chunks), so that all
+owners of a parameter slice hold the same slice.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from shoal.planners._tensor_parallel import Team, Teams
 
 
 def as_run(estimator: Estimator, draft: Draft) -> tuple[Draft, Score]:
-    """`draft` as devices run it, and its score, whose memory is what they will hold then."""
+    """`draft` with its tensor-parallel groups expanded, and its score with the memory of the expanded form."""
     score, written = estimator(draft), written_out(estimator.teams, draft)
     if written is not draft:
         exact = estimator(written)
@@ -34,7 +33,7 @@ def as_run(estimator: Estimator, draft: Draft) -> tuple[Draft, Score]:
 
 
 def written_out(teams: Teams, draft: Draft) -> Draft:
-    """`draft` without teams; itself, if there are none."""
+    """`draft` with its tensor-parallel groups expanded; the same object if it has none."""
     if not any(stage.others for _, stages in draft.routes for stage in stages):
         return draft
     ends = {name: sorted(ends) for name, ends in _ends(teams, draft).items() if len(ends) > 1}
@@ -45,7 +44,7 @@ def written_out(teams: Teams, draft: Draft) -> Draft:
 
 
 def _ends(teams: Teams, draft: Draft) -> dict[str, set[int]]:
-    """Region → where the parts end, in units, that some route cuts it into."""
+    """Region → its shard boundaries in units, over all replicas."""
     found: dict[str, set[int]] = {}
     for _, stages in draft.routes:
         team_of = {layer: stage.devices for stage in stages for layer in stage.layers}
@@ -56,9 +55,7 @@ def _ends(teams: Teams, draft: Draft) -> dict[str, set[int]]:
 
 
 class _Writer:
-    """Args:
-    graph: split at `ends`, which says of every region where its parts end.
-    """
+    """Expands stages over `graph`, in which each region is split at its `ends`."""
 
     def __init__(self, teams: Teams, graph: OpGraph, ends: Mapping[str, Sequence[int]]) -> None:
         self._teams, self._ends = teams, ends
@@ -70,7 +67,7 @@ class _Writer:
             self._pieces[place[layer.whole or layer.name]].append(k)
 
     def stages(self, stages: Sequence[Stage]) -> Iterator[Stage]:
-        """Those of a route, written out."""
+        """The expanded stages of one replica."""
         for n, stage in enumerate(stages):
             layers = [k for layer in stage.layers for k in self._pieces[layer]]
             if not stage.others:
@@ -80,7 +77,7 @@ class _Writer:
                 yield Stage(device, tuple(run), team=n)
 
     def _who(self, team: Team, layer: int) -> tuple[str, str | None]:
-        """The member that computes a layer of the split graph, and the region whose parts others compute meanwhile."""
+        """The member that computes a layer of the split graph, and its region if other members share that."""
         part = self._layers[layer].part
         if part is None:
             return team[0], None

@@ -1,15 +1,14 @@
-"""What a stage comes to that several devices compute together, by formula.
+"""The analytic cost of a tensor-parallel stage.
 
-The first member of a team, its *holder*, computes what cannot be divided. Of every region (`shoal.core.graph.Region`)
-each
-member computes a share, in whole units and in proportion to its speed: the holder hands out what the parts read and
-joins what they make, and gradients go the other way. One region follows another, so
+The group's first member, its leader, computes the operators that cannot be divided. Each member computes a share of
+every region (`shoal.core.graph.Region`), in whole units and in proportion to its speed. The leader distributes the
+inputs and combines the outputs; gradients take the reverse path. Regions run in sequence, so
 
-    a pass    the rest at the holder + max(its shares, the slowest of the others' shares + the ways there and back)
-    a way     for each region a latency, and the bytes of all parts over what carries them
-    memory    a member's shares of the parameters, of their state and of what autograd saves, but all that parts read
+    pass       the leader's undivided work + max(its shards, the slowest other member's shards + transfers both ways)
+    transfer   one latency per region + the bytes of all shards / the bandwidth that they share
+    memory     a member's share of parameters, state and saved activations, plus the whole of each shard's input
 
-Everything is a sum over layers: asked with `shoal.planners._chain.runs` it gives a matrix, of every run of them.
+All costs are sums over layers, so `shoal.planners._chain.runs` gives matrices over all layer ranges.
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ from shoal.planners._partition import apportion
 from shoal.planners._stage_memory import Bytes, Kept
 
 Team = tuple[str, ...]
-"""Names of its members, the holder's first."""
+"""A tensor-parallel group: device names, the leader first."""
 TINY = 1e-12
-"""Seconds, for what takes none."""
+"""Replaces a duration of zero seconds in divisions."""
 _PASSES = tuple(each.name for each in fields(Passes))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """What a member does with a micro-batch, forward and back, and what it holds of the stage."""
+    """One member's seconds per micro-batch and its memory."""
 
     device: str
     forward_s: float
@@ -50,7 +49,7 @@ class Member:
 
 
 class Handed(NamedTuple):
-    """What one member sends another in a pass of a micro-batch, in so many messages; `out`: the holder does."""
+    """A transfer within a group in one pass of a micro-batch; `out` is true if the leader sends it."""
 
     source: str
     nbytes: Any
@@ -64,7 +63,7 @@ class Handed(NamedTuple):
 
 
 class Teams:
-    """The teams of one problem. `take` says which layers, see `Chain`."""
+    """Tensor-parallel costs for one problem. Arguments named `take` select layers; see `Chain`."""
 
     def __init__(self, chain: Chain, wires: Wires) -> None:
         self.chain, self.wires, self.cluster = chain, wires, chain.problem.cluster
@@ -74,12 +73,11 @@ class Teams:
         self.sizes, self._ends = cache(self._sizes), cache(lambda *what: tuple(accumulate(self.sizes(*what))))
 
     def _sizes(self, team: Team, units: int) -> tuple[int, ...]:
-        """Of so many units those of each member, which may be none: with which all are busy equally long in layers that
-        can be divided, and the holder does what is left of them, too."""
+        """Each member's number of `units`, possibly 0, balanced so that the leader also has time for undivided work."""
         return tuple(apportion(units, self._speeds(team), least=0))
 
     def _make_speeds(self, team: Team) -> list[float]:
-        """In proportion to what each member may do of the regions."""
+        """Weights proportional to each member's share of the regions."""
         layers = sorted({region.layer for region in self.regions})
         if not layers:
             return [self.cluster.device(name).flops for name in team]
@@ -96,7 +94,7 @@ class Teams:
         return [max(0.0, together - left) / alone[0], *(together / each for each in alone[1:])]
 
     def seconds(self, team: Team, take: Take, samples: float, kind: str) -> Any:
-        """From the first value in to the last one out, for an action (F, B, I or W) of a micro-batch."""
+        """The duration of one action (F, B, I or W) on a micro-batch, from first input to last output."""
         rest = self._computing(team, 0, take, samples, kind, rest=True)
         own, *others = [self._computing(team, at, take, samples, kind) for at in range(len(team))]
         if not others:
@@ -105,7 +103,7 @@ class Teams:
         return rest + np.maximum(own, np.maximum.reduce(others) + ways)
 
     def members(self, team: Team, layers: Sequence[int], samples: float) -> tuple[Member, ...]:
-        """What each does with a micro-batch of a stage of these `layers`."""
+        """Each member's cost for a micro-batch of a stage of these `layers`."""
         take = self.chain.over(layers)
 
         def seconds(at: int, kind: str) -> float:
@@ -119,7 +117,7 @@ class Teams:
         )
 
     def kept(self, team: Team, take: Take, whole: Kept[Bytes]) -> list[Kept[Bytes]]:
-        """What each member holds of layers that a single device would hold as `whole`."""
+        """Each member's memory for layers that would take `whole` on a single device."""
         found, divided = [], {name: self._sum(name, take) for name in ("state", "saved", "fixed", "deferred")}
         for at, share in enumerate(self._shares(team)):
             holds = {name: self._sum(name, take, share) for name in divided}
@@ -127,7 +125,7 @@ class Teams:
                 (1.0 - part) * take(self._sums[units]["read_and_saved"]) for units, part in share.items() if part
             )
             made = sum(take(self._sums[units]["summed"]) for units, part in share.items() if part)
-            holds["saved"] = holds["saved"] + made * (len(team) if at == 0 else 1)  # until their gradients are there
+            holds["saved"] = holds["saved"] + made * (len(team) if at == 0 else 1)  # until their gradients arrive
             if at == 0:
                 holds = {name: getattr(whole, name) - divided[name] + held for name, held in holds.items()}
             most = 1.0 if at == 0 else max(share.values(), default=0.0)
@@ -136,13 +134,13 @@ class Teams:
         return found
 
     def owners(self, teams: Sequence[Team], layers: Sequence[int]) -> Iterator[tuple[tuple[str, ...], float]]:
-        """Which devices of several routes hold the same trained parameters of `layers`, and how many bytes.
+        """Yield (devices, bytes) for each set of trainable parameters of `layers` with the same owners.
 
-        Where teams divide a region differently, each piece that none of them cuts has owners of its own (HexiScale's
+        If groups shard a region differently, each slice between their boundaries has its own owners (HexiScale's
         chunks).
 
         Args:
-            teams: that of each route.
+            teams: the group of each replica.
         """
         left = sum(self.chain.trained_bytes[layer] for layer in layers)
         for units, sums in self._sums.items():
@@ -156,7 +154,7 @@ class Teams:
             yield tuple(team[0] for team in teams), left
 
     def handed(self, team: Team, take: Take, samples: float, *, back: bool) -> list[Handed]:
-        """What members send each other in a forward pass, or in a backward pass."""
+        """The transfers within the group in a forward or backward pass."""
         found = []
         for at, share in enumerate(self._shares(team)):
             mine = {units: part for units, part in share.items() if part and at}
@@ -174,7 +172,7 @@ class Teams:
         return found
 
     def _travelling(self, team: Team, take: Take, samples: float, *, back: bool) -> Any:
-        """Seconds of a pass in which a holder waits, besides those of the others' computing."""
+        """The time that the leader waits for transfers in one pass."""
         total: Any = 0.0
         handed = self.handed(team, take, samples, back=back)
         for out in (True, False):
@@ -189,7 +187,7 @@ class Teams:
         return total
 
     def _computing(self, team: Team, at: int, take: Take, samples: float, kind: str, *, rest: bool = False) -> Any:
-        """Seconds of a member for its shares, or of a device for all that is not divided."""
+        """A member's compute time for its shards, or with `rest` for the undivided operators."""
         if rest:
             work = {name: take(self.chain.sums[name]) - self._sum(name, take) for name in _PASSES}
         else:
@@ -197,29 +195,29 @@ class Teams:
         return self._lasting(team[at], take, work, samples, kind)
 
     def _lasting(self, name: str, take: Take, work: Mapping[str, Any], samples: float, kind: str) -> Any:
-        """Seconds of device `name` for `work` of the taken layers."""
+        """The time of device `name` for `work`, at its efficiency on the selected layers."""
         flops, touched = Passes(**work).cost(kind, samples, self.chain.problem.recompute)
         device = self.cluster.device(name)
         seconds = np.maximum(flops / device.flops, touched / device.memory_bandwidth_bytes_per_s)
         return seconds / self.chain.work(take, name).efficiency
 
     def _make_shares(self, team: Team) -> tuple[Mapping[int, float], ...]:
-        """For each member: units of a region → the part of it that this member computes."""
+        """For each member: a region's number of units → the member's fraction of it."""
         sizes = {units: self.sizes(team, units) for units in self._sums}
         return tuple({units: own[at] / units for units, own in sizes.items()} for at in range(len(team)))
 
     def _sum(self, name: str, take: Take, share: Mapping[int, float] | None = None) -> Any:
-        """Of all that can be divided in the taken layers, or of a member's share."""
+        """The total of cost `name` over the regions of the selected layers, or a member's `share` of it."""
         total: Any = 0.0 * take(self.chain.flops)
         for units, sums in self._sums.items():
             total = total + (1.0 if share is None else share[units]) * take(sums[name])
         return total
 
     def _add_up(self, units: int) -> dict[str, np.ndarray]:
-        """Running sums over the layers, of the regions with so many units.
+        """Prefix sums over layers for the regions that have this many units.
 
-        Besides costs: `regions`, their number; bytes that parts `read`, of which `learned` have a gradient and
-        `read_and_saved` are kept by autograd; those that each part makes (`summed`), or all together (`joined`).
+        In addition to costs: `regions` counts them; `read` is the bytes of their inputs, of which `learned` have a
+        gradient and `read_and_saved` are saved by autograd; outputs are `summed` (per shard) or `joined` (in total).
         """
         found: dict[str, list[float]] = defaultdict(lambda: [0.0] * self.chain.count)
         for region in self.regions:
@@ -233,8 +231,7 @@ class Teams:
 
 
 def _divided(graph: OpGraph) -> tuple[Region, ...]:
-    """The regions that teams divide: those with something to compute, and who shares their parameters, as an embedding
-    does with the output map. Of others the parts would only have to be handed round."""
+    """The regions worth sharding: those with FLOPs, and those that share their parameters, such as a tied embedding."""
     computed = {shared.name for region in graph.regions if region.flops for shared in region.parameters}
     return tuple(r for r in graph.regions if r.flops or any(shared.name in computed for shared in r.parameters))
 

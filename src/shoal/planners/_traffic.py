@@ -1,4 +1,4 @@
-"""What the stages of a route send each other: per micro-batch, and once a step."""
+"""Traffic between the stages of a pipeline, per micro-batch and per step."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Sizes = dict[tuple[int, int], float]
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """Everything that goes from one stage to another at a time; the messages follow each other."""
+    """All tensors that one stage sends to another in one pass, back to back."""
 
     source: int
     target: int
@@ -30,15 +30,17 @@ class Hop:
 
 @dataclass(frozen=True)
 class Traffic:
-    """Args:
-    forward, backward: with every micro-batch; values, and their gradients.
-    once, back_once: once a step; trained parameters, and their gradients.
-    after: stage → (later stage that reads a value of it, seconds for the value to get there, seconds for the gradient
-        to come back). On one device both are 0; minus infinity means that nothing comes back.
-    inputs: stage → bytes that it is handed with a micro-batch, by its own device or by another.
-    borders: stage → bytes that it is handed or hands out with a micro-batch and holds beside what autograd keeps.
-    copies: stage → bytes of other devices' parameters that it holds, with their gradients and messages.
-    local: do parts of the model learn by losses of their own? Then a stage waits for those alone that return something.
+    """The transfers of one pipeline replica.
+
+    Args:
+        forward, backward: activations and their gradients, per micro-batch.
+        once, back_once: borrowed trainable parameters and their gradients, per step.
+        after: stage → (consumer stage, activation transfer time, gradient transfer time). Both times are 0 within a
+            device; minus infinity means that no gradient returns.
+        inputs: stage → input bytes per micro-batch, from any device.
+        borders: stage → input and output bytes per micro-batch that it holds in addition to what autograd saves.
+        copies: stage → bytes of borrowed parameters, with their gradients and message buffers.
+        local: the model has local losses, so a stage waits only for consumers that return a gradient.
     """
 
     forward: tuple[Hop, ...]
@@ -53,19 +55,19 @@ class Traffic:
 
     @cached_property
     def readers(self) -> After:
-        """Stage → later stages that read a value of it."""
+        """Stage → the later stages that read its outputs."""
         return tuple(tuple(sorted(later for later, *_ in reads)) for reads in self.after)
 
     @cached_property
     def returning(self) -> After:
-        """Stage → those of its readers for whose gradients it waits."""
+        """Stage → the readers whose gradients it waits for."""
         return tuple(
             tuple(sorted(later for later, _, back in reads if not self.local or back >= 0.0)) for reads in self.after
         )
 
     @cached_property
     def parts(self) -> tuple[tuple[int, ...], ...]:
-        """Stages that wait for each other's gradients, by the first of them."""
+        """Sets of stages connected by gradients, ordered by their first stage."""
         part = list(range(len(self.after)))
         for at, readers in enumerate(self.returning):
             for reader in readers:
@@ -74,7 +76,7 @@ class Traffic:
         return tuple(tuple(at for at, each in enumerate(part) if each == first) for first in sorted({*part}))
 
     def within(self, part: Sequence[int]) -> Traffic:
-        """What the stages of `part` send each other."""
+        """The traffic among the stages of `part`."""
         place = {at: k for k, at in enumerate(part)}
 
         def inner(hops: Sequence[Hop]) -> tuple[Hop, ...]:
@@ -98,7 +100,7 @@ def traffic_of(
     micro: int,
     codecs: Callable[[Mapping[Link, float]], Coded] | None,
 ) -> Traffic:
-    """A value goes to each device once, and its gradient comes back from each stage."""
+    """The traffic of `stages`. A tensor is sent to each device once; its gradient returns from each stage."""
     dense = _Sorter(wires, stages, micro, None)
     traffic = dense.sort(chain)
     return traffic if codecs is None else _Sorter(wires, stages, micro, codecs(dense.coded)).sort(chain)
@@ -111,9 +113,9 @@ class _Sorter:
         self.backward: Sizes = defaultdict(float)
         self.once: Sizes = defaultdict(float)
         self.back_once: Sizes = defaultdict(float)
-        self.coded: dict[Link, float] = defaultdict(float)  # dense bytes of what a codec may say
-        self.depends: dict[tuple[int, int], bool] = {}  # does a gradient come back?
-        self.place: list[int] = []  # of each layer
+        self.coded: dict[Link, float] = defaultdict(float)  # uncompressed bytes of compressible tensors
+        self.depends: dict[tuple[int, int], bool] = {}  # whether a gradient returns
+        self.place: list[int] = []  # the stage of each layer
         self.inputs, self.borders, self.copies = ([0.0] * len(stages) for _ in range(3))
 
     def sort(self, chain: Chain) -> Traffic:
@@ -158,7 +160,7 @@ class _Sorter:
                 self.depends[source, target] = value.gradient or self.depends.get((source, target), False)
             if there not in reached:
                 reached.add(there)
-                if value.gradient or not value.per_step:  # of a frozen parameter every reader has its own copy
+                if value.gradient or not value.per_step:  # every reader has its own copy of a frozen parameter
                     sending[source, target] += self._coded(value, here, there, nbytes, back=False)
                 if value.per_step:
                     self.copies[target] += nbytes * (overhead.borrowed_copies if value.gradient else 1)

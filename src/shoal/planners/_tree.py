@@ -1,4 +1,4 @@
-"""Monte Carlo tree search over a row of decisions, each beginning of which has a value. Nothing in it is random."""
+"""Deterministic Monte Carlo tree search over a sequence of decisions in which every prefix has a value."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from collections.abc import Callable
 import numpy as np
 
 Decided = tuple[int, ...]
-"""What was chosen in the first decisions."""
+"""The choices made so far."""
 
 
 def explore(
     depth: int, prior: Callable[[Decided], np.ndarray], value: Callable[[Decided], float], playouts: int
 ) -> dict[Decided, float]:
-    """The value of so many beginnings, or of all that there are.
+    """Evaluate up to `playouts` prefixes and return their values.
 
-    A playout goes down by ``q + c p √N / (1 + n)`` (PUCT) until it comes to something new: q is the best value below a
-    choice, p its prior, n its visits and N those of all choices there. What has been seen whole is not visited again.
+    A playout descends by ``q + c p √N / (1 + n)`` (PUCT) to a new prefix: q is the best value below a choice, p its
+    prior, n its visit count and N that of its parent. Exhausted subtrees are not visited again.
 
     Args:
-        prior: of each choice that may come next; they sum to 1.
-        value: from -1 to 1, and larger is better.
+        prior: the probability of each next choice.
+        value: between -1 and 1; larger is better.
     """
     nodes: dict[Decided, _Node] = {(): _Node(prior(()), 0.0)}
     found: dict[Decided, float] = {}
@@ -38,9 +38,7 @@ def explore(
 
 
 class _Node:
-    """Args:
-    expected: of a choice that has not been tried.
-    """
+    """A search node. Untried choices have the value `expected`."""
 
     def __init__(self, prior: np.ndarray, expected: float) -> None:
         self.prior, self.best = prior, np.full(len(prior), expected)
@@ -52,7 +50,7 @@ class _Node:
         return int(np.where(self.open, promise, -np.inf).argmax())
 
     def learn(self, choice: int, value: float, *, whole: bool) -> bool:
-        """Below `choice`, which has been seen `whole` or not, there is this value. Have all choices been seen whole?"""
+        """Record `value` below `choice`, whose subtree is exhausted if `whole`. Returns whether this node is too."""
         self.best[choice] = max(self.best[choice], value) if self.visits[choice] else value
         self.visits[choice] += 1
         self.open[choice] = not whole

@@ -1,4 +1,4 @@
-"""Layers that stay together, where a search looks at fewer places than there are layers."""
+"""Merge layers into units, for searches that cannot afford one decision per layer."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from shoal.planners._chain import Chain
 
 Unit = tuple[int, ...]
-"""Places in ``graph.layers``, ascending."""
+"""Ascending indices into ``graph.layers``."""
 
 
 def units(chain: Chain, most: int, work: Sequence[float] = ()) -> list[Unit]:
-    """At most so many, in topological order: again and again the two neighbours with the least work become one, where
-    possible two of which one reads the other. The `work` of each layer is its FLOPs by default."""
+    """At most `most` units in topological order.
+
+    The adjacent pair with the least `work` (FLOPs by default) is merged repeatedly, connected pairs first.
+    """
     work = work or [layer.flops for layer in chain.graph.layers]
     reads = {(value.maker, reader) for value in chain.travellers for reader in value.readers if not value.per_step}
     found: list[Unit] = [(k,) for k in range(chain.count)]

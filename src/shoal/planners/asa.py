@@ -1,4 +1,13 @@
-"""ASA: each layer as is cheapest for it: copied to all devices, to those of an island or a host, or on a single one."""
+"""ASA: replicate each layer on all devices, an island, a host or a single device, whichever is fastest.
+
+It suits models whose parameters and compute are in different layers, such as VGG-16. Layers with much compute and few
+parameters are replicated widely; layers with many parameters stay in one place, unless moving the activations there
+takes longer. Dynamic programming over the layers minimises the total time. By the cost model, the result is never
+slower than one placement for all layers. Every stage has a pool of devices, which works as described for ``zorse``.
+
+Source: Baligodugula and Amsaad, "Optimizing Distributed Training Approaches for Scaling Neural Networks", arXiv
+2503.23186.
+"""
 
 from __future__ import annotations
 
@@ -21,23 +30,23 @@ Options = NoOptions
 most_devices = 32
 
 MOST = 32
-"""Of so many devices each is a place of its own; of more, so many runs of neighbours are."""
+"""The maximum number of single-device placements; beyond it, neighbouring devices are merged."""
 PRICES = (0.0, 0.3, 3.0, 30.0)
-"""Of memory: to fill all devices costs so many times what computing a step takes."""
+"""Memory prices to try: filling all devices costs this multiple of a step's compute time."""
 FILLED = (1.0, 0.8, 0.6)
-"""Up to these shares devices are filled with state, in turn: the rest is for activations."""
+"""Fractions of device memory to try for model state; the rest is left for activations."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Table:
-    """What L layers cost in P places, which are made of D devices.
+    """The costs of L layers in P placements over D devices.
 
     Args:
-        seconds: [L, P], of computing and agreeing on a layer.
-        crossing: [L], bytes of a sample that come to a layer, and go back.
-        moving: [P, P], seconds for a byte of every sample to change from one place to another.
-        state: [L], bytes that each device of a layer's place holds.
-        members: [P, D], 1 where a place has a device.
+        seconds: [L, P], compute and gradient synchronisation time.
+        crossing: [L], bytes per sample of a layer's input and its gradient.
+        moving: [P, P], seconds to move one byte of every sample from one placement to another.
+        state: [L], bytes that a layer takes on each device of its placement.
+        members: [P, D], 1 where a placement includes a device.
     """
 
     seconds: np.ndarray
@@ -47,8 +56,10 @@ class Table:
     members: np.ndarray
 
     def cheapest(self, room: np.ndarray, price: float = 0.0) -> list[int]:
-        """The place of each layer, with the least sum of seconds if there is `room` [D] for all; else one that fits, or
-        nothing. A byte on a device costs `price` seconds."""
+        """The placement of each layer, with `price` seconds charged per byte of state.
+
+        The result is optimal if `room` [D] does not bind. Otherwise it is one that fits, or empty.
+        """
         places = np.arange(len(self.members))
         least, held, before = np.zeros(len(places)), np.zeros(self.members.shape), []
         for seconds, crossing, state in zip(self.seconds, self.crossing, self.state, strict=True):
@@ -64,17 +75,6 @@ class Table:
 
 
 def asa(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:
-    """The best draft with a strategy for each layer; never worse by the estimate than one strategy for all.
-
-    Layers with much to compute and few parameters are copied, those with many parameters kept in one place, unless it
-    takes longer to bring the samples there. Dynamic programming along the layers finds the least sum.
-
-    Source: Baligodugula and Amsaad, "Optimizing Distributed Training Approaches for Scaling Neural Networks", arXiv
-    2503.23186.
-
-    Raises:
-        UserError: no draft fits into the devices' memory.
-    """
     pooling, cluster = Pooling(Search(Estimator(problem))), problem.cluster
     estimator, layers = pooling.search.estimator, pooling.search.layers
     singles, hosts = machines(estimator, MOST, apart=True), machines(estimator, MOST)

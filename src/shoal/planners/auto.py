@@ -1,4 +1,8 @@
-"""The best plan of several planners, by the same simulation: those that answer soon for so many devices."""
+"""Run all planners that are fast enough for the cluster's size, and take the plan that simulates fastest.
+
+These are ``hexiscale``; up to 64 devices also ``op-fence`` and ``megatron``; up to 32 ``zorse`` and ``asa``; and up to
+16 ``tag``. Plans that the job cannot run, such as tensor parallelism with ``muon``, are skipped.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,6 @@ Options = NoOptions
 
 
 def auto(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:
-    """The draft with the best score of all that planners find which bind ``most_devices``, up to which they are tried.
-
-    Raises:
-        UserError: none finds one that fits into the devices' memory.
-    """
     return best_of(tried(len(problem.cluster.devices))[0], problem, score)
 
 

@@ -1,7 +1,7 @@
-"""Data parallel: every device holds the whole model and takes a share of each step's samples.
+"""Data parallelism: every device holds the whole model and takes an equal share of each batch.
 
-N routes of one segment. All devices own all blocks, so one sync covers them. Nothing is cut, so no graph is captured,
-and any ``nn.Module`` will do.
+This is the default. No graph is captured, so any ``nn.Module`` works. The batch needs at least one sample per worker;
+parameter servers take none.
 """
 
 from __future__ import annotations
@@ -15,21 +15,16 @@ from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 whole = True
-"""The graph to plan has one layer, which is the whole model."""
+"""The model is planned as a single layer."""
 
 
 def data_parallel(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:
-    """Equal shares for all devices but the servers, as far as whole samples allow.
-
-    Raises:
-        UserError: fewer samples per step than devices.
-    """
     found = shares(problem.batch, problem.cluster.peers, problem.servers)
     return Draft(routes=tuple((share, (Stage(peer, (0,)),)) for peer, share in found.items()), micro=problem.micro)
 
 
 def shares(batch: int, peers: Sequence[str], servers: int) -> dict[str, int]:
-    """Device → its samples of a step; 0 for the first ones, which are servers."""
+    """Device → its samples per step; 0 for the leading `servers`."""
     workers = peers[servers:]
     if batch < len(workers):
         raise UserError(

@@ -1,4 +1,13 @@
-"""DLPlacer: the best places for the layers of a small model, by an integer program; as many devices a copy as pay."""
+"""DLPlacer: optimal layer placement for small models, by an integer program.
+
+The layers are merged into at most 12 units. Branches of the model run in parallel where that is faster. Replicas of
+one to four devices are compared by step time; at a fixed batch size, this is the authors' rule that M devices per
+replica pay once their speed-up exceeds M times the efficiency lost by M times as many replicas.
+
+It needs ``pip install 'shoal[exact]'`` and may take several minutes.
+
+Source: Pal et al., "Optimizing Multi-GPU Parallelization Strategies for Deep Learning Training", arXiv 1907.13257.
+"""
 
 from __future__ import annotations
 
@@ -20,31 +29,21 @@ from shoal.planners._units import units
 from shoal.utils import registry
 
 MOST_DEVICES, MOST_UNITS = 4, 12
-"""Of one copy of the model. Of longer models neighbouring layers stay together."""
+"""Limits per model replica. Longer models have neighbouring layers merged."""
 TRIES = 20
-"""So many places are looked at, the best first, until one fits and none can be faster."""
+"""The maximum number of placements examined, best first, until one fits and none can be faster."""
 
 
 class Options(registry.Options):
-    """Args:
-    ways: devices of each copy of the model; None: as many as are fastest. 1 is data parallel training.
-    """
-
-    ways: int | None = Field(None, ge=1, le=MOST_DEVICES)
+    ways: int | None = Field(
+        None,
+        ge=1,
+        le=MOST_DEVICES,
+        description="Devices per model replica, at most 4; 1 is data parallelism. By default the fastest.",
+    )
 
 
 def dlplacer(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """The best draft with copies of the model on 1, 2, 3 or 4 devices each; `score` judges one of each kind.
-
-    More copies, and more devices for each, are compared by what a step takes: with a given batch that is the authors'
-    rule, by which M devices a copy pay once their speed-up is more than M times what the efficiency of M times as many
-    copies has lost. Branches of a model are computed side by side where that is faster.
-
-    Source: Pal et al., "Optimizing Multi-GPU Parallelization Strategies for Deep Learning Training", arXiv 1907.13257.
-
-    Raises:
-        UserError: no draft fits into the devices' memory, or scipy is not installed.
-    """
     return checked(problem, _Planner(problem).best(options.ways, score), score)
 
 
@@ -67,7 +66,7 @@ class _Planner:
         return fastest(found[:JUDGED], score)
 
     def _groupings(self, ways: Iterable[int]) -> list[tuple[Group, ...]]:
-        """Devices near each other for every copy, so many or one less."""
+        """Replicas of nearby devices, `ways` or one fewer each."""
         cluster = self.problem.cluster
         path = island_path(cluster.peers, self.estimator.wires, float(self.estimator.chain.cut_bytes(1)[0].max()))
         island = {name: n for n, names in enumerate(path) for name in names}
@@ -79,12 +78,12 @@ class _Planner:
         return list(found)
 
     def _fastest(self, group: Sequence[str]) -> list[str]:
-        """As many as a copy may have."""
+        """The fastest devices of `group`, as many as a replica may have."""
         by_speed = sorted(group, key=lambda name: (-self.problem.cluster.device(name).flops, name))
         return [name for name in group if name in by_speed[:MOST_DEVICES]]
 
     def _placed(self, pipe: Pipe, micro: int) -> tuple[Stage, ...]:
-        """The best stages for the devices of `pipe`; those of a pipeline like one before are the same."""
+        """The best stages for the devices of `pipe`, cached across equivalent pipelines."""
         devices = pipe.devices
         key = self.search.fences.looks(pipe.teams), pipe.share, micro
         if key not in self._known:
@@ -105,7 +104,7 @@ class _Planner:
         return best
 
     def _lasts(self, share: int, stages: Sequence[Stage], micro: int) -> float:
-        """Seconds of a step; infinite if it does not fit."""
+        """The step time; infinite if the stages do not fit."""
         found = self.estimator(Draft(routes=((share, tuple(stages)),), micro=micro))
         return math.inf if found.overfull else found.step_s
 

@@ -1,4 +1,8 @@
-"""The same seconds of computing for every device, in the order of their names: the baseline that ignores links."""
+"""A baseline: one pipeline in the order of device names, with equal compute time per stage.
+
+Device speeds are taken into account; links and memory are not. If there are more devices than layers, the slowest are
+left out. This is FusionLLM's "equal-compute" baseline.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +18,6 @@ Options = NoOptions
 
 
 def equal_compute(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:
-    """One pipeline through all devices, cut so that the busiest one computes as little as possible and the
-    others nearly as much.
-
-    Devices' speeds count, links and memory do not. With more devices than layers the slowest are left out. FusionLLM's
-    "equal-compute" baseline.
-
-    Raises:
-        UserError: it does not fit into the devices' memory.
-    """
     devices = devices_by_name(problem)
     costs = StageCosts(Chain(problem))
     seconds = [costs.seconds(device) for device in devices]

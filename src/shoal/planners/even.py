@@ -1,4 +1,8 @@
-"""The same number of layers for every device, in the order of their names: the baseline that ignores everything."""
+"""A baseline: one pipeline in the order of device names, with an equal number of layers per stage.
+
+Any remaining layers go to the first stages. If there are more devices than layers, the slowest are left out. This is
+FusionLLM's "equal-number" baseline.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +18,6 @@ Options = NoOptions
 
 
 def even(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:
-    """One pipeline through all devices; the first ones take one layer more where the number does not divide.
-
-    With more devices than layers the slowest are left out. FusionLLM's "equal-number" baseline.
-
-    Raises:
-        UserError: it does not fit into the devices' memory.
-    """
     devices = devices_by_name(problem)
     sizes = split(len(problem.graph.layers), devices)
     return checked(problem, one_route(problem, devices, [0, *accumulate(sizes.values())]), score)

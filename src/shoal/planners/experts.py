@@ -1,4 +1,7 @@
-"""All devices train, and share the model's experts among them: Learning@home."""
+"""Learning@home: distribute a model's experts among the devices; all other layers are data parallel.
+
+Devices hold experts in proportion to their speed. The batch needs at least one sample per device.
+"""
 
 from __future__ import annotations
 
@@ -15,46 +18,41 @@ from shoal.utils import registry
 from shoal.utils.units import Seconds
 
 whole = True
-"""Nothing is captured: the model itself says where it needs experts."""
+"""No graph is captured: the model itself declares where it calls experts."""
 spreads = True
-"""A device need not hold all of them."""
+"""A device need not hold all experts."""
 
 
 class Options(registry.Options):
     least: int = Field(
         default=1,
         ge=1,
-        description="Answers that a token needs of its experts before late ones are given up.",
+        description="Expert responses that a token needs before late ones may be dropped.",
     )
     grace: Annotated[Seconds, Field(gt=0)] = Field(
         default=1.0,
-        description="For how long the others are still waited for then. Raise it if many answers are late on slow"
-        " links; lower it if steps wait for a few slow devices.",
+        description="How long to wait for the remaining responses after that. Raise it if many responses are late on"
+        " slow links; lower it if steps wait for a few slow devices.",
     )
     expiry: Annotated[Seconds, Field(gt=0)] = Field(
         default=10.0,
-        description="Silence after which a device is asked no more, until it speaks again.",
+        description="Time without a response after which a device is skipped until it responds again.",
     )
     ahead: int = Field(
         default=4,
         ge=1,
-        description="Micro-batches that a device has under way at once. Raise it where answers take longer than"
-        " computing; lower it if memory runs out.",
+        description="Micro-batches in flight on each device. Raise it if responses take longer than computing; lower"
+        " it if memory runs out.",
     )
     copy_every: int = Field(
         default=16,
         ge=1,
-        description="Steps after which another member of an open run gets a copy of each expert, for the case that its"
-        " device is lost. Raise it if copies take too much of a link.",
+        description="Steps between backups of each expert to another member of an elastic run. Raise it if backups"
+        " take too much bandwidth.",
     )
 
 
 def experts(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """As data-parallel, in all that is no expert.
-
-    Raises:
-        UserError: fewer samples per step than devices.
-    """
     wanted = Experts(
         least=options.least,
         grace_s=options.grace,

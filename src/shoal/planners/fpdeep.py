@@ -1,10 +1,19 @@
-"""One chain of devices that share all work in proportion to their speed, layers too large for one among neighbours."""
+"""FPDeep: one pipeline with work in proportion to device speed, splitting large layers between neighbours.
+
+It suits models with a few large layers, on fast links. Cuts inside a layer fall between whole heads, columns or
+channels. A device with too little memory for its share gets less. Links affect only the order of the devices.
+
+Source: Wang et al., "FPDeep: Scalable Acceleration of CNN Training on Deeply-Pipelined FPGA Clusters", IEEE
+Transactions on Computers 2020.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, pairwise
+
+from pydantic import Field
 
 from shoal.errors import UserError
 from shoal.planners._baseline import checked
@@ -16,30 +25,18 @@ from shoal.planners._split import over
 from shoal.utils import registry, schema
 
 ROUNDS = 8
-"""So often shares are corrected by what the devices would take, and hold."""
+"""Iterations that correct the shares by the devices' estimated time and memory."""
 ROOM = 0.95
-"""Of its memory, a device that had too much is to fill this share."""
+"""The target fraction of memory for a device that was overfull."""
 
 
 class Options(registry.Options):
-    """Args:
-    devices: the chain, in order; None: all devices, those with fast links between them next to each other.
-    """
-
-    devices: tuple[str, ...] | None = None
+    devices: tuple[str, ...] | None = Field(
+        None, description="The pipeline's devices, in order. By default all, with fast links between neighbours."
+    )
 
 
 def fpdeep(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """Work is cut where each device has its share of it, also within a layer: in whole heads, columns or channels.
-
-    Who lacks memory for its share gets less. Links count for the order of the devices alone.
-
-    Source: Wang et al., "FPDeep: Scalable Acceleration of CNN Training on Deeply-Pipelined FPGA Clusters", IEEE
-    Transactions on Computers 2020.
-
-    Raises:
-        UserError: there is no such device, or the model does not fit into their memory.
-    """
     estimator, found = Estimator(problem), list[tuple[tuple[int, float], Draft]]()
     shares = {name: problem.cluster.device(name).flops for name in _chain(problem, estimator, options)}
     for _ in range(ROUNDS):
@@ -51,7 +48,7 @@ def fpdeep(problem: Problem, options: Options, score: Callable[[Draft], Score]) 
 
 
 def shared_out(problem: Problem, shares: Mapping[str, float]) -> Draft:
-    """A chain of these devices, each with work in proportion to its share, but for half a unit at either end."""
+    """A pipeline that gives each device work in proportion to its share, to within half a unit at either end."""
     total = sum(layer.flops for layer in problem.graph.layers)
     ends = [total * end / sum(shares.values()) for end in accumulate(shares.values())]
     splits = _splits(problem, ends[:-1])
@@ -65,7 +62,7 @@ def shared_out(problem: Problem, shares: Mapping[str, float]) -> Draft:
 
 
 def _splits(problem: Problem, ends: Sequence[float]) -> Splits:
-    """Every region in which the work of a device ends, cut there at the nearest unit."""
+    """Split every region in which a device's work ends, at the nearest unit."""
     units = {region.name: region.units for region in problem.graph.regions if region.flops}
     done, found = 0.0, dict[str, tuple[int, ...]]()
     for layer in over(problem, tuple((name, (count,)) for name, count in units.items())).graph.layers:
@@ -91,7 +88,7 @@ def _chain(problem: Problem, estimator: Estimator, options: Options) -> list[str
 
 
 def _corrected(estimator: Estimator, draft: Draft, told: Score, shares: Mapping[str, float]) -> dict[str, float]:
-    """By what each device does in a second, and by what it can hold."""
+    """New shares from each device's attained speed, reduced where it is overfull."""
     layers, ((_, stages),) = over(estimator.problem, draft.splits).graph.layers, draft.routes
     found = dict(shares)
     for stage in stages:

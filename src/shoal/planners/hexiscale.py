@@ -1,4 +1,18 @@
-"""HexiScale: pipelines unlike each other, each with teams, cuts and a share of the samples of its own."""
+"""HexiScale: asymmetric pipelines, each with its own tensor-parallel groups, cuts and share of the batch.
+
+It suits clusters that mix multi-GPU hosts with other machines. The search varies the number of pipelines and the
+tensor-parallel size on each kind of host, one value at a time. Layers are balanced by speed and memory, faster
+pipelines take more samples, and local search refines the result. The fastest island is also planned on its own.
+
+A tensor-parallel group shards attention heads, feed-forward columns and vocabulary rows in proportion to speed. Its
+first member also computes what cannot be divided, distributes the inputs and combines the outputs. This pays only on
+fast links such as those within a host, since activations cross four times per block and direction. Each member keeps
+two micro-batches in flight to overlap compute with communication. Codecs in ``[compress]`` do not apply within a group
+unless another stage uses the link. Optimizers that need whole matrices (``muon``) are rejected.
+
+Source: Yan et al., "FlashFlex: Accommodating Large Language Model Training over Heterogeneous Environment", arXiv
+2409.01143. A deterministic search replaces its random moves.
+"""
 
 from __future__ import annotations
 
@@ -23,35 +37,31 @@ from shoal.utils import registry
 most_devices = math.inf
 
 BEGINNINGS, FINALISTS = 3, 3
-"""So many outlines are followed to the best one nearby, and so many drafts improved layer by layer."""
+"""The number of outlines that hill climbing starts from, and of candidates that local search refines."""
 FEW = 16
-"""With more devices fewer single changes are tried."""
+"""Beyond this many devices, the local search budget shrinks."""
 MANY, PART = 64, 32
-"""Of more than `MANY` devices a part is planned first, and what is best for it is tried for all; then with half or
-twice the pipelines, while that is better. The estimate alone chooses then: rehearsals would take minutes."""
+"""Beyond `MANY` devices, a sample of about `PART` is planned first and its best outlines are scaled up; the number of
+pipelines is then halved or doubled while that helps. Only one candidate is simulated, since more would take minutes."""
 
 
 class Options(registry.Options):
-    """Args:
-    pipelines: how many there are; None: as many as are fastest.
-    """
-
-    pipelines: int | None = Field(None, ge=1)
+    pipelines: int | None = Field(None, ge=1, description="The number of pipelines. By default the fastest.")
 
 
 Sizes = tuple[tuple[Kind, int], ...]
-"""Kind of box → devices of a team."""
+"""Kind of device group → tensor-parallel size."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outline:
-    """What a draft is made from.
+    """The coarse choices from which a candidate is built.
 
     Args:
-        sizes: of the teams in each kind of box; what is left over makes a smaller one.
-        micro: samples of a micro-batch.
-        across: each pipeline has devices of all islands, so that parameters are exchanged inside them.
-        order: of a pipeline's teams: along the path, back, or those with most memory first, as 1F1B needs most there.
+        sizes: the tensor-parallel size in each kind of device group; leftover devices form a smaller group.
+        micro: samples per micro-batch.
+        across: each pipeline spans all islands, so that gradients are synchronised inside them.
+        order: stages follow the path ("there"), its reverse ("back"), or decreasing memory ("roomy"), which suits 1F1B.
     """
 
     pipelines: int
@@ -62,25 +72,10 @@ class Outline:
 
 
 def hexiscale(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """The best draft of pipelines that need not be alike.
-
-    1. Teams and pipelines: so many pipelines, and teams so large in each kind of box, that the estimate is least. It
-       begins with teams of one size everywhere, and changes one number at a time.
-    2. Inside each pipeline layers are balanced by speed and memory; pipelines that are faster take more samples. Single
-       changes to layers, devices and samples follow.
-
-    The same is done for the fastest island alone.
-
-    Source: Yan et al., "FlashFlex: Accommodating Large Language Model Training over Heterogeneous Environment", arXiv
-    2409.01143. Outlines take the place of its random changes.
-
-    Raises:
-        UserError: no draft fits into the devices' memory, or there are fewer devices or samples than pipelines wanted.
-    """
     most = min(len(problem.cluster.devices), problem.batch)
     if options.pipelines is not None and options.pipelines > most:
         raise UserError(
-            f"{len(problem.cluster.devices)} devices and {problem.batch} samples cannot make so many pipelines",
+            f"{len(problem.cluster.devices)} devices and {problem.batch} samples are too few for this many pipelines",
             key="plan.pipelines",
             value=options.pipelines,
             hint=f"write {most} or less",
@@ -91,7 +86,7 @@ def hexiscale(problem: Problem, options: Options, score: Callable[[Draft], Score
 
 
 class _Planner:
-    """For some `boxes` of the problem, and so many samples; `wanted` as `Options.pipelines`."""
+    """Searches outlines for the device groups `boxes` and `batch` samples; `wanted` is `Options.pipelines`."""
 
     def __init__(self, search: Search, boxes: Sequence[Box], batch: int, wanted: int | None) -> None:
         self.search, self.boxes, self.batch, self.wanted = search, boxes, batch, wanted
@@ -107,7 +102,7 @@ class _Planner:
         return self.search.judged([*better, *found], score, 1 if len(self.island) > MANY else None)
 
     def _of_an_island(self) -> Iterator[_Planner]:
-        """For the fastest one alone, if there are others: what they add may cost more than it brings."""
+        """A search of the fastest island alone, since other islands may cost more than they contribute."""
         islands = [list(own) for _, own in groupby(self.boxes, lambda box: box.island)]
         fastest = max(islands, key=lambda own: sum(self.search.flops(box.devices) for box in own))
         if len(islands) > 1 and sum(len(box.devices) for box in fastest) >= (self.wanted or 1):
@@ -126,7 +121,7 @@ class _Planner:
         return sorted(self.known, key=self._cost)
 
     def _of_a_part(self) -> Iterator[Outline]:
-        """What is best for every nth box, with n times as many pipelines."""
+        """The best outlines for every nth device group, with n times as many pipelines."""
         n = -(-len(self.island) // PART)
         part, batch, wanted = self.boxes[n // 2 :: n] or self.boxes[:1], max(1, self.batch // n), self.wanted
         small = _Planner(self.search, part, batch, wanted and max(1, min(wanted // n, batch, len(part))))
@@ -136,12 +131,12 @@ class _Planner:
             yield self._with(replace(outline, sizes=sizes), wanted or n * outline.pipelines)
 
     def _with(self, outline: Outline, pipelines: float) -> Outline:
-        """About so many, as far as there are teams and samples for them."""
+        """`outline` with about this many pipelines, limited by the devices and samples."""
         most = min(len(self._teams(outline.sizes)), self.batch)
         return replace(outline, pipelines=max(1, min(round(pipelines), most)))
 
     def _beginnings(self) -> Iterator[Outline]:
-        """Teams of one size, as far as boxes have the devices for them, and few pipelines or many."""
+        """Outlines with one tensor-parallel size wherever possible, for a range of pipeline counts."""
         micros, wanted = self.search.micros, self.wanted
         for size in sorted({size for sizes in self.sizes.values() for size in sizes}):
             sizes = tuple((kind, max(each for each in known if each <= size)) for kind, known in self.sizes.items())
@@ -150,12 +145,12 @@ class _Planner:
             yield from (Outline(n, sizes, micros[len(micros) // 2]) for n in tried if n <= teams)
 
     def _follow(self, outline: Outline) -> None:
-        """To the best outline nearby."""
+        """Hill-climb from `outline` to a local minimum."""
         while self._cost(best := min(self._near(outline), key=self._cost)) < self._cost(outline):
             outline = best
 
     def _near(self, outline: Outline) -> Iterator[Outline]:
-        """One number changed."""
+        """The outlines that differ in one value."""
         for at, (kind, size) in enumerate(outline.sizes):
             for other in self.sizes[kind]:
                 if other != size:

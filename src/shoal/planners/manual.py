@@ -1,8 +1,13 @@
-"""The stages that you write: the layers that begin one, and the devices in order."""
+"""One pipeline with the devices and cuts that the job specifies.
+
+A list of devices in place of a single one computes its stage with tensor parallelism, as described for ``hexiscale``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+
+from pydantic import Field
 
 from shoal.errors import UserError
 from shoal.planners._baseline import checked, one_route
@@ -11,23 +16,16 @@ from shoal.utils import registry, schema
 
 
 class Options(registry.Options):
-    """Args:
-    devices: the device of each stage, in order; a device may have several stages. A list of them computes its stage
-        together: heads, columns and rows are shared out among all, by speed; the first one also does the rest.
-    cuts: names of the layers that begin a new stage, in order: one less than there are stages.
-    """
-
-    devices: tuple[str | tuple[str, ...], ...]
-    cuts: tuple[str, ...] = ()
+    devices: tuple[str | tuple[str, ...], ...] = Field(
+        description="The device of each stage, in order; a device may have several stages. A list is a tensor-parallel"
+        " group, whose first member also computes what cannot be divided."
+    )
+    cuts: tuple[str, ...] = Field(
+        (), description="Names of the layers that begin a new stage, in order: one fewer than there are stages."
+    )
 
 
 def manual(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """One route as `options` say it.
-
-    Raises:
-        UserError: unknown layers or devices, cuts that are out of order or too few, or stages that do not fit into the
-            devices' memory.
-    """
     peers = problem.cluster.peers
     teams = [(own,) if isinstance(own, str) else own for own in options.devices]
     for device in (name for team in teams for name in team):
@@ -45,7 +43,7 @@ def manual(problem: Problem, options: Options, score: Callable[[Draft], Score]) 
 
 
 def _places(problem: Problem, cuts: tuple[str, ...]) -> list[int]:
-    """Where each stage begins, and where the last one ends."""
+    """The first layer index of each stage, followed by the number of layers."""
     names = [layer.name for layer in problem.graph.layers]
     places = [0]
     for cut in cuts:
@@ -64,5 +62,5 @@ strategy = manual
 
 
 def slices_weights(options: Options) -> bool:
-    """Only teams of devices divide layers."""
+    """Only tensor-parallel groups divide layers."""
     return any(not isinstance(own, str) and len(own) > 1 for own in options.devices)

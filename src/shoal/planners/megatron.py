@@ -1,4 +1,11 @@
-"""Megatron's rules: tensor, pipeline and data parallel, of equal degrees everywhere: the baseline of others."""
+"""A baseline: Megatron-LM's uniform tensor, pipeline and data parallelism (PTD-P), with the fastest degrees.
+
+Tensor-parallel groups lie within a host and have one size, which divides the number of attention heads. All stages have
+equally many of the model's repeated layers, and all pipelines equally many samples. Hosts are used in name order, with
+consecutive hosts in one pipeline. Surplus devices stay idle, the slowest first.
+
+Source: Narayanan et al., "Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM", SC 2021.
+"""
 
 from __future__ import annotations
 
@@ -19,45 +26,30 @@ from shoal.planners._search import fastest
 from shoal.utils import registry
 
 most_devices = 64
-"""With more it takes longer than ten seconds."""
+"""Larger clusters take more than ten seconds."""
 
 T = TypeVar("T")
 JUDGED = 4
-"""So many drafts are judged by the caller's score."""
+"""The number of candidates that the caller's `score` evaluates."""
 
 
 class Options(registry.Options):
-    """Args:
-    tensor: so many devices of a host compute a stage together; None: as many as are fastest.
-    pipeline: so many stages a pipeline has; None: likewise. What devices are left make further pipelines.
-    """
-
-    tensor: int | None = Field(None, ge=1)
-    pipeline: int | None = Field(None, ge=1)
+    tensor: int | None = Field(None, ge=1, description="Devices per tensor-parallel group. By default the fastest.")
+    pipeline: int | None = Field(
+        None, ge=1, description="Stages per pipeline; the other devices form further replicas. By default the fastest."
+    )
 
 
 def megatron(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """The fastest plan whose pipelines are all alike.
-
-    Teams are within a host and of one size, which divides the model's heads; a pipeline's stages have equally many of
-    the model's repeated layers, and all pipelines equally many samples. Hosts are taken in the order of their names,
-    those of a pipeline one after another. Devices that are left over do nothing, the slowest first.
-
-    Source: Narayanan et al., "Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM", SC 2021
-    (PTD-P).
-
-    Raises:
-        UserError: there is no such plan, or none fits into the devices' memory.
-    """
     estimator = Estimator(problem)
     drafts = list(_drafts(problem, options))
     if not drafts:
         given = {key: value for key in ("tensor", "pipeline") if (value := getattr(options, key)) is not None}
         raise UserError(
-            "the model and the devices cannot be divided so",
+            "the model and the devices cannot be divided with these degrees",
             key="plan",
             value=given,
-            hint="a team is on one host, its size divides the model's heads, and every stage has a repeated layer",
+            hint="plan.tensor must fit on one host and divide the model's heads; every stage needs a repeated layer",
         )
     costed = [(estimator(draft), draft) for draft in drafts]
     costed.sort(key=_by_time)
@@ -94,13 +86,12 @@ def _equal(total: int, parts: int) -> list[int]:
 
 
 def _by(size: int, members: Sequence[T]) -> list[tuple[T, ...]]:
-    """`members` in tuples of `size`, without what is left over."""
+    """`members` in tuples of `size`, dropping the remainder."""
     return [tuple(members[n : n + size]) for n in range(0, len(members) - size + 1, size)]
 
 
 def repeated(graph: OpGraph) -> tuple[int, int]:
-    """The first of the layers that come again and again, and the one after the last: a transformer's blocks. All, if
-    none are alike."""
+    """The index range of the repeated layers, such as a transformer's blocks; all layers if none repeat."""
     kinds = [(layer.trainable_numel, round(layer.flops)) for layer in graph.layers]
     (kind, times), *_ = sorted(Counter(kinds).items(), key=lambda each: -each[1] * each[0][1])
     places = [k for k, each in enumerate(kinds) if each == kind]
@@ -108,7 +99,7 @@ def repeated(graph: OpGraph) -> tuple[int, int]:
 
 
 def _teams(problem: Problem) -> Iterator[tuple[int, list[tuple[str, ...]]]]:
-    """Every size that a team can have, and all teams of it, host by host."""
+    """Every possible tensor-parallel size, with its groups host by host."""
     hosts: dict[str, list[str]] = {}
     for device in problem.cluster.devices:
         hosts.setdefault(device.host, []).append(device.name)
@@ -120,7 +111,7 @@ def _teams(problem: Problem) -> Iterator[tuple[int, list[tuple[str, ...]]]]:
 
 
 def _fastest(problem: Problem, teams: Sequence[tuple[str, ...]], count: int) -> list[tuple[str, ...]]:
-    """So many of `teams`, in their order."""
+    """The `count` fastest of `teams`, in their original order."""
     speed = {team: min(problem.cluster.device(name).flops for name in team) for team in teams}
     kept = set(sorted(teams, key=lambda team: -speed[team])[:count])
     return [team for team in teams if team in kept]

@@ -1,4 +1,10 @@
-"""A pool of peers for every stage, and ways of their own for micro-batches: GWTF."""
+"""GWTF: a pool of devices for every stage, with each micro-batch routed individually through the pools.
+
+Data nodes hold the first and last layers. The layers between are cut into stages of equal work, and devices are
+assigned so that the slowest pool is as fast as possible.
+
+Source: GWTF (arXiv 2509.21221) for data nodes, pools and flows. The search for the number of stages is Shoal's own.
+"""
 
 from __future__ import annotations
 
@@ -17,37 +23,28 @@ from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.utils import registry
 
 LEAST = 2
-"""Peers of a pool, if there are devices enough: with one alone, nobody could take its place."""
+"""The minimum pool size if there are enough devices: a single device could not be replaced after a failure."""
 MOST = 12
-"""Stages between the data nodes' that are tried."""
+"""The maximum number of intermediate stages to try."""
 
 
 class Options(registry.Options):
-    """Args:
-    stages: between the data nodes' first and last one; None: as many as are fastest. Raise it if the devices have too
-        little memory; lower it if many are lost.
-    """
-
-    stages: int | None = Field(None, ge=1)
+    stages: int | None = Field(
+        None,
+        ge=1,
+        description="Stages between the data nodes' first and last. By default the fastest. Raise it if the devices"
+        " have too little memory; lower it if many fail.",
+    )
 
 
 def pools(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """Data nodes hold the first and the last layers; those between are cut into stages of equal work.
-
-    Every device joins the pool that computes slowest. The estimate judges numbers of stages, and `score` the best few.
-
-    Source: GWTF (arXiv 2509.21221) for data nodes, pools and flows; how many stages there are is ours.
-
-    Raises:
-        UserError: no draft fits into the devices' memory, or the model or the cluster is too small for so many stages.
-    """
     first, last = data_layers(problem.graph)
     count, devices = last - first, len(problem.cluster.devices)
     most = min(count, devices - 1)
     if most < 1 or (options.stages or 1) > most:
         why = f"{count} layers between those of the data nodes, and {devices} devices"
         hint = f"write {most} or less" if most > 0 else 'write plan.name = "data-parallel"'
-        raise UserError(f"{why} cannot make so many stages", key="plan.stages", value=options.stages or 1, hint=hint)
+        raise UserError(f"{why} are too few for this many stages", key="plan.stages", value=options.stages or 1, hint=hint)
     estimator = Estimator(problem)
     safe = [n for n in range(1, min(most, MOST) + 1) if LEAST * (n + 1) <= devices] or [1]
     tried = [options.stages] if options.stages else safe
@@ -82,7 +79,7 @@ def data_layers(graph: OpGraph) -> tuple[int, int]:
 
 
 def _draft(problem: Problem, estimator: Estimator, first: int, last: int, stages: int) -> Draft:
-    """So many stages between the data nodes' layers."""
+    """A candidate with `stages` intermediate stages."""
     layers = [tuple(range(a, z)) for a, z in pairwise(_cuts(problem, first, last, stages))]
     ends = (tuple(range(first)), tuple(range(last, len(problem.graph.layers))))
     held = [ends, *((part,) for part in layers)]
@@ -105,10 +102,10 @@ def _draft(problem: Problem, estimator: Estimator, first: int, last: int, stages
 
 
 def _shared_out(rates: Mapping[str, tuple[float, ...]], least: int) -> list[list[str]]:
-    """Devices for each pool, `least` at least, so that the slowest pool is as fast as single moves and swaps make it.
+    """Assign at least `least` devices to each pool, then speed up the slowest pool by single moves and swaps.
 
     Args:
-        rates: device → how much of each pool's work it does in a second.
+        rates: device → its throughput in each pool.
     """
     pools: list[list[str]] = [[] for _ in next(iter(rates.values()))]
     sums = [0.0] * len(pools)
@@ -144,7 +141,7 @@ def _shared_out(rates: Mapping[str, tuple[float, ...]], least: int) -> list[list
 
 
 def _cuts(problem: Problem, first: int, last: int, stages: int) -> list[int]:
-    """Where stages of almost equal work begin, and where the last one ends; each has a layer at least."""
+    """Boundaries of non-empty stages of nearly equal work, from `first` to `last`."""
     work = [layer.forward_flops + layer.backward_flops for layer in problem.graph.layers]
     total, cuts = sum(work[first:last]), [first]
     for n in range(1, stages):

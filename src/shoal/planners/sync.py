@@ -1,4 +1,4 @@
-"""How the devices that hold the same blocks agree: what the job's mixing wants of a plan, and what it rules out."""
+"""Configure a plan's synchronisation algorithms, and check that they are compatible with the plan."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ WHOLE = 'leave it out, or write plan.name = "data-parallel"'
 
 
 def has_decay(name: str, parameter: Tensor) -> bool:
-    """Weight decay is for matrices; biases, norms and other vectors go without."""
+    """Weight decay applies to matrices, not to biases, norms or other vectors."""
     return parameter.ndim >= 2
 
 
 def topology_of(job: Job, cluster: Cluster, owner_sets: Collection[tuple[str, ...]]) -> Chosen | None:
-    """The job's topology, settled for every worker; sound at every step for each of the sets of owners.
+    """The job's topology, resolved identically for every worker and validated for each set of bucket owners.
 
     Raises:
-        UserError: it is not sound, or not for this mixing.
+        UserError: the topology is invalid or does not suit the algorithm.
     """
     traits, chosen = traits_of(job), job.mixing.topology
     if chosen is None:
@@ -44,7 +44,7 @@ def topology_of(job: Job, cluster: Cluster, owner_sets: Collection[tuple[str, ..
     ]
     if any(other != settled[0] for other in settled):
         name = registry.split(chosen)[0]
-        problem = f"{name} is designed for one set of owners, but this plan's blocks have {len(settled)} that differ"
+        problem = f"{name} is designed for one set of owners, but this plan's buckets have {len(settled)} that differ"
         raise job.error("mixing.topology", problem, hint="write another topology", shown=False)
     for owners in owner_sets:
         island = {peer: cluster.island_of(peer) for peer in owners}
@@ -56,47 +56,49 @@ def topology_of(job: Job, cluster: Cluster, owner_sets: Collection[tuple[str, ..
 
 
 def traits_of(job: Job) -> Traits:
-    """What the job's mixing needs and allows, with its options."""
+    """The traits of the job's synchronisation algorithm with its options."""
     return mixings.traits_of(job.mixing.name, job.options.get("mixing"))
 
 
 def takes_factors(job: Job) -> bool:
-    """May gradients travel as their factors? Not beside a codec, which has the same aim."""
+    """Whether gradients may be sent as factors. A codec, which has the same purpose, rules that out."""
     plain = job.mixing.extra.get("codec", "none") == "none"
     return plain and not job.mixing.group and traits_of(job).factors
 
 
 def check(job: Job, *, whole: bool, flows: bool = False, experts: bool = False, split: bool = False) -> None:
-    """Does what the job says of mixing, batches and codecs go with its planner?
+    """Check that the job's synchronisation, batch and codec settings suit the kind of plan.
 
     Args:
         whole: every device holds the whole model.
-        flows: micro-batches take ways of their own.
-        experts: they are shared out among the devices.
-        split: parts of a layer are on several devices, each with a slice of its parameters.
+        flows: micro-batches are routed individually through pools of devices.
+        experts: experts are distributed among the devices.
+        split: layers are sharded across devices.
 
     Raises:
-        UserError: no; says what to write instead.
+        UserError: a setting does not; says what to write instead.
     """
     for part in job.by_mixing:
         named = part.mixing.topology is not None
         _refuse_unfit(part, Setting(topology=named), shown=named)
         _refuse_unfit(part, Setting(stages=not whole, pools=flows, grouped=part is not job))
         if not whole and getattr(part.options.get("mixing"), "late", None) == "auto":
-            problem = "it is found for whole models, and stages wait for one another, too"
-            raise part.error("mixing.late", problem, hint="write a share, as 0.2", shown=False)
+            problem = '"auto" is only available for data-parallel plans'
+            raise part.error("mixing.late", problem, hint="write a fraction, such as 0.2", shown=False)
     if split and getattr(registry.load("optim", job.optimizer.name), "matrices", False):
-        problem, hint = "it needs whole matrices, and devices would hold parts of some", 'write "adamw"'
+        problem, hint = "it needs whole matrices, but this plan shards some across devices", 'write "adamw"'
         raise job.error("optimizer.name", problem, hint=hint)
     batch, compress = job.batch, job.compress
     if whole and (compress.name not in ("none", AUTO) or compress.policy != "uniform"):
         key = "compress.policy" if compress.name == "none" else "compress.name"
-        problem = "nothing travels between stages in a data-parallel plan"
-        raise job.error(key, problem, hint='leave it out; for what workers exchange write mixing.codec = "int8"')
+        problem = "a data-parallel plan sends no activations"
+        raise job.error(
+            key, problem, hint='leave it out; to compress what workers exchange, write mixing.codec = "int8"'
+        )
     if flows and compress.every:
         hint = "leave it out; flows themselves avoid slow links"
         raise job.error(
-            "compress.every", "a micro-batch may take any link, and codecs are chosen for a route's", hint=hint
+            "compress.every", "codecs are chosen for a fixed pipeline, but a micro-batch may take any link", hint=hint
         )
     if not whole and batch.adapt_every:
         raise job.error("batch.adapt_every", "the stages of a pipeline compute the same samples", hint=WHOLE)
@@ -104,49 +106,43 @@ def check(job: Job, *, whole: bool, flows: bool = False, experts: bool = False, 
         raise job.error("batch.drop_after", "in a pipeline other stages wait for every micro-batch", hint=WHOLE)
     if experts and job.memory.name not in (AUTO, "resident"):
         hint = 'write "resident", or add devices: each then holds fewer experts'
-        raise job.error("memory.name", "an expert is asked at any time, and must be on the device", hint=hint)
+        raise job.error("memory.name", "experts can be called at any time, so they cannot be offloaded", hint=hint)
     if experts and batch.drop_after is not None:
-        hint = "leave it out; plan.grace says for how long late experts are waited for"
-        raise job.error("batch.drop_after", "micro-batches are under way at the same time", hint=hint)
+        hint = "leave it out; plan.grace sets how long to wait for late experts"
+        raise job.error("batch.drop_after", "with experts, several micro-batches are in flight at once", hint=hint)
 
 
 def check_open(job: Job) -> None:
-    """Can the job's workers come, leave and be lost while the others go on?
-
-    Raises:
-        UserError: no; says what to write instead.
-    """
+    """Raise `UserError` if the job's synchronisation algorithms do not support elastic runs."""
     for part in job.by_mixing:
         _refuse_unfit(part, Setting(open=True))
 
 
 def check_optimizer(job: Job) -> None:
-    """Raises:
-    UserError: the job's mixing needs another optimizer, or other options of it.
-    """
+    """Raise `UserError` if the job's synchronisation algorithm needs another optimizer or other optimizer options."""
     _refuse_unfit(job, Setting(optimizers=[(job.optimizer.name, job.optimizer.extra)]))
 
 
 def _refuse_unfit(job: Job, to: Setting, *, shown: bool = True) -> None:
-    """Raises:
-    UserError: the job's mixing does not go with it.
-    """
+    """Raise `UserError` if the job's synchronisation algorithm is incompatible with `to`."""
     for reason in unfit(job.mixing.name, traits_of(job), to):
         raise job.error(reason.key, reason.why, hint=reason.mend, shown=shown)
 
 
 def servers(job: Job, peers: Sequence[str]) -> int:
-    """How many devices, the first ones, hold parameters for the others and compute nothing."""
+    """The number of leading devices that are parameter servers and compute nothing."""
     if not traits_of(job).servers:
         return 0
     count = int(getattr(job.options["mixing"], "servers", 0))
     if count >= len(peers):
-        raise job.error("mixing.servers", f"{len(peers)} devices would leave nobody to compute", hint="write fewer")
+        raise job.error(
+            "mixing.servers", f"none of the {len(peers)} devices would be left to compute", hint="write fewer"
+        )
     return count
 
 
 def check_batch(job: Job, routes: Sequence[Route]) -> None:
-    """Can shares be adapted and micro-batches be left out, if the job wants that?"""
+    """Check that ``batch.adapt_every`` and ``batch.drop_after``, if set, can work with these shares."""
     batch = job.batch
     if batch.drop_after is not None and all(route.share <= batch.micro for route in routes):
         problem = "no worker has more than one micro-batch in a step, so none can be left out"
@@ -156,10 +152,10 @@ def check_batch(job: Job, routes: Sequence[Route]) -> None:
 
 
 def groups_of(job: Job, names: Iterable[str]) -> dict[str, int]:
-    """Parameter → which one of `Job.by_mixing` is for it.
+    """Parameter → the index of its synchronisation algorithm in `Job.by_mixing`.
 
     Raises:
-        UserError: one of them is for none.
+        UserError: an algorithm has no parameters.
     """
     *groups, rest = job.by_mixing
     patterns = [group.parameters for group in job.mixing.group or ()]
@@ -170,18 +166,18 @@ def groups_of(job: Job, names: Iterable[str]) -> dict[str, int]:
     for k, part in enumerate(groups):
         if k not in found.values():
             some = any(k in ks for ks in fits.values())
-            problem = "earlier groups have all of these" if some else "no trainable parameter has such a name"
+            problem = "earlier groups already match all of these" if some else "no trainable parameter has such a name"
             hint = "write this group before them" if some else schema.nearest(patterns[k], list(found))
             raise part.error("mixing.parameters", problem, hint=hint)
     if groups and len(groups) not in found.values():
         raise rest.error(
-            "mixing.name", "its groups leave no parameter to it", hint="write the last group's mixing here"
+            "mixing.name", "its groups leave no parameter to it", hint="write the last group's algorithm here"
         )
     return found
 
 
 def syncs(job: Job, cluster: Cluster, blocks: Sequence[BlockSpec]) -> tuple[Sync, ...]:
-    """How the owners of all blocks agree: one for each of the job's mixings.
+    """One `Sync` for each of the job's synchronisation algorithms.
 
     Raises:
         UserError: see `sync_of`.
@@ -194,10 +190,10 @@ def syncs(job: Job, cluster: Cluster, blocks: Sequence[BlockSpec]) -> tuple[Sync
 
 
 def sync_of(job: Job, cluster: Cluster, blocks: Sequence[BlockSpec]) -> Sync:
-    """How the owners of `blocks` agree.
+    """The `Sync` of `blocks`.
 
     Raises:
-        UserError: the topology is not sound, or the mixing needs another optimizer.
+        UserError: the topology is invalid, or the algorithm needs another optimizer.
     """
     owner_sets = sorted(
         {spec.owners or cluster.peers for spec in blocks if spec.owners is None or len(spec.owners) > 1}

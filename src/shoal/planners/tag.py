@@ -1,4 +1,16 @@
-"""TAG: a tree search for the machines of each group of layers; small factors travel instead of large gradients."""
+"""TAG: a tree search that places groups of layers on sets of machines, and sends large gradients as factors.
+
+For each group, heaviest first, the search chooses a subset of up to four machines (neighbours are merged if there are
+more), and whether to replicate the group on their devices or pipeline it across them. Undecided groups follow a decided
+neighbour. Every stage has a pool of devices, which works as described for ``zorse``.
+
+A linear map's weight gradient is the product of its inputs and its output gradients. For a wide map and few rows, as in
+a classifier's last layers, these factors are much smaller than the gradient. They are sent instead where that is
+faster, and every replica multiplies them, which is lossless. This needs ``all-reduce`` or ``direct-all-reduce`` without
+a codec. It rarely helps language models, where every token is a row.
+
+Source: Zhang et al., "Expediting Distributed DNN Training with Device Topology-Aware Graph Deployment", TPDS 2023.
+"""
 
 from __future__ import annotations
 
@@ -23,46 +35,35 @@ from shoal.utils import registry
 most_devices = 16
 
 MACHINES, PLAYOUTS = 4, 300
-"""Of more machines neighbours count as one: a group may go to any set of them."""
+"""Neighbouring machines are merged down to `MACHINES`, because a group may go to any subset of them."""
 
 
 class Options(registry.Options):
-    """Args:
-    groups: of neighbouring layers, which are placed together.
-    playouts: drafts that the tree search looks at; None: 300, or fewer where a step has many micro-batches.
-    factors: may factors travel instead of gradients?
-    """
-
-    groups: int = Field(default=6, ge=1, le=64)
-    playouts: int | None = Field(default=None, ge=1, le=100_000)
-    factors: bool = True
+    groups: int = Field(default=6, ge=1, le=64, description="Groups of adjacent layers, each placed as a whole.")
+    playouts: int | None = Field(
+        default=None,
+        ge=1,
+        le=100_000,
+        description="Candidates that the tree search evaluates. By default 300, or fewer if a step has many"
+        " micro-batches.",
+    )
+    factors: bool = Field(default=True, description="Allow sending factors instead of gradients.")
 
 
 def tag(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """The best draft that a tree search finds.
-
-    The heaviest group of layers is decided first: on which machines it is, and whether all of their devices have a copy
-    of it or each some of its layers. Groups that are not decided yet do as a neighbour that is. In every draft those
-    gradients travel as factors for which that is sooner.
-
-    Source: Zhang et al., "Expediting Distributed DNN Training with Device Topology-Aware Graph Deployment", TPDS 2023.
-
-    Raises:
-        UserError: no draft fits into the devices' memory.
-    """
     tree = Tree(problem, options)
     found = explore(len(tree.groups), tree.prior, tree.value, options.playouts or tree.pooling.affords(PLAYOUTS))
     row = [(name,) for name in tree.actions[0][0]][: len(problem.graph.layers)]
-    roomy = Pooled.of(tree.pooling.roomy(row))  # the tree cuts by speed, of which nothing may fit
+    roomy = Pooled.of(tree.pooling.roomy(row))  # the tree cuts by speed, so none of its candidates may fit
     return checked(problem, tree.pooling.best([*map(tree.pooled, found), roomy], score), score)
 
 
 class Tree:
-    """The decisions of one problem.
+    """The decision tree of one problem.
 
     Attributes:
-        groups: of layers, the heaviest first.
-        actions: for any group: its devices, and whether each has a copy.
+        groups: the layer groups, heaviest first.
+        actions: the choices for a group: its devices, and whether it is replicated on them.
     """
 
     def __init__(self, problem: Problem, options: Options) -> None:
@@ -80,17 +81,17 @@ class Tree:
         self._usual_s = min(self.pooling.cost(self.pooled((n,))) for n in range(min(2, len(self.actions))))[1]
 
     def prior(self, decided: Decided) -> np.ndarray:
-        """Of each action for the next group: alike. One that is learned from other problems finds good drafts sooner,
-        and no better ones after `PLAYOUTS` (``benchmarks/claims/tag.py prior``)."""
+        """A uniform prior over the next group's actions. A prior learned from other problems finds good candidates
+        sooner, but no better ones after `PLAYOUTS` (``benchmarks/claims/tag.py prior``)."""
         return np.full(len(self.actions), 1.0 / len(self.actions))
 
     def value(self, decided: Decided) -> float:
-        """0 for what is as fast as copies on all devices, or one pipeline through them; -1 for what does not fit."""
+        """0 for the speed of data parallelism or one pipeline over all devices, whichever is faster; -1 if overfull."""
         lacking, step_s = self.pooling.cost(self.pooled(decided))
         return -1.0 if lacking else (self._usual_s - step_s) / (max(self._usual_s, step_s) or 1.0)
 
     def chosen(self, decided: Decided) -> list[int]:
-        """The action of each layer. Between two groups it changes where the fewest bytes cross, else halfway."""
+        """The action of each layer. Between decided groups it changes where the fewest bytes cross, else halfway."""
         known, found = sorted(zip(self.groups, decided, strict=False)), list[int]()
         for (before, action), (after, _) in pairwise(known):
             first, last = before[-1] + 1, after[0]
@@ -106,7 +107,7 @@ class Tree:
         return Pooled.of(layers)
 
     def _make_spread(self, pool: Pool, first: int, end: int) -> list[Pool]:
-        """A device for each of these layers; if there are more devices, the fastest."""
+        """Pipeline layers [first, end) across `pool`, or across its fastest devices if it has too many."""
         used = sorted(pool, key=lambda name: -self.pooling.search.flops((name,)))[: end - first]
         return self.pooling.balanced([(name,) for name in pool if name in used], first, end)
 

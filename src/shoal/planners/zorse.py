@@ -1,4 +1,15 @@
-"""Zorse: one pipeline through groups of near devices, each data parallel by speed, in several small stages each."""
+"""Zorse: one pipeline through data-parallel groups of nearby devices, each holding several small stages.
+
+The cluster is split into 1, 2, 3, … groups by minimum bandwidth cuts. The groups take layers round-robin, in proportion
+to their speed or memory. Gradients are synchronised only within a group; only activations cross between groups.
+
+Each group is a pool of any size, whose devices take samples in proportion to their speed. From stage to stage a sample
+stays on its device if it can, else on its host or island. The devices of a pool hold the same weights, so the
+synchronisation algorithm must sum gradients, as ``all-reduce`` and ``zero`` do. If a device has several stages, the
+schedule is ``ministages``, or the job's own if that does not fit into memory.
+
+Source: Zorse (arXiv 2507.10392).
+"""
 
 from __future__ import annotations
 
@@ -21,31 +32,20 @@ most_devices = 32
 
 TURNS = (1, 2, 3, 4)
 MOST_BOXES = 24
-"""Of more, neighbours stay together: a minimum cut takes cubic time."""
+"""Neighbouring device groups are merged down to this number, because a minimum cut takes cubic time."""
 
 
 class Options(registry.Options):
-    """Args:
-    groups: how many there are; None: as many as are fastest.
-    ministages: of each group; None: likewise. More of them leave less idle, and more crosses between groups.
-    """
-
-    groups: int | None = Field(None, ge=1)
-    ministages: int | None = Field(None, ge=1)
+    groups: int | None = Field(None, ge=1, description="The number of device groups. By default the fastest.")
+    ministages: int | None = Field(
+        None,
+        ge=1,
+        description="Stages per group. By default the fastest. More stages shrink the pipeline bubble and increase the"
+        " traffic between groups.",
+    )
 
 
 def zorse(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    """The best draft in which gradients are exchanged inside groups alone, and only activations cross between them.
-
-    1. The cluster falls into 1, 2, 3, … groups, each time where the least bandwidth is cut.
-    2. The groups hold the layers in turns, as many as they are fast or have memory for; inside one, each device takes
-       as many samples as it is fast.
-
-    Source: Zorse (arXiv 2507.10392).
-
-    Raises:
-        UserError: no draft fits into the devices' memory, or there are too few devices or layers for the options.
-    """
     pooling, layers = Pooling(Search(Estimator(problem))), len(problem.graph.layers)
     beginnings = [
         Pooled.of(cut(groups * turns))
@@ -56,7 +56,7 @@ def zorse(problem: Problem, options: Options, score: Callable[[Draft], Score]) -
     ]
     if not beginnings:
         raise UserError(
-            f"{len(problem.cluster.devices)} devices and {layers} layers cannot be divided so",
+            f"{len(problem.cluster.devices)} devices and {layers} layers are too few for these options",
             key="plan",
             value=options.model_dump(exclude_none=True),
             hint="write fewer: every group needs a device, and every ministage a layer",
@@ -66,7 +66,7 @@ def zorse(problem: Problem, options: Options, score: Callable[[Draft], Score]) -
 
 
 def _groupings(estimator: Estimator, wanted: int | None) -> Iterator[list[Pool]]:
-    """Groups along the path on which neighbours are near. When each is a box, the largest ones are halved."""
+    """Ever finer groupings, in path order: by minimum cuts down to single hosts, then by halving the largest."""
     nodes = machines(estimator, MOST_BOXES)
 
     def width(a: int, b: int) -> float:
@@ -85,9 +85,11 @@ def _groupings(estimator: Estimator, wanted: int | None) -> Iterator[list[Pool]]
 
 
 def split(count: int, weight: Callable[[int, int], float]) -> Iterator[Sequence[tuple[int, ...]]]:
-    """0 … count - 1 in k = 1, 2, … count sorted parts, each time by the lightest cut of any part. What is cut weighs at
-    most 2 - 2/k times the least that k parts allow (Saran and Vazirani's SPLIT)."""
-    import networkx  # it takes a fifth of a second
+    """Partition nodes 0 … count - 1 into k = 1, 2, … count sorted parts, each time by the lightest cut of any part.
+
+    The cut weight is within a factor of 2 - 2/k of the optimum (Saran and Vazirani's SPLIT).
+    """
+    import networkx  # slow import
 
     @cache
     def lightest(part: tuple[int, ...]) -> tuple[float, list[tuple[int, ...]]]:

@@ -1,9 +1,15 @@
-"""One forward, one backward (PipeDream-Flush): as fast as gpipe, and stage s of K holds K-s micro-batches at most.
+"""One forward, one backward (PipeDream-Flush): as fast as gpipe, with fewer activations in memory.
 
-Stage s of K starts with K-s-1 forward passes; then a forward and a backward pass take turns until no forward pass is
-left. All of that follows from two rules: a stage holds the activations of at most K-s micro-batches; within this bound
-forward passes come first. The rules also serve where a device has several stages. K equal stages idle (K-1)/(M+K-1) of
-the time.
+This is the default. Stage s of K starts with K-s-1 forward passes and then alternates forward and backward passes, so
+it holds the activations of at most K-s micro-batches. Forward passes go first within that limit, a rule that also
+covers devices with several stages. With equal stages and M micro-batches, the bubble is (K-1)/(M+K-1) of a step.
+
+    a 0  0>1>2>3>            0<<<4>1<<<5>2<<<  3<<<  4<<<  5<<<
+    b 1    0>1>2>        0<<<3>1<<<4>2<<<5>3<<<  4<<<  5<<<
+    c 2      0>1>    0<<<2>1<<<3>2<<<4>3<<<5>4<<<  5<<<
+    d 3        0>0<<<1>1<<<2>2<<<3>3<<<4>4<<<5>5<<<
+
+Time runs left to right, one line per stage: ``3>`` is the forward pass of micro-batch 3 and ``3<<<`` its backward pass.
 
 Source: Narayanan et al., "Memory-Efficient Pipeline-Parallel DNN Training", ICML 2021 (PipeDream-Flush).
 """

@@ -1,9 +1,13 @@
-"""In which order a device works on the micro-batches of a step (seam ``schedule``).
+"""Pipeline schedules: the order in which each device processes the micro-batches of a step.
 
-A schedule is a pure function from the stages' devices and the number of micro-batches to one list of `Action`s per
-device. `replay` runs such lists in thought: it proves that they end, and says how long they take and how many
-micro-batches a stage holds at most. `draw` shows that as text. `to_torch_csv` and `from_torch_csv` exchange schedules
-with ``torch.distributed.pipelining``. `shared_orders` carries a schedule over to routes that share devices.
+A schedule is a pure function from the stages' devices and the number of micro-batches to a list of `Action`s per
+device. It affects idle time and activation memory, never the result: every stage accumulates gradients in micro-batch
+order. Stages may be on any devices, and the built-in schedules cannot deadlock. A job names a custom `Schedule` as
+``package.module:function``.
+
+`replay` validates a schedule and simulates its duration and micro-batches in flight; `draw` shows the result as text.
+`to_torch_csv` and `from_torch_csv` exchange schedules with ``torch.distributed.pipelining``. `shared_orders` extends a
+schedule to pipeline replicas that share devices.
 """
 
 from shoal.schedule._draw import draw

@@ -1,4 +1,4 @@
-"""Is every micro-batch done at every stage, once, in order and at the right device?"""
+"""Check that a schedule runs every micro-batch at every stage: once, in order and on the right device."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from shoal.schedule._protocol import Action, ActionKind
 
 
 def check(actions: Mapping[str, Sequence[Action]], devices: Sequence[str], microbatches: int) -> tuple[int, ...]:
-    """Check what can be seen device by device. Whether all devices together come to an end, `replay` says.
+    """Check each device's order on its own; `replay` detects deadlocks between devices.
 
-    A micro-batch is done at a stage by F and B, or by F, I and W.
+    A stage processes a micro-batch with F and B, or with F, I and W.
 
     Returns:
-        Per stage the most micro-batches whose activations it holds: from F until B, or until W after I.
+        The peak number of micro-batches whose activations each stage holds: from F until B or W.
 
     Raises:
         UserError: names device, stage and micro-batch.
@@ -39,7 +39,7 @@ def check(actions: Mapping[str, Sequence[Action]], devices: Sequence[str], micro
 
 
 class _Stage:
-    """One stage's progress. Micro-batches go in order, so counts say how far it is."""
+    """One stage's progress. Micro-batches run in order, so counters describe it fully."""
 
     def __init__(self, number: int, device: str, microbatches: int) -> None:
         self.number, self.device, self.all = number, device, range(microbatches)
@@ -66,17 +66,17 @@ class _Stage:
             self.weights += 1
             self.held -= 1
         else:
-            raise self.error(action, "is no action; the kinds are F, B, I and W")
+            raise self.error(action, "is not an action; the kinds are F, B, I and W")
 
     def _in_turn(self, action: Action, order: Sequence[int], done: int, stop: int) -> None:
-        """The next micro-batch of `order`, of which `done` are done, if these are fewer than `stop`."""
+        """Require `action` to be for micro-batch ``order[done]``, with `done` below `stop`."""
         m = action.microbatch
         if done < stop and m == order[done]:
             return
         if m not in order and action.kind == "W":
             raise self.error(action, "comes without an I before it")
         if m not in order:
-            raise self.error(action, f"is too much: the micro-batches are 0 to {len(order) - 1}")
+            raise self.error(action, f"is out of range: the micro-batches are 0 to {len(order) - 1}")
         if m in order[:done]:
             raise self.error(action, "comes twice")
         if m != order[done]:

@@ -1,4 +1,4 @@
-"""Draw what devices did with letters: a line per stage, time from left to right."""
+"""Draw a pipeline timeline as text: one line per stage, time from left to right."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ from collections.abc import Sequence
 from shoal.schedule._replay import Replay, Timed
 
 FILL = {"F": ">", "B": "<", "I": "-", "W": "="}
-"""What fills the time of a forward, a backward, an input-gradient and a weight-gradient pass."""
+"""Fill characters for forward, backward, input-gradient and weight-gradient passes."""
 
 
 def draw(replay: Replay | Sequence[Timed], *, columns: int = 80) -> str:
-    """The lines of a picture whose time axis is `columns` characters wide, without a line end at the last.
+    """A timeline that is `columns` characters wide, without a trailing newline.
 
-    Stages are grouped by device, devices in order of their first stage; where a device idles, all its lines are empty.
-    A stage that several devices compute together has a line for each of them.
-    An action is the number of its micro-batch and then its sign up to its end: ``>`` F, ``<`` B, ``-`` I, ``=`` W.
-    The number is left out where there is no room, and actions shorter than half a column may not be seen.
+    Stages are grouped by device, and devices are ordered by their first stage. A tensor-parallel stage has a line per
+    member. An action is drawn as its micro-batch number followed by ``>`` (F), ``<`` (B), ``-`` (I) or ``=`` (W). The
+    number is omitted if it does not fit, and actions shorter than half a column may be invisible.
 
     ::
 
@@ -44,7 +43,7 @@ def _line(timeds: list[Timed], columns: int, scale: float) -> str:
     cells, before = [" "] * columns, (-1, -1)
     for timed in timeds:
         start, stop = int(timed.start * scale + 0.5), int(timed.stop * scale + 0.5)
-        start += before[0] == start < before[1]  # two that a team does by turns
+        start += before[0] == start < before[1]  # two micro-batches that a tensor-parallel group interleaves
         before = start, stop
         label = str(timed.action.microbatch)
         text = (label if len(label) <= stop - start else "").ljust(stop - start, FILL[timed.action.kind])

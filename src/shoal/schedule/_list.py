@@ -1,8 +1,8 @@
-"""A list scheduler: orders that end by construction, for stages on any devices.
+"""A list scheduler that produces deadlock-free orders for stages on any devices.
 
-It carries the whole route out in thought, tick by tick: in each tick every device does one of the actions whose inputs
-are there and that the schedule's rules allow. The orders it writes down have been carried out once, so they can be
-carried out at all speeds: other durations change when an action starts, never what it waits for.
+It simulates the pipeline in ticks. In each tick, every device runs one action whose inputs are ready and that the
+schedule's rules allow. An order that has run once can run at any speeds, because durations change only when an action
+starts, not what it depends on.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from shoal.schedule._stages import Stages, behind, inverse, waits
 
 
 class Line:
-    """How far every stage is. Stages take micro-batches in order, so counts say everything.
+    """The progress of every stage. Micro-batches run in order, so counters describe it fully.
 
     Args:
         split: backward passes are I and W instead of B.
@@ -47,18 +47,18 @@ class Line:
         self._waiting = [
             {s, *forth, *back}
             for s, (forth, back) in enumerate(zip(waits(devices.after).after, inverse(self._returning), strict=True))
-        ]  # stages that may have something to do when this one has done something
-        self._lately = set[int]()  # of the last tick
+        ]  # the stages that each stage's progress may unblock
+        self._lately = set[int]()  # those affected in the last tick
         self._ready: dict[str, dict[int, list[Action]]] = {device: {} for device in self.stages}
         self._look(range(len(devices)))
 
     def ready(self, device: str) -> list[Action]:
-        """Every action of `device` whose inputs are there, in the order of stages."""
+        """The actions of `device` whose inputs are ready, in stage order."""
         found = self._ready[device]
         return [action for stage in sorted(found) for action in found[stage]]
 
     def _look(self, stages: Iterable[int]) -> None:
-        """What is ready of these?"""
+        """Update the ready actions of `stages`."""
         for s in stages:
             f, b, w = self.forwards[s], self.backwards[s], self.weights[s]
             found: list[Action] = []
@@ -74,7 +74,7 @@ class Line:
                 mine[s] = found
 
     def _there(self, kind: Literal["F", "B"], stage: int, microbatch: int) -> bool:
-        """Are all inputs of a pass there? Between the members of a team one is under way for a tick."""
+        """Whether all inputs of a pass have arrived. A transfer within a tensor-parallel group takes one tick."""
         if kind == "F":
             needed, done = self._before[stage], self.forwards
         else:
@@ -89,8 +89,8 @@ class Line:
         )
 
     def do(self, chosen: Iterable[Action]) -> None:
-        """All of a tick."""
-        before, self._lately = self._lately, set()  # what was under way is there
+        """Apply the actions of one tick."""
+        before, self._lately = self._lately, set()  # the previous tick's transfers arrive
         for action in chosen:
             self._done[action.kind][action.stage] += 1
             self._lately |= self._waiting[action.stage]
@@ -101,7 +101,7 @@ class Line:
 
 
 class Rules(ABC):
-    """What makes a schedule: of the ready actions that are allowed, a device does the one of the lowest rank."""
+    """A schedule's policy: a device runs the lowest-ranked of its ready actions that are allowed."""
 
     def __init__(self, line: Line) -> None:
         self.line = line
@@ -116,12 +116,12 @@ class Rules(ABC):
 def list_schedule(
     devices: Sequence[str], microbatches: int, rules: Callable[[Line], Rules], *, split: bool = False
 ) -> Mapping[str, tuple[Action, ...]]:
-    """The actions of each device, in order of its first stage.
+    """Each device's actions, with devices ordered by their first stage.
 
-    Neighbouring stages of one device are scheduled as one: a micro-batch passes them without a stop.
+    Adjacent stages on one device are scheduled as one.
 
     Args:
-        rules: makes the rules for a route in which neighbours are different devices; it looks at how far that is.
+        rules: makes the policy from the progress of the pipeline, in which such stages are already merged.
         split: I and W instead of B.
 
     Raises:
@@ -152,8 +152,9 @@ def list_schedule(
 
 
 def _carry_out(line: Line, rules: Rules) -> Mapping[str, list[Action]]:
-    """When the rules would have everybody wait, the ready action of the lowest rank is done all the same: inputs never
-    depend on each other in a circle, so something is always ready, and no rule can cause a deadlock.
+    """Run the ticks. If the rules block every device, the lowest-ranked ready action runs anyway.
+
+    Dependencies are acyclic, so some action is always ready and no policy can deadlock.
     """
     orders: dict[str, list[Action]] = {device: [] for device in line.stages}
     left, waited = line.actions, False
@@ -164,7 +165,7 @@ def _carry_out(line: Line, rules: Rules) -> Mapping[str, list[Action]]:
             for device, actions in ready.items()
             if (allowed := [action for action in actions if rules.allows(action)])
         }
-        if not chosen and waited:  # else something may be under way
+        if not chosen and waited:  # otherwise a transfer may still be in flight
             device = min((d for d in ready if ready[d]), key=lambda d: min(map(rules.rank, ready[d])))
             chosen = {device: min(ready[device], key=rules.rank)}
         for device, action in chosen.items():

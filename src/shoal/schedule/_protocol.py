@@ -1,4 +1,4 @@
-"""The seam's signature."""
+"""The schedule interface."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Literal, Protocol
 
 ActionKind = Literal["F", "B", "I", "W"]
-"""Forward; whole backward; backward for the inputs alone; backward for the weights alone (after its I)."""
+"""Forward; full backward; backward for the inputs only; backward for the weights only (after its I)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One computation of one device: `stage` is a segment's place in its route, in topological order."""
+    """One pass over one micro-batch. `stage` is the segment's index in its pipeline, in topological order."""
 
     kind: ActionKind
     stage: int
@@ -20,21 +20,20 @@ class Action:
 
 
 class Schedule(Protocol):
-    """A strategy's ``strategy`` is a function of this signature."""
+    """The signature of a schedule module's ``strategy``."""
 
     def __call__(self, devices: Sequence[str], microbatches: int) -> Mapping[str, Sequence[Action]]:
-        """The actions of each device, in its order.
+        """Each device's actions, in order.
+
+        Every stage must run F for micro-batches 0, 1, … in that order, and likewise B (or I, and later W). The lists
+        must be free of deadlock at any speeds. That is a property of all of them together, so one call returns all.
 
         Args:
-            devices: the device of each stage; a device may have several stages, at any places. Where stages need not
-                wait for the one before, these are `Stages`.
-            microbatches: at least 1; it may be less than the number of stages, and need not be a multiple of it.
-
-        Every stage does F of micro-batches 0, 1, … in this order, and B (or I, and later W) likewise. The lists can
-        always be carried out together, whatever the speeds: some global order respects all of them. With stages at any
-        places only all lists together show that, so one call makes them all.
+            devices: the device of each stage; a device may have several stages anywhere. For a model with branches
+                this is a `Stages`.
+            microbatches: at least 1, and independent of the number of stages.
 
         Raises:
-            UserError: the schedule cannot do this (interleaved stages that do not fit).
+            UserError: the schedule does not support this pipeline.
         """
         ...

@@ -1,8 +1,8 @@
-"""One order for routes that share devices, and are all cut alike.
+"""One schedule for pipeline replicas that have the same cuts and share devices.
 
-The micro-batches of all routes are numbered together, each route's turn coming as often as it has some. A schedule
-orders them as if devices that share a stage were one, and each of these does its own of that. Since that order can be
-carried out by fewer devices, it can by these.
+The micro-batches of all replicas are interleaved and numbered together. They are scheduled as if the devices that share
+a stage were one, and each device runs its own part of that order. An order that is free of deadlock on the merged
+devices stays so on the separate ones.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from shoal.schedule._protocol import Action, Schedule
 from shoal.schedule._stages import Stages
 
 Turns = tuple[tuple[int, int], ...]
-"""For each micro-batch of a step its route, and its number there."""
+"""(replica, index within that replica) for each micro-batch of a step."""
 
 
 def in_turns(counts: Sequence[int]) -> Turns:
-    """For routes that have so many micro-batches, each at even distances."""
+    """Interleave the micro-batches of replicas that have `counts` of them, spacing each replica's evenly."""
     every = [(route, k) for route, count in enumerate(counts) for k in range(count)]
     return tuple(sorted(every, key=lambda one: ((2 * one[1] + 1) / counts[one[0]], one[0])))
 
 
 def shared_orders(schedule: Schedule, routes: Sequence[Stages], turns: Turns) -> dict[str, list[Action]]:
-    """Device → what it does in a step."""
+    """Device → its actions in one step."""
     one = {device: device for route in routes for device in route}
     for pool in zip(*routes, strict=True):
         joined = {one[device] for device in pool}

@@ -1,4 +1,4 @@
-"""Which stages wait for which: a chain, or any other graph without circles."""
+"""Dependencies between stages: a chain, or any other directed acyclic graph."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from typing import Self
 from shoal.core.plan import Route
 
 After = tuple[tuple[int, ...], ...]
-"""For each stage the later ones that read what it makes of a micro-batch."""
+"""For each stage, the later stages that read its outputs."""
 Teams = tuple[int | None, ...]
 
 
 class Stages(tuple[str, ...]):
-    """The device of each stage, in topological order, and what comes `after` it; of these it waits for the gradients of
-    `returning`. Stages with the same number in `teams` are parts of one that several devices compute together; None: it
-    is a whole one.
+    """The device of each stage in topological order, with the dependencies between stages.
 
-    Schedules and `replay` take it where they take devices. Devices alone are a chain: each stage is read by the next.
-    A schedule that looks at the devices alone is right for every graph, and holds more micro-batches than it must where
-    stages work side by side.
+    Schedules and `replay` accept it in place of a sequence of devices, which stands for a chain. A schedule that
+    ignores the dependencies is still correct, but holds more micro-batches than necessary if branches run in parallel.
+
+    Attributes:
+        after: for each stage, the stages that read its outputs.
+        returning: those of `after` whose gradients it waits for.
+        teams: equal numbers mark the pieces of one tensor-parallel stage; None marks an ordinary stage.
     """
 
     after: After
@@ -43,13 +45,13 @@ class Stages(tuple[str, ...]):
 
     @classmethod
     def of_route(cls, route: Route) -> Self:
-        """Its segments."""
+        """The stages of the segments of `route`."""
         segments = route.segments
         teams = tuple(segment.team for segment in segments)
         return cls((segment.device for segment in segments), route.after, route.returning, teams)
 
     def alone(self, stage: int) -> tuple[str, int | None]:
-        """Neighbours for which this is the same can be done as one: nobody else waits for what is between them."""
+        """A key that is equal for adjacent stages which can be merged, because no other device waits between them."""
         return self[stage], None if self.teams[stage] is None else stage
 
     @classmethod
@@ -64,10 +66,11 @@ def chain(stages: int) -> After:
 
 @dataclass(frozen=True, slots=True)
 class Waits:
-    """Args:
-    after: of each stage, without those that wait for another one of them.
-    before: of each stage those that it reads, likewise.
-    behind: how many stages a micro-batch passes after each one until the end, on the longest way.
+    """The transitive reduction of a stage graph.
+
+    Args:
+        after, before: each stage's direct successors and predecessors.
+        behind: the number of stages on the longest path from each stage to the end, excluding itself.
     """
 
     after: After
@@ -77,7 +80,6 @@ class Waits:
 
 @lru_cache(4096)
 def waits(after: After) -> Waits:
-    """What follows from `after`."""
     behind, reached = [0] * len(after), [frozenset[int]()] * len(after)
     direct: list[tuple[int, ...]] = [()] * len(after)
     for stage in range(len(after) - 1, -1, -1):
@@ -90,8 +92,10 @@ def waits(after: After) -> Waits:
 
 
 def behind(stages: Stages) -> tuple[int, ...]:
-    """As `Waits.behind`, for the gradients that come back: so many micro-batches more than one may be in flight at a
-    stage. A team's stage counts as one; there it is one more, so that there is something to do while parts travel."""
+    """`Waits.behind` along returning gradients: each stage may have this many micro-batches in flight, plus one.
+
+    A tensor-parallel stage counts as one stage and gets one more, to overlap compute with communication.
+    """
     if not any(team is not None for team in stages.teams):
         return waits(stages.returning).behind
     whole = [(n, None) if team is None else (-1, team) for n, team in enumerate(stages.teams)]
@@ -104,5 +108,5 @@ def behind(stages: Stages) -> tuple[int, ...]:
 
 
 def inverse(after: Sequence[Sequence[int]]) -> After:
-    """For each stage those that it reads."""
+    """For each stage, the stages that it reads."""
     return tuple(tuple(k for k, later in enumerate(after) if stage in later) for stage in range(len(after)))

@@ -1,8 +1,11 @@
 """Schedules as the CSV text that ``torch.distributed.pipelining`` reads and writes.
 
-A row per rank; a cell is stage, kind, micro-batch: ``2F0`` is the forward pass of micro-batch 0 at stage 2, and B, I
-and W mean what they mean here. What is written is the format "compute_only": `_PipelineScheduleRuntime._load_csv` adds
-the communication itself. What is read may be either format, and no cell is passed over in silence.
+Each row is a rank and each cell is stage, kind and micro-batch: ``2F0`` is the forward pass of micro-batch 0 at stage
+2. Shoal writes the "compute_only" format, to which `_PipelineScheduleRuntime._load_csv` adds the communication, and
+reads both formats.
+
+Two schedules of PyTorch 2.13 fail `replay`: the breadth-first schedule runs backward passes in reverse micro-batch
+order, and the stated order of the last ``1F1B`` rank numbers micro-batches from 1 although it runs them from 0.
 """
 
 from __future__ import annotations
@@ -20,15 +23,15 @@ from shoal.errors import UserError
 from shoal.schedule._protocol import Action, ActionKind
 
 NOT_NEEDED: dict[str, str] = {
-    "SEND_F": "a worker sends what a forward pass made as soon as it is there",
+    "SEND_F": "a worker sends a forward pass's outputs as soon as they are ready",
     "RECV_F": "a worker waits for its inputs before a forward pass",
-    "SEND_B": "a worker sends what a backward pass made as soon as it is there",
+    "SEND_B": "a worker sends a backward pass's gradients as soon as they are ready",
     "RECV_B": "a worker waits for its gradients before a backward pass",
     "UNSHARD": "a segment's parameters are always whole",
     "RESHARD": "a segment's parameters are always whole",
-    "REDUCE_GRAD": "the mixing decides when gradients or parameters travel",
+    "REDUCE_GRAD": "the synchronisation algorithm decides when gradients or parameters are sent",
 }
-"""The kinds that are left out in reading, and why."""
+"""The cell kinds that are skipped when reading, with the reason."""
 
 _CELL = re.compile(rf"(\d+)(?:([FBIW])(\d+)|({'|'.join(NOT_NEEDED)})(\d*))")
 _OVERLAP = re.compile(r"\((.*)\)OVERLAP_F_B")
@@ -36,13 +39,13 @@ _OVERLAP = re.compile(r"\((.*)\)OVERLAP_F_B")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TorchSchedule:
-    """A schedule that was read.
+    """A schedule read from CSV.
 
     Args:
-        actions: of each device, in its order.
+        actions: each device's actions, in order.
         devices: the device of each stage.
-        microbatches: how many there are.
-        left_out: kind → number of cells that were left out; `NOT_NEEDED` says why.
+        microbatches: micro-batches per step.
+        left_out: kind → the number of skipped cells; see `NOT_NEEDED`.
     """
 
     actions: Mapping[str, tuple[Action, ...]]
@@ -70,13 +73,12 @@ def to_torch_csv(actions: Mapping[str, Sequence[Action]], ranks: Sequence[str]) 
 def from_torch_csv(text: str, ranks: Sequence[str]) -> TorchSchedule:
     """Read the text of a CSV file; `ranks` are the devices by rank.
 
-    Empty cells are idle time and mean nothing: a worker goes on when its inputs are there. The two parts of an
-    ``OVERLAP_F_B`` are done one after the other. Communication is left out and counted. Whether the schedule can be
-    carried out, `replay` says.
+    Empty cells (idle time) are ignored, the two parts of an ``OVERLAP_F_B`` run in sequence, and communication cells
+    are skipped and counted. Use `replay` to validate the result.
 
     Raises:
-        UserError: a cell is not an action (named with its row); the stages are not 0, 1, …, each at one rank; the
-            ranks are not as many as the rows, or not different.
+        UserError: a cell is not an action; the stages are not 0, 1, … with one rank each; or `ranks` has duplicates
+            or does not match the number of rows.
     """
     if len(set(ranks)) < len(ranks):
         raise UserError("a device has two ranks", key="ranks", value=list(ranks))

@@ -1,9 +1,13 @@
-"""All forward passes of a step, then all backward passes: the simplest order, and the most memory.
+"""GPipe: all forward passes of a step, then all backward passes; the simplest schedule, and the most memory.
 
-A device starts its backward passes when all its forward passes are done, so a stage holds the activations of every
-micro-batch of the step. With K equal stages and M micro-batches a device idles (K-1)/(M+K-1) of the time, as in 1F1B.
-A device with several stages is done with all micro-batches at one of them before it goes on to the next, if it can.
-Backward passes run in the order of the micro-batches, as in PyTorch; the paper reverses it, which costs the same.
+Every stage holds the activations of all M micro-batches. With K equal stages, the bubble is (K-1)/(M+K-1) of a step,
+as in ``1f1b``. A device with several stages finishes all micro-batches at one stage before the next where it can.
+Backward passes run in micro-batch order, as in PyTorch; the paper's reverse order costs the same.
+
+    a 0  0>1>2>3>4>5>                  0<<<1<<<2<<<3<<<4<<<5<<<
+    b 1    0>1>2>3>4>5>            0<<<1<<<2<<<3<<<4<<<5<<<
+    c 2      0>1>2>3>4>5>      0<<<1<<<2<<<3<<<4<<<5<<<
+    d 3        0>1>2>3>4>5>0<<<1<<<2<<<3<<<4<<<5<<<
 
 Source: Huang et al., "GPipe: Efficient Training of Giant Neural Networks using Pipeline Parallelism", NeurIPS 2019.
 """

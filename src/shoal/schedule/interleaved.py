@@ -1,15 +1,19 @@
-"""1F1B for devices with several stages in turns (Megatron's virtual stages): the idle time divided by their number.
+"""Interleaved 1F1B (Megatron's virtual stages): v stages per device shrink the bubble, for v times the traffic.
 
-Devices 0 … K-1 have v stages each, stage c·K + r on device r. Micro-batches go in groups of K: a device does the
-group's K forward passes at its first stage, then those at its second, and so on, and then takes the next group;
-backward passes likewise, from the last stage. Device r starts with (v-1)·K + 2·(K-r-1) forward passes; then a forward
-and a backward pass take turns. The pipeline fills and drains v times faster, for v times the traffic between devices
-and more activations.
+Stage c·K + r is on device r of K. Micro-batches run in groups of K: a device runs a group's forward passes at its first
+stage, then at its second, and so on, and the backward passes likewise from its last stage. Device r starts with
+(v-1)·K + 2·(K-r-1) forward passes and then alternates, so its stages together hold at most one micro-batch more than
+that. With equal stages and M >= K micro-batches, the bubble is (K-1)/(vM+K-1) of a step.
 
-Here this also serves stages that are placed otherwise: the route is cut into rounds, each before the first device that
-would come twice; and (v-1)·K + 2·(stages behind the device's last) forward passes come first. The number M of
-micro-batches need not be a multiple of K: there are max(1, M // K) groups, as equal as possible, and the first group's
-size stands for K in these counts. Where no device has two stages this is 1F1B, as in Megatron.
+    a 0  0>1>    2>      3>      0<<<  1<<<4>    5>      2<<<  3<<<            4<<<5<<<
+      2      0>1>    0<<<  1<<<2>    3>      2<<<  3<<<4>    5>      4<<<  5<<<
+    b 1    0>1>            2>0<<<3>1<<<            4>2<<<5>3<<<            4<<<5<<<
+      3        0>0<<<1>1<<<            2>2<<<3>3<<<            4>4<<<5>5<<<
+
+M need not be a multiple of K: there are max(1, M // K) nearly equal groups, and the first group's size replaces K in
+the counts. Other placements, or M < K, still give a valid order, but not these figures. With one stage per device this
+is ``1f1b``. The planner ``op-fence`` tries up to four stages per device, ``manual`` lets you place them, and the
+baselines give each device one.
 
 Source: Narayanan et al., "Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM", SC 2021.
 """
@@ -33,6 +37,7 @@ class _Rules(Rules):
         self._round = _rounds(devices)
         self._group = _groups(line.microbatches, len(set(devices)))
         width = self._group.count(0)
+        # With any placement: (v-1)·K + 2·(stages after the device's last) forward passes come first.
         behind = dict(zip(devices, line.behind, strict=True))  # of its last stage
         turns = 2 if len(behind) < len(devices) else 1  # forward passes per stage behind
         self._limit = {
@@ -40,7 +45,7 @@ class _Rules(Rules):
         }
 
     def allows(self, action: Action) -> bool:
-        """While the device holds less than its limit it waits for its next forward pass, else for a backward pass."""
+        """A device below its limit waits for its next forward pass; at the limit, for a backward pass."""
         line, device = self.line, self.line.devices[action.stage]
         mine = line.stages[device]
         left = [stage for stage in mine if line.forwards[stage] < line.microbatches]
@@ -51,7 +56,7 @@ class _Rules(Rules):
         return held < self._limit[device] and self.rank(action) == turn
 
     def rank(self, action: Action) -> tuple[int, ...]:
-        """Forward passes first, since `allows` holds them back. The order of turns never contradicts the route's."""
+        """Forward passes rank first, since `allows` limits them. The order of rounds follows the pipeline's."""
         turn = self._round[action.stage]
         if action.kind == "B":
             turn = self._round[-1] - turn
@@ -73,12 +78,12 @@ def _rounds(devices: Sequence[str]) -> list[int]:
 
 
 def _groups(microbatches: int, width: int) -> list[int]:
-    """The group of each micro-batch: at least `width` in a group if there are so many, the larger groups first."""
+    """The group of each micro-batch: at least `width` per group if there are enough, larger groups first."""
     count = max(1, microbatches // width)
     base, rest = divmod(microbatches, count)
     return [group for group in range(count) for _ in range(base + (group < rest))]
 
 
 strategy: Schedule = partial(list_schedule, rules=_Rules)
-"""Device r of K holds (v-1)·K + 2·(K-r-1) + 1 micro-batches at most, over its v stages together, if these are placed in
-turns and K divides `microbatches`."""
+"""Device r of K holds at most (v-1)·K + 2·(K-r-1) + 1 micro-batches over its v stages, if these are placed round-robin
+and K divides `microbatches`."""

@@ -1,11 +1,19 @@
-"""A device is done with all micro-batches at one of its stages before it goes on to the next: each is fetched once.
+"""A device finishes all micro-batches at one stage before the next, so offloaded stages are fetched rarely.
 
-For devices that hold several small stages and not the parameters of all at a time (`memory.name = "window"`). Backward
-passes run in the opposite order of stages. So a stage's parameters come to the device once for all forward passes of a
-step, and once for all backward passes, however many micro-batches there are; a device with one stage does what it does
-in `gpipe`. Like there, activations of all micro-batches are held, or wait below.
+It is for devices with several small stages whose parameters do not all fit (``memory.name = "window"``). With room for
+two stages, each stage is fetched at most twice per step, for the forward and for the backward passes; other schedules
+fetch it for every micro-batch. The first micro-batch at a stage waits for the fetch. Bubble and traffic are those of
+``interleaved``, and with one stage per device this is ``gpipe``.
 
-Source: Zorse (arXiv 2507.10392), whose groups of devices hold their ministages in turns.
+    a 0  0>1>2>3>4>5>                                          0<<<1<<<2<<<3<<<4<<<5<<<
+      2              0>1>2>3>4>5>      0<<<1<<<2<<<3<<<4<<<5<<<
+    b 1    0>1>2>3>4>5>                                    0<<<1<<<2<<<3<<<4<<<5<<<
+      3                0>1>2>3>4>5>0<<<1<<<2<<<3<<<4<<<5<<<
+
+The activations of all micro-batches are held, so consider offloading them (``memory.activations``) or
+``plan.recompute``. Place the stages with the planner ``manual``; one device may have all of them.
+
+Source: Zorse (arXiv 2507.10392).
 """
 
 from __future__ import annotations
@@ -21,7 +29,7 @@ KINDS: tuple[ActionKind, ...] = "F", "B"
 
 
 def ministages(devices: Sequence[str], microbatches: int) -> Mapping[str, tuple[Action, ...]]:
-    """Stage after stage, which is an order that all devices can keep together."""
+    """Forward passes in stage order, then backward passes in reverse; all devices share this global order."""
     if not devices:
         raise UserError("a schedule needs at least one stage", key="plan.schedule")
     if microbatches < 1:

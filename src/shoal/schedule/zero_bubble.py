@@ -1,10 +1,15 @@
-"""1F1B whose weight gradients wait (ZB-H1): a third of the idle time, and every stage holds K micro-batches.
+"""ZB-H1: 1F1B with deferred weight gradients; a third of the idle time, and every stage holds K micro-batches.
 
-A backward pass is split: I makes the gradient of the stage's input, for which the stage before waits; W makes the
-gradients of the weights, for which nobody waits, and which are made where a device would idle. As in 1F1B at most K-s
-micro-batches are between F and I at stage s of K. Activations are needed until W, so at most K are held: as many as
-the first stage of 1F1B holds, but now at every stage. If F, I and W take one unit each, a device idles K-1 units of a
-step instead of 3(K-1).
+The backward pass is split. I (``3-``) computes the input gradient, which the previous stage waits for. W (``3=``)
+computes the weight gradients, which nothing waits for, and fills the bubble. As in ``1f1b``, at most K-s micro-batches
+are between F and I at stage s of K, and the traffic is the same. Activations are needed until W, so every stage holds
+up to K, as only the first does in ``1f1b``. If F, I and W take equally long, the bubble is (K-1)/(3M+K-1) of a step of
+M micro-batches.
+
+    a 0  0>1>2>3>      0-0=4>1-1=5>2-2=3-3=4-4=5-5=
+    b 1    0>1>2>    0-3>1-0=4>2-1=5>3-2=4-3=5-4=5=
+    c 2      0>1>  0-2>1-3>2-0=4>3-1=5>4-2=5-3=4=5=
+    d 3        0>0-1>1-2>2-3>3-0=4>4-1=5>5-2=3=4=5=
 
 Source: Qi et al., "Zero Bubble Pipeline Parallelism", ICLR 2024 (schedule ZB-H1).
 """
@@ -36,4 +41,4 @@ class _Rules(Rules):
 
 
 strategy: Schedule = partial(list_schedule, rules=_Rules, split=True)
-"""A stage holds at most min(K, `microbatches`) micro-batches, of K stages, wherever they are."""
+"""Each of K stages holds at most min(K, `microbatches`) micro-batches, wherever the stages are."""

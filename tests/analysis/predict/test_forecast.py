@@ -178,7 +178,7 @@ def test_a_mixing_that_rarely_exchanges_is_rehearsed_over_whole_periods(tmp_path
     assert found.sent_bytes == pytest.approx(2 * 3 / 4 * 4 * 3 * 300_000 * 4 / 12, rel=1e-3)
     rare = made.job(tmp_path, 'mixing={name="diloco", period=600}')
     found = forecasts_of(rare, on, plan, wanted=Wanted(mixings=["diloco"]))
-    with pytest.raises(UserError, match="diloco: it takes 600 steps to repeat itself"):
+    with pytest.raises(UserError, match="diloco: its cycle is 600 steps long"):
         found.best("time", exact=False)
 
 

@@ -1,8 +1,8 @@
-"""How long a step would take under each mixing a job could use, whether its communication hides, and what it costs.
+"""Predict a job's step time, communication overlap and price under each synchronisation algorithm.
 
-`step_time` says how long a step of a plan takes, `forecasts` looks at all mixings, `settle` chooses one, `crossover`
-says where decentralised mixing begins to win, and `advice` what else to look at when a job goes from all-reduce to
-gossip. `shoal.analysis.predict.planners` puts planners side by side in the same way.
+`step_time` predicts one plan, `forecasts` compares all algorithms, and `settle` chooses one. `crossover` finds the link
+speeds at which gossip beats all-reduce, and `advice` suggests settings for a job that switches to gossip.
+`shoal.analysis.predict.planners` compares planners in the same way.
 """
 
 from shoal.analysis.predict.advice import Suggestion, advice

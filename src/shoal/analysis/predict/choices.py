@@ -1,4 +1,4 @@
-"""Which mixings a job could use, on which topologies and in which codecs, and the plan that comes of each."""
+"""Enumerate the synchronisation algorithms, topologies and codecs that a job could use, and plan each."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ from shoal.utils import registry
 from shoal.utils.registry import Chosen
 
 EXACT = ("all-reduce", "direct-all-reduce", "gossip")
-"""Mixings with which a job computes what its own optimizer and batch say, and everything travels in every step: what
-``mixing.name = "auto"`` chooses from. Others trade quality for time, of which a prediction knows one side only."""
+"""The algorithms that ``mixing.name = "auto"`` chooses from: they keep the job's optimizer and batch, and exchange
+everything in every step. Others trade model quality for time, and only time can be predicted."""
 
 NEAR = "far-all-reduce"
-"""The mixing for slow links that learns nearly as much in a step as `EXACT` ones (docs/benchmarks.md)."""
+"""The algorithm for slow links that learns nearly as much per step as the `EXACT` ones (docs/benchmarks.md)."""
 
 NONE = "none"
 MOST_SAID = 4096
-"""Peers times steps up to which topologies are compared."""
+"""Topologies are tested for equivalence only while peers × period is at most this."""
 
 LIGHTER = "int8"
-"""What shows what fewer bytes would bring: of the codecs that every mixing takes the one that saves most."""
+"""The codec used to show the effect of compression: the strongest one that every algorithm accepts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """A mixing, and the topology that it needs.
+    """A synchronisation algorithm with its topology.
 
     Args:
-        codec: of what workers send each other; None: the mixing's default.
-        options: the mixing's others, if the job writes any.
-        agrees: the workers come to train one model.
+        codec: None for the algorithm's default.
+        options: the algorithm's other options from the job.
+        agrees: the workers converge to one model.
     """
 
     mixing: str
@@ -52,7 +52,7 @@ class Choice:
 
     @classmethod
     def of(cls, job: Job) -> Choice:
-        """What `job` itself says."""
+        """The job's own choice."""
         options = dict(job.mixing.extra)
         codec = options.pop("codec", None)
         return cls(mixing=job.mixing.name, topology=job.mixing.topology, codec=codec, options=options)
@@ -67,12 +67,12 @@ class Choice:
 
     @property
     def plain(self) -> bool:
-        """With no options of its own, and nothing encoded."""
+        """Whether it has neither options nor a codec."""
         return self.said_codec == NONE and not self.options
 
     @property
     def said_codec(self) -> str:
-        """The codec's name, also where it is the mixing's default."""
+        """The codec's name, with the default resolved."""
         model = registry.options_model("mixing", self.mixing)
         field = None if model is None else model.model_fields.get("codec")
         return self.codec or (NONE if field is None else str(field.default))
@@ -82,7 +82,7 @@ class Choice:
         return self.mixing in EXACT and self.agrees and self.said_codec == NONE
 
     def job(self, job: Job) -> Job:
-        """`job` with this mixing; groups of parameters keep their own."""
+        """`job` with this algorithm; parameter groups keep their own."""
         coded = {} if self.codec is None else {"codec": self.codec}
         table = {
             "name": self.mixing,
@@ -99,12 +99,12 @@ class Choice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """What to look at; without mixings or topologies at all of them, without codecs at what goes without.
+    """The combinations to compare. Empty `mixings` or `topologies` mean all; empty `codecs` means the defaults.
 
     Args:
-        lighter: a codec in which every mixing that takes one and goes without is looked at once more, on its fastest
-            topology: what fewer bytes would bring.
-        rows: so many mixings, those that agree exactly first, then those that exchange least often; None: all.
+        lighter: a codec with which each uncompressed algorithm that accepts one is predicted again, on its fastest
+            topology.
+        rows: the maximum number of algorithms: exact ones first, then those that exchange least often.
     """
 
     mixings: Sequence[str] = ()
@@ -115,10 +115,9 @@ class Wanted:
 
 
 def choices(job: Job, wanted: Wanted | None = None) -> Iterator[Choice]:
-    """What may be asked for, whether it fits or not.
+    """All requested combinations, including those that turn out to be incompatible with the job.
 
-    If the job names a topology, mixings that need one are looked at on that one alone. Its own mixing keeps its
-    options.
+    If the job names a topology, only that one is used. The job's own algorithm keeps its options.
     """
     wanted = wanted or Wanted()
     own = job.mixing.name
@@ -141,16 +140,16 @@ def choices(job: Job, wanted: Wanted | None = None) -> Iterator[Choice]:
 
 
 def takes_codec(mixing: str) -> bool:
-    """May a job name the codec in which workers of `mixing` send?"""
+    """Whether the algorithm `mixing` has a ``codec`` option."""
     model = registry.options_model("mixing", mixing)
     return model is not None and "codec" in model.model_fields
 
 
 def plan_of(job: Job, cluster: Cluster, plan: Plan, choice: Choice) -> Plan:
-    """`plan`, a data-parallel one, under `choice`.
+    """The data-parallel `plan` under `choice`.
 
     Raises:
-        UserError: they do not fit; the problem says why.
+        UserError: they are incompatible.
     """
     asked = choice.job(job)
     if choice.topology is not None:
@@ -159,7 +158,7 @@ def plan_of(job: Job, cluster: Cluster, plan: Plan, choice: Choice) -> Plan:
 
 
 def alone(plan: Plan, peer: str) -> Plan:
-    """`plan`, a data-parallel one, if `peer` computed the whole batch by itself."""
+    """The data-parallel `plan` with `peer` computing the whole batch."""
     whole = replace(plan.route_of(peer), share=sum(route.share for route in plan.routes))
     return replace(plan, routes=(whole,), island={peer: plan.island[peer]}, experts=None)
 
@@ -171,8 +170,10 @@ def shape_of(plan: Plan) -> Topology | None:
 
 
 def who_sends(plan: Plan) -> Hashable:
-    """Whom each peer of a data-parallel plan writes to, step by step: where two topologies say the same, a step takes
-    equally long. None where that is too much to say."""
+    """A key for the communication pattern of a data-parallel plan: topologies with equal keys have equal step times.
+
+    None if the pattern is larger than `MOST_SAID`.
+    """
     said = []
     for each in plan.sync:
         if each.topology is None:
@@ -189,7 +190,7 @@ def who_sends(plan: Plan) -> Hashable:
 
 
 def _codecs(mixing: str, options: Mapping[str, Any], wanted: Sequence[str]) -> Sequence[str | None]:
-    """The codecs that a mixing is asked for: those that are wanted, the one that the job says, or its default."""
+    """The codecs to try for an algorithm: the `wanted` ones, else the job's, else its default."""
     if not takes_codec(mixing):
         return [None] if NONE in wanted or not wanted else []
     return wanted or [options.get("codec")]

@@ -1,4 +1,4 @@
-"""Where decentralised mixing begins to win over all-reduce, as the links between islands get slower. By formula."""
+"""Find by formula where gossip starts to beat all-reduce as the links between islands get slower."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from shoal.utils.units import show_bandwidth, show_seconds
 
 BANDWIDTHS = tuple(bits / 8 for bits in (10e6, 30e6, 100e6, 300e6, 1e9, 3e9, 10e9))
 LATENCIES = (0.1e-3, 1e-3, 5e-3, 20e-3, 80e-3)
-"""Bytes/s and seconds, one way, that are tried."""
+"""The bandwidths (bytes/s) and one-way latencies (s) to try."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cell:
-    """The step time of the better all-reduce over that of the best decentralised choice. Sharp: both formulas are."""
+    """`gain` is the better all-reduce's step time over the best gossip's; `sharp` means both formulas are tight."""
 
     latency_s: float
     bandwidth_bytes_per_s: float
@@ -38,7 +38,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crossover:
-    """`cells` by latency, then bandwidth. `varied` says which links are, in words."""
+    """`cells` ordered by latency, then bandwidth. `varied` describes which links were changed."""
 
     cells: Sequence[Cell]
     varied: str
@@ -71,12 +71,12 @@ def crossover(
     bandwidths: Sequence[float] = BANDWIDTHS,
     progress: Progress = lambda done, total, what: None,
 ) -> Crossover:
-    """Compare both all-reduces with the decentralised mixings on `cluster` with other links between its islands.
+    """Compare both all-reduces with gossip on `cluster`, for a grid of links between its islands.
 
-    Where there is one island, the links between its hosts are varied. Limits of hosts give way to faster links.
+    With a single island, the links between hosts are varied. Host bandwidth limits are raised to match faster links.
 
     Args:
-        progress: called with (cells done, of how many, the next).
+        progress: called with (cells done, total, the next cell).
 
     Raises:
         UserError: all devices are on one host.
@@ -85,7 +85,7 @@ def crossover(
         raise UserError("no links to vary: all devices are on one host", key="--chart", hint="leave it out")
     known = list(_known(job, cluster, plan))
     if not known:
-        raise UserError("no decentralised mixing to compare with", key="--chart", hint="leave it out")
+        raise UserError("no decentralised algorithm to compare with", key="--chart", hint="leave it out")
     cells, central = [], [Choice(mixing=name) for name in REDUCES]
     compared = [*((choice, plan_of(job, cluster, plan, choice)) for choice in central), *known]
     for latency in latencies:
@@ -116,7 +116,7 @@ def crossover(
 
 
 def _known(job: Job, cluster: Cluster, plan: Plan) -> Iterator[tuple[Choice, Plan]]:
-    """What the chart can compare with all-reduce, and its plan."""
+    """The gossip choices that have a formula, with their plans."""
     for choice in choices(job, Wanted(mixings=["gossip"])):
         if choice.plain:
             with suppress(UserError):

@@ -1,6 +1,6 @@
-"""What a job would come to under each mixing: the time of a step, its bytes, its price, and how we know.
+"""A job's step time, traffic and price under each synchronisation algorithm.
 
-The formula explains; a short rehearsal in timing mode, which runs the workers' own code, gives the number.
+The step time comes from a short timing-only simulation of the workers' own code; the formula explains it.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ Progress = Callable[[int, int, str], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
 class Forecast:
-    """One mixing's prediction.
+    """The prediction for one synchronisation algorithm.
 
     Args:
-        formula: None for a mixing whose formula we do not have.
-        prediction: the number to go by, and how it is known. By default that of `rehearsed_s`, else the formula's.
-        sent_bytes: of a step, all workers together.
-        every: steps from one exchange to the next; more than 1 where workers take local steps.
-        dollars: of a step; None where the cluster file has no prices.
+        formula: None if the algorithm has no formula.
+        prediction: the step time and its source; by default from `rehearsed_s`, else from the formula.
+        sent_bytes: per step, by all workers.
+        every: steps between exchanges; more than 1 if workers take local steps.
+        dollars: per step; None if the cluster file has no prices.
     """
 
     choice: Choice
@@ -91,32 +91,32 @@ class Forecast:
 
     @property
     def source(self) -> str:
-        """How `step_s` is known."""
+        """Where `step_s` comes from."""
         return self.prediction.source
 
     @property
     def rehearsed_s(self) -> float | None:
-        """None where nothing was rehearsed."""
+        """The simulated step time; None if there was no simulation."""
         return self.step_s if self.source == "rehearsal" else None
 
     def cost(self, objective: Objective) -> float:
-        """Of a step, in seconds or dollars; infinite where there are no prices."""
+        """Seconds or dollars per step; infinite dollars if there are no prices."""
         if objective == "time":
             return self.step_s
         return math.inf if self.dollars is None else self.dollars
 
     @property
     def exposed_s(self) -> float:
-        """Seconds by which communication, and waiting for others, make a step longer than the slowest's computing."""
+        """Seconds that communication and waiting add to the slowest worker's compute time."""
         return max(0.0, self.step_s - self.compute_s)
 
     @property
     def hidden(self) -> bool:
-        """Does communication hide behind computing?"""
+        """Whether communication overlaps fully with compute."""
         return self.exposed_s <= HIDDEN * self.compute_s
 
     def to_json(self) -> dict[str, Any]:
-        """Everything, in seconds, bytes and dollars per step."""
+        """All figures, in seconds, bytes and dollars per step."""
         made = self.formula
         return {
             "mixing": self.choice.mixing,
@@ -137,13 +137,13 @@ class Forecast:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Forecasts:
-    """All of a job's, in the order of the registry, and why the others are not among them.
+    """A job's forecasts in registry order.
 
     Args:
-        alone: by objective the device that does best if it computes the whole batch by itself, and its step; empty
-            where there is no other device.
-        lighter: those of `all` that were only looked at to show what fewer bytes would bring (`Wanted.lighter`).
-        left: choices that were not looked at any more, since a person pressed Ctrl-C.
+        refused: choice → why it has no forecast.
+        alone: objective → the best single device for the whole batch and its forecast; empty for a one-device plan.
+        lighter: the members of `all` that were added for `Wanted.lighter`.
+        left: the number of choices skipped after Ctrl-C.
     """
 
     all: Sequence[Forecast]
@@ -153,7 +153,7 @@ class Forecasts:
     left: int = 0
 
     def better_than_alone(self, objective: Objective) -> Sequence[Forecast]:
-        """Those that come to train one model and beat the best device `alone`, the best first."""
+        """The forecasts that train one model and beat the best single device, best first."""
         bar = self.alone[objective][1].cost(objective)
         return sorted(
             (each for each in self.all if each.choice.agrees and each.cost(objective) < bar),
@@ -161,7 +161,7 @@ class Forecasts:
         )
 
     def near(self, objective: Objective) -> Forecast | None:
-        """That of `NEAR`, where it is better than the best exact one."""
+        """The forecast for `NEAR`, if it beats the best exact one."""
         found = [each for each in self.all if each.choice.mixing == NEAR and self.any_exact]
         least = min(found, key=lambda each: each.cost(objective), default=None)
         return least if least and least.cost(objective) < self.best(objective).cost(objective) else None
@@ -171,17 +171,17 @@ class Forecasts:
         return any(each.choice.exact for each in self.all)
 
     def best(self, objective: Objective, *, exact: bool = True) -> Forecast:
-        """The least, of equals the first: among `EXACT` mixings with nothing encoded, or among all that agree.
+        """The cheapest forecast among uncompressed `EXACT` algorithms, or if not `exact` all that train one model.
 
         Raises:
-            UserError: there is none, or dollars are asked for and there are no prices.
+            UserError: there is none, or the objective is dollars and there are no prices.
         """
         fit = [each for each in self.all if (each.choice.exact if exact else each.choice.agrees)]
         if not fit:
             reasons = "; ".join(f"{name}: {why}" for name, why in self.refused.items())
-            reasons = reasons or "with those that were looked at every worker trains a model of its own"
-            hint = f"look at one of {', '.join(EXACT)}" if exact else "name one of `shoal list mixing`"
-            raise UserError(f"no mixing fits ({reasons})", key="mixing.name", hint=hint)
+            reasons = reasons or "with the compared algorithms, every worker trains its own model"
+            hint = f"compare one of {', '.join(EXACT)}" if exact else "name one of `shoal list mixing`"
+            raise UserError(f"no synchronisation algorithm fits ({reasons})", key="mixing.name", hint=hint)
         if objective == "dollars":
             fit = [each for each in fit if each.dollars is not None]
             if not fit:
@@ -198,12 +198,12 @@ def forecasts(
     loaded: loading.LoadedJob | None = None,
     progress: Progress = lambda done, total, what: None,
 ) -> Forecasts:
-    """Predict a data-parallel job under every mixing that it could use.
+    """Predict a data-parallel job under every synchronisation algorithm that it could use.
 
     Args:
-        rehearse: find the step time in the virtual world; otherwise by formula, where there is one.
-        wanted: look at these alone.
-        progress: called with (choices done, of how many, the next).
+        rehearse: simulate the step time; otherwise use the formula, where there is one.
+        wanted: restricts the comparison.
+        progress: called with (choices done, total, the next choice).
 
     Raises:
         UserError: the job cannot be planned.
@@ -222,11 +222,7 @@ def forecasts_of(
     wanted: Wanted | None = None,
     progress: Progress = lambda done, total, what: None,
 ) -> Forecasts:
-    """As `forecasts`, for a data-parallel plan that there is already; its own mixing does not matter.
-
-    Args:
-        progress: called with (choices done, of how many, the next).
-    """
+    """`forecasts` for an existing data-parallel plan, whose own algorithm is ignored."""
     how: How = "rehearsal" if rehearse else "formula"
     looked = _Looked(job, cluster, plan, how, progress)
     asked, wanted = list(choices(job, wanted)), wanted or Wanted()
@@ -258,11 +254,11 @@ def forecasts_of(
 
 
 class _Enough(Exception):
-    """A person has pressed Ctrl-C, and there is something to show."""
+    """The user pressed Ctrl-C, and there are results to show."""
 
 
 class _Looked:
-    """The choices that were looked at, each under its place. What is the same is looked at once."""
+    """Collects forecasts by position, predicting equivalent choices only once."""
 
     def __init__(self, job: Job, cluster: Cluster, plan: Plan, how: How, progress: Progress) -> None:
         self._job, self._cluster, self._plan, self._progress = job, cluster, plan, progress
@@ -273,9 +269,7 @@ class _Looked:
         self.total = self.done = 0
 
     def at(self, choice: Choice, place: int) -> None:
-        """Raises:
-        _Enough: Ctrl-C was pressed.
-        """
+        """Predict `choice`. Raises `_Enough` on Ctrl-C."""
         self._progress(self.done, self.total, f"{choice}{self._so_far()}")
         try:
             plan = plan_of(self._job, self._cluster, self._plan, choice)
@@ -299,7 +293,7 @@ class _Looked:
 
 
 def _best_first(asked: Sequence[Choice]) -> list[int]:
-    """Places in `asked`: first what gives what the job says, then what exchanges least often."""
+    """Indices into `asked`: exact algorithms first, then those that exchange least often."""
 
     def rank(k: int) -> tuple[bool, int, int]:
         return not asked[k].exact, -rhythm_of({"name": asked[k].mixing, **asked[k].options})[1], k
@@ -308,8 +302,7 @@ def _best_first(asked: Sequence[Choice]) -> list[int]:
 
 
 def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tuple[Peer, Forecast]]:
-    """By objective the device of a data-parallel plan that does best if it computes the whole batch by itself, and what
-    a step of that comes to; nothing where one does so anyway."""
+    """Objective → the best single device for the whole batch and its forecast; empty for a one-device plan."""
     if len(plan.peers) == 1:
         return {}
     kinds: dict[tuple[float, ...], Peer] = {}
@@ -327,13 +320,13 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
 
 
 def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total, what: None) -> Job:
-    """`job` with the mixing that is best by its objective, and with the best blocks, if it leaves these open.
+    """Resolve ``mixing.name = "auto"`` by the job's objective, and ``mixing.bucket = "auto"``.
 
     Args:
-        progress: as of `forecasts`.
+        progress: as in `forecasts`.
 
     Raises:
-        UserError: as `Forecasts.best`.
+        UserError: as `Forecasts.best` does.
     """
     try:
         if job.mixing.name == AUTO:
@@ -349,7 +342,7 @@ def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, tota
 
 
 def hourly(cluster: Cluster, peers: Sequence[Peer]) -> float:
-    """Dollars per hour of these devices and the hosts that they are on."""
+    """Dollars per hour for these devices and their hosts."""
     hosts = {cluster.device(peer).host for peer in peers}
     devices = sum(cluster.device(peer).price_per_hour for peer in peers)
     return devices + sum(cluster.hosts[host].price_per_hour for host in hosts)
@@ -359,7 +352,7 @@ def _forecast(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) 
     job = choice.job(job)
     turn = max(rhythm(plan))
     if turn > LONGEST:
-        problem = f"it takes {turn} steps to repeat itself, and at most {LONGEST} are rehearsed"
+        problem = f"its cycle is {turn} steps long, and at most {LONGEST} are simulated"
         raise UserError(problem, key="mixing.name", value=choice.mixing, hint="lower its options in the job")
     made = formula_of(job, cluster, plan)
     prediction = step_time(job, cluster, plan, how, made=made)
@@ -378,13 +371,13 @@ def _forecast(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) 
 
 
 def no_prices() -> UserError:
-    """For whoever asks for the least dollars then."""
+    """The error for the objective "dollars" on a cluster without prices."""
     hint = "write price_per_hour at hosts or devices, or price at links, into the cluster file"
     return UserError("the cluster has no prices", key="plan.objective", value="dollars", hint=hint)
 
 
 def dollars_of(cluster: Cluster, plan: Plan, step_s: float, ways: Mapping[tuple[Peer, Peer], float]) -> float | None:
-    """Of a step: its time at the devices' and hosts' prices, and its bytes at the links'."""
+    """Dollars per step for devices, hosts and traffic; None if the cluster has no prices."""
     rent = hourly(cluster, plan.peers) / 3600.0
     priced = any(cluster.link(a, b).price_per_byte for a in cluster.peers for b in cluster.peers if a != b)
     if not rent and not priced:

@@ -1,18 +1,17 @@
-"""The runtime model: how long a step takes under a mixing, as a recurrence over workers.
+"""An analytic step time for data-parallel training, as a recurrence over workers.
 
-With C the computing of a step, updates included, and c its transfers, the rules of thumb are
+With C a step's compute time including updates, and c its communication time, roughly
 
-    all-reduce           C + what of c is left when the backward pass ends
-    adapt while combine  max(C, c)
+    all-reduce           C + the part of c that remains when the backward pass ends
+    adapt while combine  max(C, c), since gossip messages have a whole iteration to arrive
 
-since a mix has a whole iteration to arrive. Here they are written out per worker and block: when a gradient is there,
-when its sum or its mix is, when it is updated; a worker begins a step when it has updated all blocks. That is a
-max-plus recurrence, and its growth per step is the step time. It knows unequal devices, links and shares, topologies
-whose steps differ and computations that scatter, since each term is what it is there. What it leaves out: the traffic
-of one step may still slow down that of the next.
+This module tracks, per worker and bucket, when the gradient is ready, when it is reduced or mixed, and when it is
+applied. A worker starts a step after updating all buckets. The growth per step of this max-plus recurrence is the step
+time. It covers heterogeneous devices, links and batch shares, time-varying topologies and compute jitter, but not
+contention between the traffic of consecutive steps.
 
-Reconstructed from Wang, Zhang, Wu and Johansson, "From Promise to Practice" (ICLR 2025), whose own formulas we have not
-seen.
+Reconstructed from Wang, Zhang, Wu and Johansson, "From Promise to Practice" (ICLR 2025), without access to its
+formulas.
 """
 
 from __future__ import annotations
@@ -32,27 +31,27 @@ from shoal.simulation.virtual.ring_time import ring_bytes
 from shoal.topology import Topology
 
 KNOWN = ("all-reduce", "direct-all-reduce", "gossip", "none")
-"""Mixings whose recurrence is written here; others are rehearsed."""
+"""The algorithms that have a formula; others are simulated."""
 
 HIDDEN = 0.02
-"""Communication hides if it makes a step longer by no more than this share."""
+"""Communication counts as hidden if it lengthens a step by at most this fraction."""
 
 SHARP = 0.05
-"""A formula whose two ends differ by more than this share of the lower one is no number to go by."""
+"""A formula is unreliable if its upper bound exceeds the lower by more than this fraction."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Formula:
-    """Seconds and bytes of a step.
+    """The formula's result for one step.
 
     Args:
-        low_s, high_s: mean over workers, if the blocks of a worker overlap as well as they can, and if not at all.
-        compute_s: what the slowest worker would take if it waited for nobody.
-        complete: the recurrence sees all that meets on a link, since every step has the same exchanges, and those of
-            its blocks follow each other.
-        scattered: computations scatter, and mixes travel beside them.
-        traffic_s: from a step's first byte to its last arrival, if all blocks start at once and nothing else travels.
-        link_bytes: (from, to) → bytes. Like `traffic_s` a mean over the topology's period.
+        low_s, high_s: the mean step time over workers, with full and with no overlap between a worker's buckets.
+        compute_s: the slowest worker's step time without communication.
+        complete: the recurrence sees all contention, because every step has the same exchanges and its buckets are
+            sent in sequence.
+        scattered: compute times have jitter, and gossip overlaps with them.
+        traffic_s: the duration of a step's communication if all buckets start at once on idle links.
+        link_bytes: (source, target) → bytes. Like `traffic_s`, a mean over the topology's period.
     """
 
     low_s: float
@@ -65,23 +64,22 @@ class Formula:
 
     @property
     def step_s(self) -> float:
-        """The (geometric) middle of both."""
+        """The geometric mean of the bounds."""
         return math.sqrt(self.low_s * self.high_s)
 
     @property
     def sharp(self) -> bool:
-        """Is this a number to go by? The two ends must say the same, within `SHARP`.
+        """Whether the result is reliable: the bounds agree within `SHARP`, and unmodelled contention does not matter.
 
-        And what the recurrence does not see must not matter: mixes of one step that meet those of the next on the same
-        links, or chunks that everybody sends everybody. That happens where exchanges differ from step to step, or are
-        direct, and do not hide behind computing, and wherever mixes are and computations scatter.
+        That contention is between gossip messages of consecutive steps, or between the chunks of a direct all-reduce.
+        It matters if time-varying or direct exchanges are not hidden behind compute, and for gossip with jitter.
         """
         same = self.high_s <= (1.0 + SHARP) * self.low_s
         return same and not self.scattered and (self.complete or self.hidden)
 
     @property
     def hidden(self) -> bool:
-        """Does communication hide behind computing?"""
+        """Whether communication overlaps fully with compute."""
         return self.high_s <= (1.0 + HIDDEN) * self.compute_s
 
 
@@ -94,11 +92,11 @@ def formula(
     warmup: int,
     jitter: Jitter | None = None,
 ) -> Formula:
-    """What a step takes under `mixing`, one of `KNOWN`.
+    """The step time under `mixing`, one of `KNOWN`.
 
     Args:
-        steps: over which the mean is taken, after `warmup`.
-        jitter: how computations depart from their predicted times; drawn for these steps.
+        steps: the number of steps to average after `warmup`.
+        jitter: random variation of compute times.
     """
     noise, roads = jitter or Jitter(), Roads(work.cluster)
     reduces = mixing in REDUCES and len(work.peers) > 1
@@ -127,13 +125,13 @@ def formula(
 
 
 def reduced_s(work: Workload, mixing: str, roads: Roads) -> float:
-    """Seconds of a step under one of `REDUCES`, as `formula` finds them: of the second, with steady computations."""
+    """The time of the second step without jitter, under one of `REDUCES`."""
     grown = _grown(work, Jitter(), partial(_reduce, work, mixing, roads), steps=1, warmup=1)
     return sum(grown.values()) / len(grown)
 
 
 def _grown(work: Workload, noise: Jitter, exchange: _Exchange, *, steps: int, warmup: int) -> dict[Peer, float]:
-    """Worker → seconds of a step, a mean over `steps` after `warmup`."""
+    """Worker → its mean step time over `steps` after `warmup`."""
     workers = {peer: _Worker(work, peer, noise) for peer in work.peers}
     began: dict[Peer, float] = {}
     for t in range(warmup + steps):
@@ -146,14 +144,14 @@ def _grown(work: Workload, noise: Jitter, exchange: _Exchange, *, steps: int, wa
 
 
 class _Exchange(Protocol):
-    """What the workers do in step `t` once their computing is known: it ends with when they begin the next one."""
+    """Communicate and update in step `t`, setting the time at which each worker starts the next step."""
 
     def __call__(self, workers: Mapping[Peer, _Worker], /, *, t: int) -> None: ...
 
 
 class _Worker:
-    """One worker's clock: when it began the step, has computed, and when each block's gradient is there; and when the
-    last byte of its sums has left."""
+    """One worker's timeline: the start of its step, the end of its compute, the last byte sent of its all-reduces, and
+    when each bucket's gradient is ready."""
 
     def __init__(self, work: Workload, peer: Peer, noise: Jitter) -> None:
         self.parts, self.micros, self._factor = work.parts, work.micros[peer], noise.factors(peer)
@@ -162,31 +160,31 @@ class _Worker:
         self.ready: list[float] = []
 
     def compute(self) -> None:
-        """Draw a step's micro-batches."""
+        """Draw the compute times of a step's micro-batches."""
         *first, last = [seconds * self._factor() for seconds in self.micros]
         before = self.begun + sum(first)
         self.ready = [before + part.ready * last for part in self.parts]
         self.computed = before + last
 
     def touch(self, nbytes: float) -> float:
-        """Seconds of one computation that touches so many bytes."""
+        """The time of a memory-bound operation on `nbytes`."""
         return nbytes * self._touch * self._factor()
 
     def gate(self, gradients: Sequence[float]) -> float:
-        """When the norms of all blocks are known, their sums of gradients being there at these times."""
+        """When the gradient norm is known, given when each bucket's gradient is available."""
         free = 0.0
         for when, part in sorted(zip(gradients, self.parts, strict=True), key=lambda pair: pair[0]):
             free = max(free, when) + self.touch(part.wire_bytes)
         return free
 
     def update(self, may: float) -> None:
-        """Update all blocks from `may` on; the next step begins then, and not before this one is computed."""
+        """Update all buckets from time `may`. The next step starts when both this and the compute have ended."""
         self.begun = max(self.computed, may + sum(self.touch(part.update_bytes) for part in self.parts))
 
 
 def _all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: Roads) -> None:
-    """x(t+1) needs everybody's gradient of step t; a block's sum starts when the last worker has it. Who has its own
-    sooner sends it ahead, once the last step's have left."""
+    """A bucket's ring all-reduce starts when the slowest worker has its gradient. Faster workers send ahead, once their
+    previous step's bytes have left."""
     peers = work.peers
     sums = [
         Sum(peers, part.wire_numel, part.wire_bytes, [max(workers[p].ready[b], workers[p].sent) for p in peers])
@@ -199,9 +197,9 @@ def _all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: Roads) -
 
 
 def _direct_all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: Roads) -> None:
-    """The same in two hops. Each crosses the same links, one block after another, and waits for a latency."""
+    """An all-reduce in two all-to-all hops. Buckets use the links in sequence, and each hop adds one latency."""
     n, crowd = len(work.peers), roads.crowd(work.peers)
-    free, left = 0.0, []  # when the links have done their part of each block
+    free, left = 0.0, []  # when the links are free, and when each bucket arrives
     for b, part in enumerate(work.parts):
         joined = max(worker.ready[b] for worker in workers.values())
         free = max(free, joined) + 2.0 * crowd.seconds_per_byte * part.wire_bytes / n
@@ -212,12 +210,12 @@ def _direct_all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: R
 
 
 def _reduce(work: Workload, mixing: str, roads: Roads, workers: Mapping[Peer, _Worker], *, t: int) -> None:
-    """The same in every step `t`."""
+    """Run the all-reduce `mixing`, which does not depend on `t`."""
     REDUCES[mixing](work, workers, roads)
 
 
 REDUCES = {"all-reduce": _all_reduce, "direct-all-reduce": _direct_all_reduce}
-"""Mixings in which everybody waits for the sum of everybody's gradients."""
+"""The algorithms in which every worker waits for the sum of all gradients."""
 
 
 def _mix(
@@ -229,17 +227,17 @@ def _mix(
     t: int,
     overlap: bool,
 ) -> None:
-    """x(t+1) needs x(t) of a few, which was ready to travel when step t began. Without a topology: of nobody.
+    """A gossip step: x(t+1) needs the neighbours' x(t), sent when step t starts. Without a topology nothing is sent.
 
-    Where blocks overlap, what one does on a device or in flight is hidden behind another's bytes, so a step takes as
-    long as the links are busy, or as the longest way of one block, from its sending to its update.
+    With `overlap`, one bucket's latency and device work are hidden behind other buckets' bytes. A step then lasts as
+    long as the links are busy, or as the longest path of one bucket from sending to update.
     """
     sends, sums = ([], []) if topology is None else _exchange(work, topology, t, workers)
     roads.carry(sends, sums)
     largest = max(work.parts, key=lambda part: part.x_bytes)
     share = largest.x_bytes / sum(part.x_bytes for part in work.parts)
-    busy = dict.fromkeys(work.peers, 0.0)  # when a worker's links have done their part
-    way = dict.fromkeys(work.peers, 0.0)  # when the longest way has ended
+    busy = dict.fromkeys(work.peers, 0.0)  # when a worker's links are free
+    way = dict.fromkeys(work.peers, 0.0)  # when its longest path ends
     for send in sends:
         busy[send.src] = max(busy[send.src], send.left)
         busy[send.dst] = max(busy[send.dst], send.left)
@@ -264,9 +262,9 @@ def _mix(
 def _exchange(
     work: Workload, topology: Topology, t: int, workers: Mapping[Peer, _Worker] | None
 ) -> tuple[list[Send], list[Sum]]:
-    """What W(t) makes travel: all blocks of a pair as one message; of a group a sum per block, group by group.
+    """The traffic of mixing matrix W(t): one message per pair, and one all-reduce per bucket for larger groups.
 
-    Without `workers` all start at 0.
+    Without `workers`, everything starts at time 0.
     """
     sends: list[Send] = []
     sums: list[Sum] = []
@@ -289,7 +287,7 @@ def _exchange(
 def _traffic(
     work: Workload, roads: Roads, mixing: str, topology: Topology | None, period: int
 ) -> tuple[float, dict[tuple[Peer, Peer], float]]:
-    """Seconds from first byte to last arrival, and bytes per link, of a step on average."""
+    """A step's mean communication time, and its mean bytes per link."""
     if mixing == "direct-all-reduce" and len(work.peers) > 1:
         crowd, each = roads.crowd(work.peers), 2.0 * sum(part.wire_bytes for part in work.parts) / len(work.peers)
         taken = each * crowd.seconds_per_byte + 2.0 * crowd.latency_s

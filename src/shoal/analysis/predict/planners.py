@@ -1,4 +1,4 @@
-"""What a job would come to under each planner: time, memory, bytes and price, and what experience expects of it."""
+"""Compare planners on one job by step time, memory, traffic and price."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal.planners._experience import Guess, guesses
 from shoal.simulation.jobs import judge
 
 ASKING = (AUTO, "metainf")
-"""Planners whose plan is another one's."""
+"""Planners that delegate to others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,9 +26,9 @@ class Candidate:
     """One planner's plan.
 
     Args:
-        filled: share of its memory that the fullest device needs.
-        dollars: of a step; None where the cluster file has no prices.
-        guess: what its step takes by experience alone; None where there is none.
+        filled: the highest fraction of memory that any device uses.
+        dollars: per step; None if the cluster file has no prices.
+        guess: the step time predicted from earlier problems, if available.
     """
 
     planner: str
@@ -40,12 +40,12 @@ class Candidate:
 
     @property
     def memory_bytes(self) -> float:
-        """The most that a device holds."""
+        """The highest peak memory of any device."""
         return max(load.memory_bytes for load in self.prediction.loads.values())
 
     @property
     def sent_bytes(self) -> float:
-        """By all devices in a step."""
+        """Bytes sent per step by all devices."""
         return sum(load.sent_bytes for load in self.prediction.loads.values())
 
     def to_json(self) -> dict[str, Any]:
@@ -65,10 +65,12 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidates:
-    """Args:
-    refused: planner → why it has no plan.
-    slow: planners that were not asked, since they take long for so many devices.
-    left: so many were not asked any more, since a person pressed Ctrl-C.
+    """The plans of several planners.
+
+    Args:
+        refused: planner → why it has no plan.
+        slow: planners that were skipped because they are too slow for this many devices.
+        left: the number of planners skipped after Ctrl-C.
     """
 
     all: Sequence[Candidate]
@@ -77,10 +79,10 @@ class Candidates:
     left: int = 0
 
     def ranked(self, objective: Objective) -> list[Candidate]:
-        """The best first.
+        """The plans, best first.
 
         Raises:
-            UserError: dollars are asked for, and there are no prices.
+            UserError: the objective is dollars and there are no prices.
         """
         found = sorted(self.all, key=lambda each: each.prediction.step_s)
         if objective == "time":
@@ -91,7 +93,7 @@ class Candidates:
 
 
 def predicted(job: Job, cluster: Cluster, *, rehearse: bool = True) -> Plan:
-    """The job's plan with its prediction; without one if it is not to be rehearsed, and there is no formula.
+    """The job's plan with a prediction, unless `rehearse` is off and there is no formula.
 
     Raises:
         UserError: there is no plan.
@@ -126,7 +128,7 @@ def candidates(
     rehearse: bool = True,
     progress: Progress = lambda done, total, what: None,
 ) -> Candidates:
-    """The plans of these planners; "auto", the default, stands for all that it asks, the job's own and data parallel.
+    """The plans of these planners. "auto", the default, means those that it runs, the job's own and data-parallel.
 
     Raises:
         UserError: none has a plan.
@@ -136,7 +138,7 @@ def candidates(
     usual = [name for name in ("data-parallel", job.plan.name, *soon) if everybody and name not in ASKING]
     asked = [name for name in dict.fromkeys([*usual, *names]) if name != AUTO]
     found, refused, learned = list[Candidate](), dict[str, UserError](), dict[str, Guess]()
-    with suppress(UserError):  # the planners say why
+    with suppress(UserError):  # the planners report the error below
         learned = guesses(planning.problem_of(job, cluster), [*soon, *slow])
     try:
         for done, name in enumerate(asked):

@@ -1,7 +1,7 @@
-"""How long a step of a plan takes: the one answer that every command gives.
+"""The predicted step time of a plan, as every command reports it.
 
-A rehearsal gives the number. A formula, where the mixing has one, explains it, and is there at once. (Planners compare
-thousands of drafts, by an estimate of their own; the last few are rehearsed.)
+The time comes from a simulation. A formula, if the synchronisation algorithm has one, explains it and is much faster.
+Planners have their own cost model for thousands of candidates, and simulate only the finalists.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ How = Literal["rehearsal", "formula"]
 
 
 def step_time(job: Job, cluster: Cluster, plan: Plan, how: How, *, made: Formula | None = None) -> Prediction:
-    """How long a step of `plan` takes under the mixing that `job` names, and what each device does in it.
+    """The step time of `plan` and each device's load, under the job's synchronisation algorithm.
 
     Args:
-        made: what `formula_of` gives, if the caller has it already.
+        made: the result of `formula_of`, if the caller has it already.
 
     Raises:
         UserError: there is no formula.
-        ShoalError: the rehearsal failed.
+        ShoalError: the simulation failed.
     """
     if how == "rehearsal" and messages(plan) <= MOST_MESSAGES:
         return rehearsed(job, cluster, plan)
@@ -40,7 +40,7 @@ def step_time(job: Job, cluster: Cluster, plan: Plan, how: How, *, made: Formula
     if how == "rehearsal" and not (made and (made.sharp or job.mixing.name == "direct-all-reduce")):
         return rehearsed(job, cluster, plan)
     if made is None:
-        raise UserError("has no formula: rehearse it", key="mixing.name", value=job.mixing.name)
+        raise UserError("has no formula: simulate it", key="mixing.name", value=job.mixing.name)
     work, sent, sending = (
         Workload.of(job, cluster, plan),
         defaultdict[str, float](float),
@@ -63,10 +63,10 @@ def step_time(job: Job, cluster: Cluster, plan: Plan, how: How, *, made: Formula
 
 
 def formula_of(job: Job, cluster: Cluster, plan: Plan, *, alone: bool = False) -> Formula | None:
-    """What the formula says of a step, if there is one for the plan and its mixing.
+    """The formula's result, or None if the plan or its algorithm has no formula.
 
     Args:
-        alone: as if every worker waited for nobody, whatever the mixing.
+        alone: ignore communication, whatever the algorithm.
     """
     mixing = "none" if alone else job.mixing.name
     if plan.pipelined or plan.experts or not (alone or has_formula(job, plan)):
@@ -77,16 +77,16 @@ def formula_of(job: Job, cluster: Cluster, plan: Plan, *, alone: bool = False) -
 
 
 def has_formula(job: Job, plan: Plan) -> bool:
-    """Is there one for the mixing that `job` names?"""
+    """Whether there is a formula for `plan` under the job's algorithm."""
     whole = not plan.pipelined and not plan.experts
     return whole and job.mixing.name in KNOWN and len(plan.sync) == 1 and Choice.of(job).plain
 
 
 def at_once(job: Job, cluster: Cluster, plan: Plan) -> Prediction | None:
-    """What `shoal plan` says of `plan`, if that takes but a moment; otherwise the formula's answer, where there is one.
+    """The prediction of `shoal plan` if it is quick to compute; otherwise the formula's, if there is one.
 
     Raises:
-        ShoalError: the rehearsal failed.
+        ShoalError: the simulation failed.
     """
     if plan.prediction is not None:
         return plan.prediction

@@ -1,8 +1,7 @@
-"""What a step's messages and sums take on a cluster's links, all of them together and nothing else.
+"""The duration of one step's messages and all-reduces on a cluster's links.
 
-The network is the virtual world's own (max-min fair rates, `shoal.core.network`), and so is the time of a ring and
-what it
-loses to other traffic (`shoal.simulation.virtual.ring_time`). What is left out is traffic of other steps.
+It uses the simulator's models of max-min fair sharing (`shoal.core.network`) and of a ring under contention
+(`shoal.simulation.virtual.ring_time`). Traffic of other steps is ignored.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from shoal.simulation.virtual.ring_time import Slack, Vector, ring_alone, ring_b
 
 @dataclass(slots=True)
 class Send:
-    """A message. `carry` fills in when its last byte has left and when it is there."""
+    """A message. `carry` sets when its last byte has left (`left`) and arrived (`there`)."""
 
     src: Peer
     dst: Peer
@@ -37,10 +36,10 @@ class Send:
 
 @dataclass(slots=True)
 class Sum:
-    """A ring all-reduce of `numel` elements that cost `nbytes`; lists are in the order of `peers`.
+    """A ring all-reduce of `numel` elements in `nbytes` bytes; lists are in the order of `peers`.
 
-    `carry` fills in when each peer has sent its last byte (`left`) and when it has the sum (`done`), and the seconds
-    that it would take from the last joining without other traffic (`alone`).
+    `carry` sets when each peer has sent its last byte (`left`) and has the sum (`done`), and the duration without
+    contention from the time that the last peer joins (`alone`).
     """
 
     peers: tuple[Peer, ...]
@@ -70,7 +69,7 @@ class Crowd:
 
 
 class Roads:
-    """A cluster's links, and the rings and crowds on them that were asked for."""
+    """Times transfers on a cluster's links, caching per set of peers."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -83,7 +82,7 @@ class Roads:
         return Crowd(busiest, max(self._latency(a, b) for a, b in permutations(peers, 2)))
 
     def carry(self, sends: Sequence[Send], sums: Sequence[Sum]) -> None:
-        """Fill in when they arrive."""
+        """Set the completion times of `sends` and `sums`, which share the links."""
         flows: list[tuple[float, int, Peer, Peer, float]] = []  # start, number, from, to, bytes
         for send in sends:
             flows.append((send.start, len(flows), send.src, send.dst, send.nbytes))

@@ -1,4 +1,4 @@
-"""What a data-parallel plan gives each worker to do in a step, in seconds and bytes."""
+"""Each worker's work per step under a data-parallel plan, in seconds and bytes."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from shoal.memory import Bus
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Part:
-    """A block: elements, and bytes of its gradient with its weights, its parameters, their sum, and an update.
+    """A bucket's sizes: as an all-reduced gradient with its weights (`wire_*`), as parameters (`x_bytes`), as their
+    sum (`sum_bytes`), and as touched by an update.
 
-    `ready`: share of the last micro-batch after which its gradient is there.
+    `ready` is the fraction of the last micro-batch after which its gradient is complete.
     """
 
     ready: float
@@ -44,10 +45,12 @@ class Part:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """Args:
-    micros: worker → seconds of each micro-batch of a step.
-    touch_bytes_per_s: worker → how fast blocks are read and written, where they are.
-    island: peer → number of its island.
+    """The input of the formula.
+
+    Args:
+        micros: worker → compute time of each micro-batch of a step.
+        touch_bytes_per_s: worker → bandwidth of the memory that holds its buckets.
+        island: worker → the index of its island.
     """
 
     cluster: Cluster
@@ -62,7 +65,7 @@ class Workload:
 
     @classmethod
     def of(cls, job: Job, cluster: Cluster, plan: Plan) -> Workload:
-        """What `plan`, a data-parallel one, means on `cluster`."""
+        """The workload of a data-parallel `plan` on `cluster`."""
         micros, there = {}, blocks_below(plan)
         for route in plan.routes:
             (segment,), left = route.segments, route.share
@@ -84,7 +87,7 @@ class Workload:
 
 
 def _seconds(device: Device, work: Work, segment: Segment, sizes: Sequence[int], micro: int) -> Iterator[float]:
-    """Of each micro-batch. Forward and backward are one computation."""
+    """The time of each micro-batch, with forward and backward as one computation."""
     passes, bus, now = Passes([segment], micro), Bus(below(device)), 0.0
     for size in sizes:
         forward, backward = work.cost("F", size), work.cost("B", size, segment.recompute)

@@ -1,9 +1,8 @@
-"""A search that goes on from the cheapest answer so far, and from those that are nearly as cheap.
+"""A backtracking search over bucket boundaries.
 
-A state says where groups begin. Each step takes the cheapest state that is waiting and changes it at a few random
-places in each of three ways: two groups become one, one becomes two, or one passes its first member on. What costs
-little more than the best waits for its turn, so that the search can leave a hollow. In the end all single changes of
-the best are tried, until none helps.
+Each iteration takes the cheapest queued state and applies three kinds of random change: merging buckets, splitting
+them, and moving a boundary. States that cost little more than the best are queued too, so the search can leave a local
+minimum. Finally, single changes to the best state are tried until none helps.
 
 Source: Yi et al., "Optimizing DNN Compilation for Distributed Training With Joint OP and Tensor Fusion" (DisCo), IEEE
 Transactions on Parallel and Distributed Systems, 2022.
@@ -19,29 +18,25 @@ import torch
 from torch import Generator
 
 State = frozenset[int]
-"""Places at which a group begins."""
+"""The parameter positions at which a bucket begins."""
 
 ALPHA = 1.05
-"""What costs up to so many times the best is looked at again."""
+"""States that cost up to this multiple of the best are queued."""
 BETA = 6
-"""So many places are changed at a time, at most."""
+"""The maximum number of changes applied at once."""
 
 
 class Space:
-    """Args:
-    lines: places that may be in one group if all between them are, in their order. The first of each always begins
-        one.
-    """
+    """The possible bucket boundaries. A bucket is a contiguous run within one of `lines`, lists of positions."""
 
     def __init__(self, lines: Sequence[Sequence[int]]) -> None:
         self._before = {after: place for line in lines for place, after in pairwise(line)}
         self._after = {place: after for after, place in self._before.items()}
         self.free = sorted(self._before)
-        """Where a group may begin or not."""
+        """The positions at which a boundary is optional."""
 
     def changed(self, state: State, place: int, way: int) -> State:
-        """`state` with a group that begins at `place` or no longer does; `way` 1 or -1: the next place or the one
-        before it takes its part."""
+        """Toggle the boundary at `place`; with `way` 1 or -1, move it to the next or previous position."""
         new = set(state) ^ {place}
         other = (self._after if way > 0 else self._before).get(place)
         if way and other in self._before:
@@ -49,13 +44,13 @@ class Space:
         return frozenset(new)
 
     def neighbours(self, state: State) -> Iterator[State]:
-        """All that one change makes of `state`: first fewer groups, then moved ones, then more."""
+        """All states one change away: merges, then moves, then splits."""
         yield from (self.changed(state, place, 0) for place in self.free if place in state)
         yield from (self.changed(state, place, way) for place in self.free if place in state for way in (-1, 1))
         yield from (self.changed(state, place, 0) for place in self.free if place not in state)
 
     def drawn(self, state: State, kind: int, rng: Generator) -> State:
-        """`state` after up to `BETA` random changes of one kind: fewer groups, more, or moved ones."""
+        """`state` after up to `BETA` random changes of one kind: merges (0), splits (1) or moves (2)."""
         for _ in range(1 + _below(BETA, rng)):
             places = [place for place in self.free if (place in state) != (kind == 1)]
             if not places:
@@ -68,11 +63,11 @@ class Space:
 def search(
     space: Space, begin: Iterable[State], cost: Callable[[State], float], *, tries: int, rng: Generator
 ) -> tuple[State, float]:
-    """The cheapest state that is found, and its cost.
+    """The cheapest state found, and its cost.
 
     Args:
-        begin: where to begin, at least one.
-        tries: states whose cost is asked, beside those.
+        begin: at least one starting state.
+        tries: the number of further states to evaluate.
     """
     known = {state: cost(state) for state in begin}
     best = min(known, key=lambda state: (known[state], len(state)))
@@ -81,7 +76,7 @@ def search(
     last = len(known) + tries
 
     def ask(state: State) -> bool:
-        """Is it better than the best?"""
+        """Evaluate `state`, and return whether it is the new best."""
         nonlocal best
         known[state] = cost(state)
         better = known[state] < known[best]

@@ -1,4 +1,4 @@
-"""The parameters of a plan one by one, and the blocks that they can form."""
+"""A plan's individual parameters, and the buckets that they can form."""
 
 from __future__ import annotations
 
@@ -10,14 +10,12 @@ from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
 
 HANDLING_S = 0.3e-3
-"""Of a processor, for a message however small (docs/benchmarks.md). Virtual time does not know it, and would have every
-parameter travel by itself."""
+"""CPU time per message of any size (docs/benchmarks.md). The simulator omits it, and would therefore favour one bucket
+per parameter."""
 
 
 class Groups:
-    """Args:
-    plan: its blocks hold a parameter each.
-    """
+    """Converts between bucket sizes and boundaries, for a `plan` that has one bucket per parameter."""
 
     def __init__(self, plan: Plan) -> None:
         self.singles, self._peers = plan.blocks, plan.peers
@@ -40,14 +38,14 @@ class Groups:
         for place, single in enumerate(self.singles):
             lines[single.decay, single.dtype, self._group[single.name]].append(place)
         self.lines = list(lines.values())
-        """Places of parameters that may be in one block, in ready order."""
+        """Positions of the parameters that may share a bucket, in gradient-ready order."""
 
     def blocks(self, bucket_bytes: int | Sequence[int]) -> tuple[BlockSpec, ...]:
-        """As a job with this ``mixing.bucket`` has them."""
+        """The buckets for this value of ``mixing.bucket``."""
         return join_blocks(self.singles, bucket_bytes, group_of=lambda single: self._group[single.name])
 
     def sizes(self, begins: State) -> list[int]:
-        """What to write for ``mixing.bucket`` if blocks are to begin at these places, beside the first of each line."""
+        """The ``mixing.bucket`` value for buckets that begin at `begins` and at the start of each line."""
         found = dict[int, int]()
         for line in self.lines:
             begin = line[0]
@@ -57,19 +55,19 @@ class Groups:
         return [max(1, found[begin]) for begin in sorted(found)]
 
     def begins(self, bucket_bytes: int | Sequence[int]) -> State:
-        """The opposite of `sizes`."""
+        """The inverse of `sizes`."""
         place = {single.slices[0].name: k for k, single in enumerate(self.singles)}
         firsts = {line[0] for line in self.lines}
         return frozenset(place[block.slices[0].name] for block in self.blocks(bucket_bytes)) - firsts
 
     def cut(self, cuts: Iterable[int], lines: Sequence[Sequence[int]]) -> State:
-        """Blocks of these `lines` begin at the first of their places from each of `cuts` on."""
+        """Boundaries in each of `lines` at its first position at or after each of `cuts`."""
         begins = {next((place for place in line if place >= cut), line[0]) for cut in cuts for line in lines}
         return frozenset(begins - {line[0] for line in lines})
 
     def handling(self, blocks: Sequence[BlockSpec]) -> float:
-        """Seconds that the messages of a step take of a worker's processor, about: a block goes to a neighbour or two,
-        or to all who hold it and back."""
+        """A worker's approximate CPU time for a step's messages: two per bucket for gossip, two per other owner for an
+        all-reduce."""
         return HANDLING_S * sum(
             2 if block.slices[0].name in self._near else 2 * len(block.owners or self._peers) - 2 for block in blocks
         )

@@ -1,4 +1,4 @@
-"""Blocks for jobs in which all workers sum all gradients, and for which there is a formula that knows each block."""
+"""Search per-bucket sizes for an all-reduce, using the formula."""
 
 from __future__ import annotations
 
@@ -20,15 +20,13 @@ from shoal.core.world import Owners
 from shoal.job import Job
 
 COUNTS = (1, 2, 3, 4, 6, 8, 11, 16, 23, 32, 45)
-"""Of groups, from which the search begins."""
+"""The bucket counts that seed the search."""
 TRIES, FLOWS = 150, 3000
-"""Groupings that the search looks at; fewer where they have more than `FLOWS` workers together. Some seconds."""
+"""The search evaluates `TRIES` bucketings, or `FLOWS` / workers if that is fewer. It takes a few seconds."""
 
 
 class Sums:
-    """Args:
-    plan: its blocks hold a parameter each; they are those of `groups`.
-    """
+    """The search for one job. `plan` has one bucket per parameter, as in `groups`."""
 
     def __init__(self, job: Job, cluster: Cluster, plan: Plan, groups: Groups) -> None:
         self._mixing, self._seed, self._groups = job.mixing.name, job.run.seed, groups
@@ -37,15 +35,15 @@ class Sums:
         self._parts: dict[tuple[str, int], Part] = {}
 
     def estimated(self, bucket: int | Sequence[int]) -> float:
-        """Seconds of a step by formula, and what handling its messages takes."""
+        """The step time by formula, plus message handling."""
         blocks = self._groups.blocks(bucket)
         return self._step_s(list(map(self._part, blocks))) + self._groups.handling(blocks)
 
     def searched(self, even: Sequence[int]) -> list[int]:
-        """The best sizes that are found.
+        """The best bucket sizes found.
 
         Args:
-            even: sizes of all blocks, with which the search begins, too.
+            even: uniform sizes that also seed the search.
         """
         begin = dict.fromkeys([*map(self._groups.begins, even), *self._chained()])
         best, _ = search(
@@ -58,8 +56,8 @@ class Sums:
         return self._groups.sizes(best)
 
     def _chained(self) -> Iterator[State]:
-        """The best groups, if sums went one after another. Each number of them comes twice: with all kinds cut at the
-        same moments, and with the largest kind cut alone."""
+        """The optimal bucketings for sequential all-reduces. Each count appears twice: with all lines cut at the same
+        times, and with only the largest line cut."""
         lines, singles = self._groups.lines, self._groups.singles
         parts = list(map(self._part, self._groups.blocks(sum(part.x_bytes for part in self._work.parts))))
         once, twice = (self._step_s(parts * times, idle=True) for times in (1, 2))
@@ -73,7 +71,7 @@ class Sums:
                 yield self._groups.cut(cuts, cut)
 
     def _step_s(self, parts: Sequence[Part], *, idle: bool = False) -> float:
-        """Args: idle: as if nobody had anything to compute."""
+        """The step time with these buckets; if `idle`, without any compute."""
         micros = dict.fromkeys(self._work.peers, (0.0,)) if idle else self._work.micros
         return reduced_s(replace(self._work, parts=parts, micros=micros), self._mixing, self._roads)
 

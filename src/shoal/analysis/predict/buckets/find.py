@@ -1,4 +1,4 @@
-"""The sizes of a job's blocks with which a step is shortest."""
+"""Find the bucket sizes that minimise a job's step time."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from shoal.job.tables import USUAL_BUCKET as USUAL
 from shoal.planners import planning
 
 EVEN = [2**k for k in range(14, 27, 2)]
-"""One size for all blocks: these are looked at, 16 KiB to 64 MiB."""
+"""The uniform bucket sizes to try, 16 KiB to 64 MiB."""
 FEW = 2
-"""Of them so many are rehearsed, if there is a formula."""
+"""If there is a formula, only this many of them are simulated."""
 
 Progress = Callable[[int, int, str], None]
 Bucket = int | list[int]
 
 
 def find(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total, what: None) -> Bucket:
-    """What to write for the ``mixing.bucket`` of `job` on `cluster`; what it says itself does not matter.
+    """The best ``mixing.bucket`` for `job` on `cluster`, ignoring its current value.
 
     Raises:
-        UserError: the job cannot be planned, or run with blocks of any size.
+        UserError: the job cannot be planned, or works with none of the sizes.
     """
-    progress(0, 0, "looking for the best blocks")
+    progress(0, 0, "searching for the best bucket sizes")
     job = with_bucket(job, 1)
     plan = planning.plan(job, cluster)
     groups, sizes = Groups(plan), list[Bucket](EVEN)
@@ -39,23 +39,23 @@ def find(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total,
         sizes = [sums.searched(EVEN), *sorted(EVEN, key=sums.estimated)[:FEW], USUAL]
     cost, unfit = dict[int, float](), UserError("there is nothing to train")
     for k, size in enumerate(sizes):
-        progress(k, len(sizes), "rehearsing blocks of several sizes")
+        progress(k, len(sizes), "simulating bucket sizes")
         try:
             cost[k] = _rehearsed(job, cluster, plan, groups, size)
-        except UserError as error:  # some mixings want so many blocks at least
+        except UserError as error:  # some algorithms need a minimum number of buckets
             unfit = error
     if not cost:
         raise unfit
-    return sizes[min(cost, key=cost.__getitem__)]  # of equals the first
+    return sizes[min(cost, key=cost.__getitem__)]  # ties go to the first
 
 
 def with_bucket(job: Job, bucket: Bucket) -> Job:
-    """`job` with blocks of this size, or these."""
+    """`job` with ``mixing.bucket`` set to `bucket`."""
     return job.model_copy(update={"mixing": job.mixing.model_copy(update={"bucket": bucket})})
 
 
 def _rehearsed(job: Job, cluster: Cluster, plan: Plan, groups: Groups, bucket: Bucket) -> float:
-    """Seconds of a step, and what handling its messages takes."""
+    """The simulated step time, plus message handling."""
     blocks = groups.blocks(bucket)
     plan = planning.with_blocks(job, cluster, plan, blocks)
     return step_time(job, cluster, plan, "rehearsal").step_s + groups.handling(blocks)
