@@ -66,7 +66,7 @@ def state(model: nn.Module) -> list[torch.Tensor]:
     ],
 )
 def test_all_peers_get_the_same_weights(folder: Path, factory: str, args: dict[str, Any]) -> None:
-    """Case D5: the seed decides, whatever was drawn before."""
+    """The seed determines the weights, regardless of earlier random draws."""
     one = models.build(factory, args, seed=3, base=folder)
     torch.rand(17)
     two = models.build(factory, args, seed=3, base=folder)

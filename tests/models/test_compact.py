@@ -1,4 +1,4 @@
-"""Frozen matrices in fewer bytes: how near they are, what a pass keeps, and what stays tied."""
+"""Compact frozen weights: their accuracy, the tensors saved for the backward pass, and tied weights."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_pass_keeps_no_matrix_and_has_its_gradient(kind: Kind) -> None:
 
 
 def test_bytes_and_ties() -> None:
-    """What is tied to a table is in 16 bits like it, and still tied; what somebody trains is left alone."""
+    """A head tied to an embedding stays tied and in 16 bits; trainable parameters are unchanged."""
 
     class Tied(nn.Module):
         def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Parts that learn by losses of their own, against the same computed by hand."""
+"""Local learning, compared with a manual computation."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_classifier_of_pictures_gets_heads_by_itself() -> None:
 
 
 class Shared(nn.Module):
-    """The table is the output's, too."""
+    """The embedding is tied to the output head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -100,9 +100,9 @@ def test_what_two_parts_share_becomes_each_ones_own(after: str, own: bool) -> No
 
 
 def test_what_cannot_be_cut_into_parts_is_refused() -> None:
-    with pytest.raises(UserError, match="4 layers that could be shared out"):
+    with pytest.raises(UserError, match="only 4 layers to split"):
         local.ends(GPT_LAYERS, 5)
     with pytest.raises(UserError, match="no such module"):
         local.attach(Shared(), next_token, (torch.zeros(1, 3, dtype=torch.int64),) * 2, ("nowhere",), local.head)
-    with pytest.raises(UserError, match="no head is known"):
+    with pytest.raises(UserError, match="no built-in head"):
         local.head(torch.zeros(1, 5, 4), torch.zeros(1, 3, 4))

@@ -33,7 +33,7 @@ def model_of_losses(*nats: float) -> Fixed:
 
 
 def test_masked_tokens_do_not_weigh() -> None:
-    """Case D2: five tokens of loss 1 on one rank, one of loss 7 on the other, make 2.0 and not 4.0."""
+    """Five tokens of loss 1 on one rank and one of loss 7 on the other give 2.0, not 4.0."""
     model = model_of_losses(1.0, 7.0)
     ranks = [
         (torch.tensor([[0, 0, 0, 0, 0, 0]]), torch.tensor([[1, 1, 1, 1, 1, IGNORE]])),
@@ -46,7 +46,7 @@ def test_masked_tokens_do_not_weigh() -> None:
 
 @pytest.mark.parametrize("loss", [next_token, classification])
 def test_no_valid_target_is_zero_and_not_nan(loss: object) -> None:
-    """Case D2: such a rank contributes nothing."""
+    """Such a rank contributes nothing."""
     model = model_of_losses(1.0)
     shape = (1, 3) if loss is next_token else (3,)
     batch = torch.zeros(shape, dtype=torch.int64), torch.full(shape, IGNORE)
@@ -60,7 +60,7 @@ def test_no_valid_target_is_zero_and_not_nan(loss: object) -> None:
 @settings(deadline=None)
 @given(seed=st.integers(0, 1000), cut=st.integers(0, 6))
 def test_the_split_into_micro_batches_changes_nothing(seed: int, cut: int) -> None:
-    """Case D2: sums and gradients of two micro-batches are those of the whole."""
+    """Sums and gradients of two micro-batches are those of the whole batch."""
     g = torch.Generator().manual_seed(seed)
     inputs = torch.randint(0, 9, (6, 4), generator=g)
     targets = torch.randint(0, 5, (6, 4), generator=g)

@@ -1,4 +1,4 @@
-"""Layers of many experts: who is chosen, and what they come to together."""
+"""Mixture-of-experts layers: routing and the weighted sum."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_layer_is_the_weighted_sum_of_its_experts() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_weights_are_shared_by_those_who_answer(seed: int) -> None:
-    """They sum to 1, whoever is missing; where all are, nothing is added, and gradients are numbers."""
+    """They sum to 1 over the experts that answer; without any, nothing is added and gradients stay finite."""
     mixture, rng = layer(), torch.Generator().manual_seed(seed)
     h = torch.randn(20, 6, generator=rng, dtype=torch.float64)
     experts, scores = mixture.choose(h)

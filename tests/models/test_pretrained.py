@@ -1,4 +1,4 @@
-"""Training goes on from weights that others have saved, and says at once what of them does not fit."""
+"""Loading pretrained weights, and reporting all mismatches at once."""
 
 from __future__ import annotations
 
@@ -73,8 +73,8 @@ def test_all_that_does_not_fit_is_listed(tmp_path: Path) -> None:
     before = model.embed.weight.detach().clone()
     with pytest.raises(
         UserError,
-        match=r"lack norm.weight; they have in vain head.weight; they have in another shape "
-        r"embed.weight \(\(40, 16\), here \(32, 16\)\).*model.fresh",
+        match=r"missing keys: norm.weight; unexpected keys: head.weight; shape mismatches: "
+        r"embed.weight \(file \(40, 16\), model \(32, 16\)\).*model.fresh",
     ):
         load_into(model, file)
     load_into(model, file, fresh=["embed.*", "head.*", "norm.weight"])
@@ -91,7 +91,7 @@ def test_files_that_are_no_weights(tmp_path: Path) -> None:
         "code.pt": "more than tensors",
         "cut.safetensors": "damaged",
         "cut.pt": "damaged|more than tensors",
-        "list.pt": "something else than a state_dict",
+        "list.pt": "does not hold a state_dict",
         "none.pt": "cannot be read",
     }.items():
         with pytest.raises(UserError, match=problem):
@@ -107,7 +107,7 @@ def job_of(folder: Path, **tables: Any) -> Job:
 @pytest.mark.parametrize("kind", TINY)
 @pytest.mark.parametrize("shard", ["50GB", "4KB"])
 def test_a_folder_of_hugging_face(tmp_path: Path, kind: str, shard: str) -> None:
-    """Sharded or not; in its own tokens; whoever looks at its shape alone reads no weights."""
+    """Sharded or not, with its own tokenizer; inspecting shapes reads no weights."""
     transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
     model = transformers.AutoModelForCausalLM.from_config(
         transformers.AutoConfig.for_model(kind, vocab_size=256, **TINY[kind])
@@ -135,9 +135,9 @@ def test_a_folder_that_does_not_fit(tmp_path: Path) -> None:
     for model, data, problem in (
         ({"pretrained": "none"}, bytes_, "model.pretrained: no folder with a config.json"),
         ({"pretrained": "trained"}, {}, "data.tokenizer: cannot be read"),
-        ({"pretrained": "trained"}, {**bytes_, "sequence": 64}, "data.sequence: .*reads 32 tokens.*write 32 or less"),
-        ({"pretrained": "trained", "args": {"n_inner": 20}}, bytes_, r"in another shape .*c_fc.* and 1 more|c_proj"),
-        ({"pretrained": "trained", "args": {"n_layer": 2}}, bytes_, r"lack transformer.h.1.* and \d+ more"),
+        ({"pretrained": "trained"}, {**bytes_, "sequence": 64}, "data.sequence: .*at most 32 tokens.*write 32 or less"),
+        ({"pretrained": "trained", "args": {"n_inner": 20}}, bytes_, r"shape mismatches: .*c_fc.* and 1 more|c_proj"),
+        ({"pretrained": "trained", "args": {"n_layer": 2}}, bytes_, r"missing keys: transformer.h.1.* and \d+ more"),
         ({"pretrained": "trained", "args": {"layers": 2}}, bytes_, "gpt2 has no such key"),
     ):
         with pytest.raises(UserError, match=problem):

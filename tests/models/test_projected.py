@@ -1,4 +1,4 @@
-"""The GPT with learned projections: its basis stays one, and nothing is longer behind it."""
+"""The GPT with learned projections: its basis stays orthonormal, and projecting never increases a norm."""
 
 from __future__ import annotations
 

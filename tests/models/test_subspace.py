@@ -1,4 +1,4 @@
-"""The narrow GPT: what it is at full rank, and what it refuses."""
+"""The subspace GPT: its equivalence to the GPT at full rank, and its validation."""
 
 from __future__ import annotations
 

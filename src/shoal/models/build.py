@@ -1,4 +1,4 @@
-"""Any ``nn.Module`` from the name of its factory, with the same weights on every peer."""
+"""Build any ``nn.Module`` from the name of its factory, with identical weights on every peer."""
 
 from __future__ import annotations
 
@@ -28,20 +28,19 @@ def build(
 ) -> nn.Module:
     """Call the factory, with torch's default CPU generator seeded by `seed` and restored afterwards.
 
-    Peers that build with the same arguments hold the same weights to the bit, provided that the factory draws its
-    initial values from that generator (everything in `torch.nn.init` does, for CPU tensors).
+    Equal arguments give bit-identical weights, provided that the factory initialises them from that generator (as
+    `torch.nn.init` does for CPU tensors).
 
     Args:
         factory: ``package.module:callable``, a class or a function.
         args: keyword arguments, the job's ``[model.args]``.
-        context: what else is known (``vocab``, ``sequence``); handed over where the factory has a parameter of that
-            name and `args` does not set it.
-        base: the job's folder, where modules of one's own are looked for first.
-        within: entered for the call.
-        then: what becomes of the model, with the same generator.
+        context: defaults (``vocab``, ``sequence``), passed if the factory has such a parameter and `args` omits it.
+        base: the job's folder, which is searched first for the module.
+        within: a context manager entered around the call.
+        then: transforms the model, using the same generator.
 
     Raises:
-        UserError: the factory cannot be found or called with `args`, or returns something else than a module.
+        UserError: the factory cannot be found or called with `args`, or does not return a module.
     """
     make = resolve(factory, key="model.factory", base=base)
     with torch.random.fork_rng(devices=[]):
@@ -68,9 +67,5 @@ def build(
 
 
 def load_loss(name: str, base: Path | None = None) -> Loss:
-    """The loss ``package.module:callable``; see `shoal.models` for what it must return.
-
-    Raises:
-        UserError: there is no such loss.
-    """
+    """Import the loss ``package.module:callable``, or raise `UserError`. `shoal.models` says what it must return."""
     return resolve(name, key="model.loss", base=base)

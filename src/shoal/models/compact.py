@@ -1,7 +1,7 @@
-"""Frozen weights in fewer bytes: as they were published, in bfloat16, or quantised to 8 or 4 bits.
+"""Compact storage of frozen weights: in their published dtype, in bfloat16, or quantised to 8 or 4 bits.
 
-They are widened only while they are used (`shoal.models.stored`). Embeddings and the output head are never quantised.
-Placeholders (`shoal.utils.placeholders`) stay placeholders, and are converted when they are read.
+Weights are upcast only while in use (`shoal.models.stored`). Embeddings and the output head are never quantised.
+Placeholders (`shoal.utils.placeholders`) stay placeholders and are converted when they are read.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ HALVES = (torch.bfloat16, torch.float16)
 
 
 def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
-    """`model`, whose given matrices (see `shoal.utils.tensors.give`) are kept as `kind` says, and all else in float32.
+    """Store the frozen base matrices of `model` (`shoal.utils.tensors.give`) as `kind`, and everything else in float32.
 
     Args:
-        kind: "published" keeps 16-bit weights as they are, and computes what float32 copies of them would.
-        legacy: as the stored runs of earlier versions need it: experts and subclasses of ``nn.Linear`` stay in float32,
-            and ``torch.export`` records how a matrix is widened.
+        kind: "published" keeps 16-bit weights as they are, with the same results as float32 copies.
+        legacy: match stored runs of earlier versions: experts and subclasses of ``nn.Linear`` stay in float32, and
+            ``torch.export`` traces the dequantisation.
     """
     legacy = legacy and kind != "published"
     kinds = _kinds(model, kind, legacy)
@@ -54,7 +54,7 @@ def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
             made[module] = Matrix(module, own["weight"], legacy=legacy)
         elif type(module) is nn.Embedding or (isinstance(module, nn.Embedding) and kind != "published"):
             _store(module.weight, own["weight"])
-            module.register_forward_hook(_widened)
+            module.register_forward_hook(_upcast_output)
         else:
             _Viewing.install(module, own)
     for parent in list(model.modules()):
@@ -67,7 +67,7 @@ def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
 
 
 def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
-    """How each weight that is not kept in float32 is stored."""
+    """The storage format of each weight that is not kept in float32."""
     head: Any = getattr(model, "get_output_embeddings", lambda: None)()
     read = set[str]().union(*map(_weights_read_by, {type(module) for module in model.modules()}))
     found: dict[Tensor, Kind] = {}
@@ -92,12 +92,12 @@ def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
 
 
 def _matrices(module: nn.Module, legacy: bool) -> list[str]:
-    """Names of the parameters of `module` that it multiplies with or looks up in."""
+    """Names of the module's weight matrices, embedding tables and expert stacks."""
     if is_linear(module) or isinstance(module, nn.Embedding):
         return ["weight"]
     if legacy:
         return []
-    if isinstance(module, nn.Linear):  # one without a forward pass of its own may only hold values that others read
+    if isinstance(module, nn.Linear):  # a subclass that does not override forward may only hold weights for others
         return ["weight"] if type(module).forward is not nn.Linear.forward else []
     stacks = module.named_parameters(recurse=False) if "Experts" in type(module).__name__ else ()
     return [name for name, weight in stacks if weight.ndim == 3 and weight.is_floating_point()]
@@ -105,9 +105,9 @@ def _matrices(module: nn.Module, legacy: bool) -> list[str]:
 
 @cache
 def _weights_read_by(kind: type) -> frozenset[str]:
-    """Every `child` for which a forward method of this class says ``child.weight``. It expects a float32 tensor."""
+    """Children whose ``.weight`` a forward method of this class reads directly, expecting a float32 tensor."""
     methods = [inspect.unwrap(f) for name in dir(kind) if "forward" in name and callable(f := getattr(kind, name))]
-    adapter = kind.__module__.startswith("peft.")  # its layers ask for their adapters' weights
+    adapter = kind.__module__.startswith("peft.")  # its layers read their adapters' weights
     codes = (
         [] if adapter else [f.__code__ for f in methods if inspect.isfunction(f) and "weight" in f.__code__.co_names]
     )
@@ -116,10 +116,10 @@ def _weights_read_by(kind: type) -> frozenset[str]:
 
 
 class Matrix(nn.Module):
-    """A linear layer of `layer`'s values. If they are quantised, `weight` holds the codes, a row for each block.
+    """A frozen linear layer in compact storage. If quantised, `weight` holds the codes, one row per block.
 
     Args:
-        layer: is of no use afterwards.
+        layer: the layer to replace; unusable afterwards.
         legacy: see `compact`.
     """
 
@@ -141,12 +141,12 @@ class Matrix(nn.Module):
         return Stored(self.weight, self.scale, self.levels, tuple(self.shape), flipped=self.transposed)
 
     def whole(self, dtype: torch.dtype) -> Tensor:
-        """The values of the weight, [out, in]."""
+        """The dequantised weight, [out, in]."""
         return self.stored().whole(dtype)
 
 
 class _Traced(torch.autograd.Function):
-    """The operators that stored plans of earlier versions name. ``torch.export`` records them and derives the rest."""
+    """The operators named in stored plans of earlier versions. ``torch.export`` traces them and derives gradients."""
 
     shoal_exact = True
 
@@ -164,7 +164,7 @@ class _Traced(torch.autograd.Function):
 
 
 class _Viewing(nn.Module):
-    """A module whose own forward pass sees `Stored` weights in place of its stored parameters."""
+    """Mixin that runs a module's own forward pass with `Stored` weights in place of its parameters."""
 
     shoal_original: Any
     shoal_sizes: dict[str, tuple[int, ...]]
@@ -186,13 +186,13 @@ class _Viewing(nn.Module):
         return Stored(data, scale, levels, self.shoal_sizes[name], dtype, update=self.shoal_updates.get(name))
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        twin = object.__new__(self.shoal_original)
-        twin.__dict__.update(self.__dict__, **{name: self.stored(name) for name in self.shoal_sizes})
-        return self.shoal_original.forward(twin, *args, **kwargs)
+        view = object.__new__(self.shoal_original)
+        view.__dict__.update(self.__dict__, **{name: self.stored(name) for name in self.shoal_sizes})
+        return self.shoal_original.forward(view, *args, **kwargs)
 
 
 class _Updating(nn.Module):
-    """peft's adapter of a bare parameter. Its factors are applied to the inputs, not added to the stored weight."""
+    """Mixin for peft's adapter of a bare parameter: applies the factors to the input instead of adding them to W."""
 
     def get_param(self: Any) -> Any:
         base, name = self.get_base_layer(), self.parameter_name
@@ -272,19 +272,19 @@ def _convert(tensor: Tensor, dtype: torch.dtype) -> None:
 
 
 def _redefine(placeholder: Any, shape: Sequence[int], dtype: torch.dtype, read: placeholders.Read) -> None:
-    """In place, so that tied parameters stay tied."""
+    """Change a placeholder in place, so that tied parameters stay tied."""
     placeholder.data, placeholder.shoal_read = placeholder.data.new_empty(tuple(shape), dtype=dtype), read
 
 
-def _widened(module: nn.Module, inputs: Any, looked_up: Tensor) -> Tensor:
+def _upcast_output(module: nn.Module, inputs: Any, looked_up: Tensor) -> Tensor:
     return looked_up.to(torch.float32) if looked_up.dtype in HALVES else looked_up
 
 
 def is_linear(module: Any) -> bool:
-    """Is it a linear layer whose forward pass is known?"""
+    """Whether `module` is exactly ``nn.Linear`` or GPT-2's ``Conv1D``, so that its forward pass is known."""
     return type(module) is nn.Linear or is_transposed(module)
 
 
 def is_transposed(module: nn.Module) -> bool:
-    """Is it a linear layer as GPT-2 has them, whose weight is [in, out]?"""
+    """Whether `module` is GPT-2's ``Conv1D``, a linear layer whose weight is [in, out]."""
     return f"{type(module).__module__}.{type(module).__name__}" == "transformers.pytorch_utils.Conv1D"

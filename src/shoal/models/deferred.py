@@ -1,8 +1,7 @@
-"""Tensors that record what is done to them and compute it on demand.
+"""Tensors that record the operations applied to them and compute their values on demand.
 
-``from_pretrained`` renames, transposes, splits and merges a checkpoint's tensors by rules that differ for each
-architecture. Given deferred tensors it does all that without reading anything, and each parameter ends up knowing how
-to compute itself from the files.
+``from_pretrained`` renames, transposes, splits and merges a checkpoint's tensors by architecture-specific rules. With
+deferred tensors it does so without reading any data, and each parameter can later be computed from the files.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ class Node:
     """How to compute a tensor: from a `source`, or as output `index` of `operator`.
 
     Args:
-        meta: its shape, strides and dtype.
-        arguments: positional and keyword ones, with nodes for deferred tensors.
-        value: once it has been written to, it is kept.
+        meta: a meta tensor with its shape, strides and dtype.
+        arguments: (args, kwargs) of `operator`, with nodes in place of deferred tensors.
+        value: the computed tensor, kept once it has been modified in place.
     """
 
     meta: Tensor
@@ -42,7 +41,7 @@ class Node:
     value: Tensor | None = None
 
     def read(self, dtype: torch.dtype | None = None) -> Tensor:
-        """The values in memory of their own. `dtype`: the `stored_dtype`, to skip widening."""
+        """Compute the values into new memory. Pass `stored_dtype` as `dtype` to skip the upcast."""
         result = self._compute(dtype)
         alone = result.is_contiguous() and result.untyped_storage().nbytes() == result.nbytes
         shared = any(node.value is not None for node in self._nodes())
@@ -53,7 +52,7 @@ class Node:
         return [node.source for node in self._nodes() if node.source is not None]
 
     def stored_dtype(self) -> torch.dtype:
-        """The files' dtype if that is narrower and holds the values exactly; else its own."""
+        """The files' dtype if it is narrower and represents the values exactly; otherwise the tensor's dtype."""
         nodes, own = [*self._nodes()], self.meta.dtype
         moved = all(
             node.value is None
@@ -76,7 +75,7 @@ class Node:
         return result.to(dtype or self.meta.dtype)
 
     def _keep(self) -> None:
-        """Compute and keep the memory that this is a view of, which is about to be written to."""
+        """Compute and keep the base of this view before an in-place write."""
         if self.operator is not None and self.operator.is_view:
             self.arguments[0][0]._keep()
         else:
@@ -141,5 +140,5 @@ def _meta(value: Node | Tensor) -> Tensor:
 
 
 def _is_unchanged(node: Any) -> bool:
-    """Is it a tensor as a file has it, except for its dtype?"""
+    """Whether `node` is a tensor from a file, unchanged except for its dtype."""
     return isinstance(node, Node) and node.source is not None and node.value is None

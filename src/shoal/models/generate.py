@@ -1,4 +1,4 @@
-"""Text from a trained model, one token at a time, for any module that maps ids [B, T] to logits [B, T, V]."""
+"""Token-by-token text generation for any module that maps ids [B, T] to logits [B, T, V]."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def sample(
 
     Args:
         prompt: at least one id.
-        context: how many of the last ids the model is shown, at most; the length that it was trained with.
-        temperature: logits are divided by it; 0 takes the most likely id every time.
+        context: the maximum number of recent ids passed to the model; usually the training sequence length.
+        temperature: divides the logits; 0 is greedy decoding.
         top_k: draw among the k most likely ids only.
         generator: a CPU generator to draw from; None means one seeded with 0.
 
     Returns:
-        `prompt` and the new ids after it.
+        `prompt` followed by the new ids.
     """
     if not prompt:
         raise ValueError("a prompt needs at least one token")

@@ -1,5 +1,5 @@
-"""Models of the Hugging Face library: from configurations alone, with weights that the seed draws, or trained ones from
-a folder, which `shoal.utils.hub` may have downloaded. No code of a folder is run, and no kernel is downloaded.
+"""Hugging Face models: randomly initialised from a configuration, or pretrained from a folder that `shoal.utils.hub`
+may have downloaded. Code in the folder is never run, and no kernels are downloaded.
 
     [model]
     factory = "shoal.models.hugging_face:causal"
@@ -8,7 +8,7 @@ a folder, which `shoal.utils.hub` may have downloaded. No code of a folder is ru
     [model]
     pretrained = "trained"
 
-A module of one's own may return any other model of the library: losses read its `logits`.
+A custom factory may return any other transformers model: the losses read its `logits`.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
 
 MASK_AHEAD = 1
-"""Ids that `masked` adds to the vocabulary: the one that stands for a masked token."""
+"""Number of ids that `masked` adds to the vocabulary: the mask token."""
 
 
 def causal(kind: str = "gpt2", vocab: int = 256, sequence: int = 128, **config: Any) -> nn.Module:
     """A language model that predicts the next token; loss ``shoal.models.losses:next_token``.
 
     Args:
-        kind: the library's name of the architecture (``model_type``): "gpt2", "llama", "qwen2", …
-        vocab, sequence: number of token ids, longest window.
-        config: more keys of the architecture's configuration.
+        kind: the architecture's ``model_type``: "gpt2", "llama", "qwen2", …
+        vocab, sequence: vocabulary size and maximum sequence length.
+        config: further keys of the architecture's configuration.
 
     Raises:
-        UserError: the library is missing, or does not know the architecture or a key.
+        UserError: transformers is not installed, or the architecture or a key is unknown.
     """
     return _build("AutoModelForCausalLM", kind, vocab, sequence, config)
 
@@ -52,8 +52,7 @@ def causal(kind: str = "gpt2", vocab: int = 256, sequence: int = 128, **config: 
 def masked(kind: str = "bert", vocab: int = 256, sequence: int = 128, **config: Any) -> nn.Module:
     """A language model that fills in masked tokens; loss ``shoal.models.losses:masked_token``.
 
-    Its vocabulary has one id more than the data, the last, which stands for a masked token. Arguments and errors: as
-    `causal`.
+    The mask token is appended to the data's vocabulary. Arguments and errors are those of `causal`.
     """
     return _build("AutoModelForMaskedLM", kind, vocab + MASK_AHEAD, sequence, config)
 
@@ -67,20 +66,20 @@ def pretrained(
     skeleton: bool = False,
     **config: Any,
 ) -> nn.Module:
-    """The model that ``save_pretrained`` has written, in float32.
+    """Load a model written by ``save_pretrained``, in float32.
 
-    It is of the class that was saved, or a language model where that has no head.
+    The model has the class it was saved with, or is a causal language model if that class has no head.
 
     Args:
-        folder: with ``config.json`` and safetensors, in one file or several, or a ``pytorch_model.bin``.
-        vocab, sequence: of the data, which the model must be able to read.
-        fresh: patterns of parameters that begin anew.
-        as_saved: in the dtype of the folder's weights instead.
-        skeleton: with placeholders for the folder's weights, which need not be there until they are read.
-        config: keys of its configuration that are to be others.
+        folder: contains ``config.json`` and safetensors (one file or shards) or a ``pytorch_model.bin``.
+        vocab, sequence: the data's vocabulary size and sequence length, checked against the model's limits.
+        fresh: name patterns of parameters to initialise randomly.
+        as_saved: keep the checkpoint's dtype.
+        skeleton: use placeholders for the weights, whose files need not exist until they are read.
+        config: configuration keys to override.
 
     Raises:
-        UserError: the library is missing, or the folder has no such model, or not its weights.
+        UserError: transformers is not installed, or the folder lacks a usable configuration or weights.
     """
     library = _library()
     where: dict[str, Any] = {"key": "model.pretrained", "value": str(folder)}
@@ -90,7 +89,7 @@ def pretrained(
         hint = (
             "write it with shoal export --merge"
             if there
-            else "name one that save_pretrained has written, or owner/name on the Hub"
+            else "name a folder written by save_pretrained, or owner/name on the Hub"
         )
         raise UserError(problem, **where, hint=hint)
     try:
@@ -101,10 +100,10 @@ def pretrained(
     known._attn_implementation = known._experts_implementation = None  # the library's own, not one to be downloaded
     for name, value in {"use_cache": False, **config}.items():
         setattr(known, name, value)
-    _check_room(known.get_text_config(), vocab, sequence)
+    _check_limits(known.get_text_config(), vocab, sequence)
     with _no_kernel_downloads(library):
         made = _class_of(library, known)
-        if isinstance(torch.empty(0), FakeTensor):  # whoever looks at shapes alone
+        if isinstance(torch.empty(0), FakeTensor):  # the caller needs only shapes
             return made._from_config(known, dtype=torch.float32).requires_grad_()
         indexed = hub.has_weights(folder) or (folder / MANIFEST).is_file()
         if (indexed or not skeleton) and (sources := sources_in(folder)):
@@ -134,7 +133,7 @@ def sources_in(folder: Path) -> dict[str, weight_files.Source]:
 
 
 def no_weights(folder: Path) -> UserError:
-    """For a folder with a configuration alone, which is enough only to plan."""
+    """The error for a folder with only a configuration, which is enough for planning but not for training."""
     problem = f"its weights cannot be used: there is no {' or '.join(hub.WEIGHT_FILES)}, whole or in shards"
     return UserError(problem, key="model.pretrained", value=str(folder), hint="copy the weights into the folder")
 
@@ -149,12 +148,12 @@ def _with_placeholders(
     fresh: Sequence[str],
     where: dict[str, Any],
 ) -> Any:
-    """The model as ``from_pretrained`` makes it, with a placeholder for each parameter that `sources` has."""
+    """Run ``from_pretrained`` with a placeholder for each parameter in `sources`."""
     bars = library.utils.logging
     shown = bars.is_progress_bar_enabled()
     bars.disable_progress_bar()  # nothing is read yet
     try:
-        model, said = made.from_pretrained(
+        model, report = made.from_pretrained(
             None,
             config=config,
             state_dict={name: Deferred.of(source) for name, source in sources.items()},
@@ -169,8 +168,10 @@ def _with_placeholders(
     finally:
         if shown:
             bars.enable_progress_bar()
-    unlike = {name: (there, here) for name, there, here in said["mismatched_keys"]}
-    trained.check(set(said["missing_keys"]) - {*unlike}, said["unexpected_keys"], unlike, **where, fresh=fresh)
+    mismatched = {name: (there, here) for name, there, here in report["mismatched_keys"]}
+    trained.check(
+        set(report["missing_keys"]) - {*mismatched}, report["unexpected_keys"], mismatched, **where, fresh=fresh
+    )
 
     def placeholder(old: Any) -> nn.Parameter:
         if not isinstance(old, Deferred):
@@ -188,7 +189,7 @@ def _with_placeholders(
 
 
 def _from_config_alone(made: Any, config: Any, folder: Path) -> Any:
-    """The same model for planning: its placeholders cannot be read, and its buffers are zero."""
+    """The model for planning only: its placeholders cannot be read, and its buffers are zero."""
     stored = config.dtype
 
     def read() -> torch.Tensor:
@@ -224,7 +225,7 @@ def _no_kernel_downloads(library: Any) -> Iterator[None]:
 
 
 def _class_of(library: Any, config: Any) -> Any:
-    """The library's class of the model that was saved with `config`, with a head."""
+    """The transformers class, with a head, of the model saved with `config`."""
     saved: Any = getattr(library, next(iter(config.architectures or ()), ""), None)
     named = isinstance(saved, type) and issubclass(saved, library.PreTrainedModel)
     if named and saved.config_class is type(config) and type(config) in library.AutoModel._model_mapping:
@@ -234,18 +235,18 @@ def _class_of(library: Any, config: Any) -> Any:
     try:
         return library.AutoModelForCausalLM._model_mapping[type(config)]
     except KeyError:
-        hint = "write a factory of your own that returns the model"
+        hint = "write a factory that returns the model"
         raise UserError(f"{config.model_type} has no language model", key="model.pretrained", hint=hint) from None
 
 
-def _check_room(config: Any, vocab: int | None, sequence: int | None) -> None:
-    """Can the model read the data?"""
+def _check_limits(config: Any, vocab: int | None, sequence: int | None) -> None:
+    """Raise `UserError` if the data's vocabulary or sequence length exceeds the model's."""
     ids, longest = getattr(config, "vocab_size", None), getattr(config, "max_position_embeddings", None)
     if vocab is not None and ids is not None and vocab > ids:
-        problem = f"it has {vocab} tokens, and the pretrained model knows {ids}"
-        raise UserError(problem, key="data.tokenizer", hint="leave it out, to use the model's own")
+        problem = f"it has {vocab} tokens, but the pretrained model's vocabulary has {ids}"
+        raise UserError(problem, key="data.tokenizer", hint="leave it out to use the model's tokenizer")
     if sequence is not None and longest is not None and sequence > longest:
-        problem = f"the pretrained model reads {longest} tokens at once"
+        problem = f"the pretrained model supports at most {longest} tokens"
         raise UserError(problem, key="data.sequence", value=sequence, hint=f"write {longest} or less")
 
 
@@ -263,7 +264,7 @@ def _first_line(error: BaseException) -> str:
 
 
 def _library() -> Any:
-    os.environ.setdefault("USE_HUB_KERNELS", "NO")  # some layers fetch theirs when they are built or first run
+    os.environ.setdefault("USE_HUB_KERNELS", "NO")  # some layers download kernels when built or first run
     try:
         import transformers as library
     except ImportError as error:

@@ -1,4 +1,4 @@
-"""A stand-in for a tensor that is too large to be made without need."""
+"""A stand-in for a large tensor that is materialised only when needed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_map_only
 
 
 class LazyTensor:
-    """A subclass handles the operations that it can do without the tensor. All others get `whole`."""
+    """Subclasses implement the operations that avoid materialising. All other operations call `whole`."""
 
     def whole(self) -> Tensor:
         raise NotImplementedError
@@ -30,7 +30,7 @@ class LazyTensor:
 
 
 def _delegate(name: str, *, reflected: bool = False) -> None:
-    """Python does not ask ``__getattr__`` for operators."""
+    """Forward an operator to `whole`; Python bypasses ``__getattr__`` for operators."""
     apply = getattr(operator, f"__{name}__")
     if reflected:
         setattr(LazyTensor, f"__r{name}__", lambda lazy, other: apply(other, lazy.whole()))

@@ -1,10 +1,10 @@
-"""Parts that learn by losses of their own: no gradient goes from one part of a model to the one before it.
+"""Local learning: each part of a model trains on its own loss, and no gradient crosses between parts.
 
-At the end of every part but the last a small *head* guesses what the model is to give, the job's own loss judges it,
-and the part learns by that alone. Its value goes on to the next part without history. So a pipeline that is cut where
-parts end sends values only, and no stage waits for a later one.
+Every part but the last ends in a small auxiliary *head* that predicts the model's output and is scored by the job's
+loss. The activation goes to the next part detached. A pipeline split at these boundaries therefore sends only
+activations, and no stage waits for a later one.
 
-Where no gradients are wanted the heads are not computed: the model's loss is that of its last part.
+With gradients disabled the heads are skipped, and the loss is that of the last part.
 
 Source: Guo et al., "Faster Multi-GPU Training with PPLL: A Pipeline Parallelism Framework Leveraging Local Learning",
 arXiv 2411.12780.
@@ -26,34 +26,33 @@ from shoal.utils import placeholders
 
 Loss = Callable[[nn.Module, tuple[Tensor, ...]], tuple[Tensor, Any]]
 End = tuple[Tensor, Any, Tensor]
-"""Of a part: the sum of its losses, the number of targets, and the value that it hands on."""
+"""A part's loss sum, number of targets and output activation."""
 HeadMaker = Callable[[Tensor, Tensor], nn.Module]
-"""From what a part hands on and what the model gives, for one sample, to what guesses the latter from the former."""
+"""Builds a head from one sample's activation and model output."""
 
 HEADS = "local_heads"
 KEY = "model.local"
 
 
 class Heads(nn.ModuleList):
-    """Of all parts but the last. `after`: the path of the module with which each of them ends."""
+    """The heads of all parts but the last. `after` has the path of each part's last module."""
 
     def __init__(self, heads: Sequence[nn.Module], after: Sequence[str]) -> None:
         super().__init__(heads)
         self.after = tuple(after)
 
     def forward(self, x: Any) -> Any:
-        """Nothing, for models that apply all of their modules in a row."""
+        """The identity, for sequential models that call every submodule."""
         return x
 
 
 class Head(nn.Module):
-    """A norm and a linear map, at every position or of the mean over positions.
+    """Layer norm and a linear map, applied at every position or to the mean over positions.
 
     Args:
-        width: of the value that it reads.
-        outputs: numbers that it gives.
-        dim: of the value's width.
-        mean: give one answer for all positions.
+        width, outputs: numbers of input and output features.
+        dim: the input's feature dimension.
+        mean: average over positions first.
     """
 
     def __init__(self, width: int, outputs: int, *, dim: int = -1, mean: bool = False) -> None:
@@ -70,50 +69,50 @@ class Head(nn.Module):
 
 
 def head(value: Tensor, output: Tensor) -> nn.Module:
-    """For token models, whose every position has an answer, and for classifiers.
+    """The default head, for models with one prediction per token and for classifiers.
 
     Raises:
-        UserError: the model gives something else.
+        UserError: the model's output has any other shape.
     """
     if output.ndim == value.ndim == 3 and output.shape[1] == value.shape[1]:
         return Head(value.shape[-1], output.shape[-1])
     if output.ndim == 2 and value.ndim >= 2:
-        dim = 1 if value.ndim > 3 else -1  # pictures have their channels before the places
+        dim = 1 if value.ndim > 3 else -1  # images are channels-first
         return Head(value.shape[dim], output.shape[-1], dim=dim, mean=True)
-    problem = f"no head is known that makes {tuple(output.shape[1:])} of {tuple(value.shape[1:])}"
-    raise UserError(problem, key=f"{KEY}.head", hint="name a factory of your own: head(value, output) gives a module")
+    problem = f"no built-in head gives outputs {tuple(output.shape[1:])} from activations {tuple(value.shape[1:])}"
+    raise UserError(problem, key=f"{KEY}.head", hint="name a factory head(activation, output) that returns a module")
 
 
 def ends(layers: Sequence[str], parts: int) -> tuple[str, ...]:
-    """The modules with which all parts but the last end, where the repeated `layers` of a model are shared out evenly.
+    """Split the repeated `layers` evenly into `parts`, and return the last module of all parts but the last.
 
     Raises:
-        UserError: there are fewer than parts.
+        UserError: there are fewer layers than parts.
     """
     repeated = [path for path in layers if path.rpartition(".")[2].isdigit()]
     if len(repeated) < parts:
-        problem = f"the model has {len(repeated)} layers that could be shared out"
+        problem = f"the model has only {len(repeated)} layers to split"
         raise UserError(
-            problem, key=f"{KEY}.parts", value=parts, hint="write less, or name modules in model.local.after"
+            problem, key=f"{KEY}.parts", value=parts, hint="use fewer parts, or name modules in model.local.after"
         )
     return tuple(repeated[(k + 1) * len(repeated) // parts - 1] for k in range(parts - 1))
 
 
 def attach(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], after: Sequence[str], make: HeadMaker) -> None:
-    """Give `model` a head for every part but the last. What several parts share becomes each one's own.
+    """Add a head for every part but the last, and untie parameters shared between parts.
 
     Args:
-        batch: one sample, which is computed to see shapes.
-        after: paths of the modules with which parts end, in their order.
+        batch: one sample, run through the model to find shapes.
+        after: paths of the parts' last modules, in order.
 
     Raises:
-        UserError: there is no such module, it gives no tensor, or there is no head for it.
+        UserError: a module does not exist, returns no tensor, or has no suitable head.
     """
     known = dict(model.named_modules())
     for path in after:
         if path not in known:
             raise UserError(
-                "no such module", key=f"{KEY}.after", value=path, hint="`shoal plan --layers` lists the model's"
+                "no such module", key=f"{KEY}.after", value=path, hint="`shoal plan --layers` lists the modules"
             )
     _untie(model, after)
     seen: dict[str, Any] = {}
@@ -131,18 +130,18 @@ def attach(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], after: Seque
         for hook in hooks:
             hook.remove()
     output = logits_of(seen[""])
-    heads = [make(_main(seen[path], path), output) for path in after]
+    heads = [make(_first_tensor(seen[path], path), output) for path in after]
     model.add_module(HEADS, Heads(heads, after))
 
 
 def detach(model: nn.Module) -> nn.Module:
-    """The model without its heads, as others know it."""
+    """Remove the heads from `model`."""
     model._modules.pop(HEADS, None)
     return model
 
 
 class LocalLoss:
-    """The loss of a model with heads. Its value is that of the last part, its gradient that of all."""
+    """The loss of a model with heads: the value of the last part's loss, with the gradients of all parts' losses."""
 
     def __init__(self, loss: Loss) -> None:
         self._loss = loss
@@ -156,15 +155,15 @@ class LocalLoss:
         return total, weight
 
     def apart(self, model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Any, list[End]]:
-        """(sum of losses, number of targets) of the last part, and the ends of the others."""
+        """The last part's loss sum and number of targets, and an `End` for each other part."""
         found: list[End] = []
         heads: Any = getattr(model, HEADS)
 
         def end(head: nn.Module, path: str, given: Any) -> Any:
-            value = _main(given, path)
-            own, weight = self._loss(_Guess(model, head(value)), batch)  # type: ignore[arg-type]
-            handed = _without_history(given)
-            found.append((own, weight, _main(handed, path)))
+            value = _first_tensor(given, path)
+            own, weight = self._loss(_HeadOutput(model, head(value)), batch)  # type: ignore[arg-type]
+            handed = _detached(given)
+            found.append((own, weight, _first_tensor(handed, path)))
             return handed
 
         with _hooked(model, heads, end):
@@ -174,7 +173,7 @@ class LocalLoss:
 
 @contextmanager
 def _hooked(model: nn.Module, heads: Any, end: Callable[[nn.Module, str, Any], Any]) -> Iterator[None]:
-    """Meanwhile what a part hands on is what `end` makes of it."""
+    """Temporarily pass each part's output through `end`."""
     hooks = [
         model.get_submodule(path).register_forward_hook(
             lambda _, __, given, head=head, path=path: end(head, path, given)
@@ -188,36 +187,36 @@ def _hooked(model: nn.Module, heads: Any, end: Callable[[nn.Module, str, Any], A
             hook.remove()
 
 
-class _Guess:
-    """Stands for the model where a loss function calls it, and gives what a head has guessed."""
+class _HeadOutput:
+    """Stands in for the model in a loss function, and returns a head's prediction."""
 
-    def __init__(self, model: nn.Module, guess: Tensor) -> None:
-        self._model, self._guess = model, guess
+    def __init__(self, model: nn.Module, logits: Tensor) -> None:
+        self._model, self._logits = model, logits
 
     def __call__(self, *_: Any, **__: Any) -> Any:
-        return self._guess if getattr(self._model, "config", None) is None else SimpleNamespace(logits=self._guess)
+        return self._logits if getattr(self._model, "config", None) is None else SimpleNamespace(logits=self._logits)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._model, name)
 
 
-def _main(given: Any, path: str) -> Tensor:
-    """What a module gives, or the first of several such things."""
+def _first_tensor(given: Any, path: str) -> Tensor:
+    """The first floating-point tensor in a module's output."""
     for value in given if isinstance(given, tuple | list) else (given,):
         if isinstance(value, Tensor) and value.is_floating_point():
             return value
-    hint = "name modules that give a tensor, or a tuple that begins with one"
-    raise UserError(f"{path} gives {type(given).__name__}", key=f"{KEY}.after", hint=hint)
+    hint = "name modules that return a tensor, or a tuple that begins with one"
+    raise UserError(f"{path} returns {type(given).__name__}", key=f"{KEY}.after", hint=hint)
 
 
-def _without_history(given: Any) -> Any:
+def _detached(given: Any) -> Any:
     if isinstance(given, tuple | list):
-        return type(given)(_without_history(value) for value in given)
+        return type(given)(_detached(value) for value in given)
     return given.detach() if isinstance(given, Tensor) else given
 
 
 def _untie(model: nn.Module, after: Sequence[str]) -> None:
-    """A parameter that modules of several parts share becomes each part's own: it would have a gradient from both."""
+    """Give each part a copy of any parameter that parts share, which would otherwise get gradients from several."""
     order = [path for path, _ in model.named_modules()]
     borders = [max(k for k, path in enumerate(order) if f"{path}.".startswith(f"{end}.")) for end in after]
     own: dict[tuple[int, nn.Parameter], nn.Parameter] = {}

@@ -1,8 +1,8 @@
 """LoRA by `peft`: W + s·B·A, where W is frozen and A [rank, in] and B [out, rank] are trained. s = alpha / rank.
 
-The mean of products is not the product of means. But the model is linear in each factor: while workers hold the same A,
-any weighted mean of their B is the mean of their models, and the other way round. So where workers average parameters
-one factor is trained at a time, see `shoal.runtime.worker.lora_phases`, or A is frozen for good.
+The mean of products is not the product of means, but the update is linear in each factor: if workers hold the same A,
+any weighted mean of their B gives the mean of their models, and vice versa. Algorithms that average parameters
+therefore train one factor at a time (`shoal.runtime.worker.lora_phases`) or keep A frozen.
 
 Sources: Hu et al., "LoRA", ICLR 2022; Sun et al., "Improving LoRA in Privacy-preserving Federated Learning" (FFA-LoRA:
 A stays frozen), ICLR 2024; Koo et al., "Towards Robust and Efficient Federated Low-Rank Adaptation with Heterogeneous
@@ -31,15 +31,14 @@ _NAMES: dict[Factor, tuple[str, ...]] = {
 def adapt(
     model: nn.Module, *, rank: int, alpha: float, dropout: float, targets: Sequence[str] | None, freeze_a: bool
 ) -> nn.Module:
-    """`model` with an adapter, which alone is trained; B is 0, so at first nothing changes.
+    """Freeze `model` and add a trainable adapter. B starts at 0, so the outputs are initially unchanged.
 
     Args:
-        targets: ends of the names of the modules that get factors; None: all linear ones but the last of a model of the
-            Hugging Face library.
-        freeze_a: A stays as it was drawn.
+        targets: name suffixes of the modules to adapt; None for all linear layers but a Hugging Face model's head.
+        freeze_a: keep A at its initial value.
 
     Raises:
-        UserError: `peft` is missing, or knows no such modules.
+        UserError: `peft` is not installed, or no module matches.
     """
     try:
         import peft
@@ -52,14 +51,14 @@ def adapt(
     config = peft.LoraConfig(r=rank, lora_alpha=alpha, lora_dropout=dropout, target_modules=wanted)  # type: ignore[arg-type]
     try:
         with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "fan_in_fan_out")  # it finds out which way round GPT-2's matrices are
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft handles GPT-2's transposed weights itself
             adapted: Any = peft.get_peft_model(model, config)  # type: ignore[arg-type]
     except ValueError as error:
         leaves = sorted({name.rpartition(".")[2] for name, m in model.named_modules() if isinstance(m, nn.Linear)})
-        hint = f"linear ones end with {', '.join(leaves[:12])}" if leaves else "name some of its modules"
+        hint = f"linear layers end with {', '.join(leaves[:12])}" if leaves else "name some of its modules"
         why = str(error).strip().partition("\n")[0]
         raise UserError(why, key="model.adapt.targets", value=targets, hint=hint) from error
-    torch.backends.mha.set_fastpath_enabled(False)  # in evaluations torch's own encoder would pass adapters by
+    torch.backends.mha.set_fastpath_enabled(False)  # in evaluation mode the fast path would bypass adapters
     if freeze_a:
         for parameter in factors(adapted)["A"]:
             parameter.requires_grad_(False)
@@ -67,7 +66,7 @@ def adapt(
 
 
 def factors(model: nn.Module) -> dict[Factor, list[nn.Parameter]]:
-    """The parameters of `model` that are an A or a B; none without an adapter."""
+    """The A and B parameters of `model`; empty lists without an adapter."""
     found: dict[Factor, list[nn.Parameter]] = {"A": [], "B": []}
     for name, parameter in model.named_parameters():
         for factor, names in _NAMES.items():
@@ -77,6 +76,6 @@ def factors(model: nn.Module) -> dict[Factor, list[nn.Parameter]]:
 
 
 def merge(model: nn.Module) -> nn.Module:
-    """The model without its adapter, whose product its weights have taken in; `model` is of no use any more."""
+    """Merge the adapter into the weights and return the plain model. `model` is unusable afterwards."""
     adapted: Any = model
     return adapted.merge_and_unload()

@@ -21,38 +21,38 @@ def next_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
 
     Args:
         model: maps inputs [B, T] to logits [B, T, V].
-        batch: inputs and targets, both int64 [B, T]; targets of `IGNORE` are not counted. Where samples share windows,
-            also their positions [B, T], 0 where one begins: the model gets them as ``position_ids``, and must not look
-            from one sample to another.
+        batch: inputs and targets, both int64 [B, T]; targets of `IGNORE` are not counted. Packed samples add positions
+            [B, T] that restart at 0 with each sample. The model gets them as ``position_ids`` and must not attend
+            across samples.
     """
     inputs, targets = batch[:2]
     with deferring(model):
-        logits = logits_of(_apart(model, inputs, batch[2]) if len(batch) > 2 else model(inputs))
+        logits = logits_of(_forward_packed(model, inputs, batch[2]) if len(batch) > 2 else model(inputs))
     return _of_tokens(logits, targets)
 
 
-def _apart(model: nn.Module, inputs: Tensor, positions: Tensor) -> Any:
-    """What the model makes of windows with several samples."""
+def _forward_packed(model: nn.Module, inputs: Tensor, positions: Tensor) -> Any:
+    """Run the model on packed samples."""
     config = getattr(model, "config", None)
-    cache = {"use_cache": False} if getattr(config, "use_cache", False) else {}  # with one they would see each other
+    cache = {"use_cache": False} if getattr(config, "use_cache", False) else {}  # a cache lets samples see each other
     try:
         return model(inputs, position_ids=positions, **cache)
     except TypeError as error:
         if "position_ids" not in str(error):
             raise
-        problem = "the model takes no position_ids, and would mix the samples that share a window"
+        problem = "the model takes no position_ids, so packed samples would attend to each other"
         raise UserError(problem, key="data.pack", value=True, hint="write pack = false") from error
 
 
 def masked_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
-    """Cross entropy in nats of the masked tokens, 15 in 100 of a window.
+    """Cross entropy in nats of the masked tokens, 15 % of each sequence.
 
-    Which ones is decided by the window's own ids, so the same window always has the same mask, on every worker and in
-    an evaluation, as in the data that BERT was trained on.
+    Masking is static, as in BERT's training data: the mask is a function of the sequence's ids, so it is the same on
+    every worker and in evaluation.
 
     Args:
         model: maps inputs [B, T] to logits [B, T, V], the last id of V standing for a masked token.
-        batch: as for `next_token`, of whole windows of text; the targets are not used.
+        batch: as for `next_token`, with full, unpacked sequences; the targets are not used.
 
     Source: Devlin et al., BERT (2019); all chosen tokens are masked here, none is swapped or kept.
     """
@@ -67,20 +67,16 @@ def masked_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, T
 
 
 def vocabulary(model: nn.Module) -> int:
-    """How many ids a Hugging Face model knows.
-
-    Raises:
-        UserError: it does not say.
-    """
+    """The vocabulary size of a Hugging Face model. Raises `UserError` if its configuration has none."""
     size = getattr(getattr(model, "config", None), "vocab_size", None)
     if not isinstance(size, int):
-        hint = "use shoal.models.hugging_face:masked, or a loss of your own"
-        raise UserError("the model does not say which id is the mask", key="model.loss", hint=hint)
+        hint = "use shoal.models.hugging_face:masked, or a custom loss"
+        raise UserError("the mask id is unknown: the model has no config.vocab_size", key="model.loss", hint=hint)
     return size
 
 
 def logits_of(output: Tensor | Any) -> Any:
-    """What a model returned, if it is a tensor, or its `logits`, as Hugging Face's models have them."""
+    """A model's output if it is a tensor, else its `logits` attribute (Hugging Face)."""
     return output if isinstance(output, Tensor | Logits) else output.logits
 
 
@@ -103,7 +99,7 @@ def regression(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
         batch: inputs [B, …] and targets [B, …]; targets of NaN are not counted.
 
     Raises:
-        UserError: predictions and targets differ in shape, and broadcasting would silently compare all with all.
+        UserError: predictions and targets differ in shape, which broadcasting would hide.
     """
     inputs, targets = batch
     predictions = _at_least_float32(model(inputs))
@@ -131,5 +127,5 @@ def _cross_entropy(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _at_least_float32(x: Tensor) -> Tensor:
-    """Under autocast a model returns bfloat16, in which a sum over a thousand tokens has three digits."""
+    """Upcast 16-bit outputs of autocast: a bfloat16 sum over many tokens has only three significant digits."""
     return x.float() if x.dtype in (torch.bfloat16, torch.float16) else x

@@ -1,27 +1,27 @@
-"""A layer of many experts, of which a gate chooses a few for every token.
+"""A mixture-of-experts layer, whose gate routes each token to a few experts.
 
     y = Σ softmax(score)ₑ · expertₑ(h), over the chosen experts e
 
-Experts stand on a grid, and the gate is one linear map onto as many numbers as the grid has rows in all its dimensions:
-an expert's score is the sum of its coordinates' (product keys; Lample et al. 2019, arXiv 1907.05242). The best are
-found by going through the dimensions one by one, as in Learning@home (Ryabinin and Gusev 2020, arXiv 2002.04013).
+Experts are arranged on a grid. The gate is a linear map with one output per coordinate of each grid dimension, and an
+expert's score is the sum of its coordinates' scores (product keys; Lample et al. 2019, arXiv 1907.05242). A beam search
+over the dimensions finds the best experts, as in Learning@home (Ryabinin and Gusev 2020, arXiv 2002.04013).
 
-**Experts may be elsewhere.** A model says where it needs them by going through its layers in a generator::
+**Experts may be remote.** The model writes its forward pass as a generator that yields at each expert layer::
 
     def walk(self, ids):
         x = self.embed(ids)
         for block in self.blocks:
-            mixed, x = yield block.mixture, block.norm(x), x      # layer, its input, and what else must live on
+            mixed, x = yield block.mixture, block.norm(x), x      # layer, its input, other live tensors
             x = x + mixed
         return self.head(x)
 
     def forward(self, ids):
         return alone(self.walk(ids))
 
-Whoever drives the generator answers with the mixture and the same other tensors. What is not handed over must carry no
-gradient from before the ``yield`` to behind it, since a pass may be cut there.
+The caller sends back the layer's output and the other tensors. The autograd graph may be cut at a ``yield``, so every
+tensor that carries a gradient across it must be yielded.
 
-Shapes in comments: N tokens, D width, k experts of a token.
+Shapes in comments: N tokens, D width, k experts per token.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ import torch
 from torch import Tensor, nn
 
 Walk = Generator[tuple[Any, ...], tuple[Tensor, ...], Any]
-"""Yields (layer, its input, other tensors …), is sent (what the layer made, these tensors …), returns the output."""
+"""Yields (layer, input, other tensors …), is sent (layer output, other tensors …), returns the model's output."""
 
 
 class Chosen(NamedTuple):
-    """For every token the numbers of its experts, int64 [N, k], -1 where fewer are there; and their scores [N, k]."""
+    """Each token's expert indices, int64 [N, k], padded with -1 if fewer are available, and their scores [N, k]."""
 
     experts: Tensor
     scores: Tensor
@@ -49,14 +49,14 @@ class Mixture(nn.Module):
 
     Args:
         width: D.
-        grid: how many experts there are: the product of its dimensions.
+        grid: shape of the expert grid; its product is the number of experts.
         chosen: k.
-        expert: makes one. It must compute the same whenever it is asked the same: no dropout, no statistics.
-        beam: prefixes that the search for the best experts keeps; None: `chosen`, which finds them whenever all experts
-            are there. With a wider beam fewer are missed among those that are left.
+        expert: builds one expert, which must be deterministic and stateless: no dropout, no running statistics.
+        beam: beam width of the search. The default, `chosen`, is exact when all experts are available; a wider beam
+            misses fewer when some are not.
 
     Raises:
-        ValueError: `chosen` are more than there are.
+        ValueError: `chosen` exceeds the number of experts.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class Mixture(nn.Module):
         return best(self.gate(flat).split(self.grid, dim=-1), self.chosen, beam=self.beam, alive=alive)
 
     def share_out(self, chosen: Chosen) -> dict[int, tuple[Tensor, Tensor]]:
-        """Expert → its tokens, and which of their k choices it is. Those whom nobody has chosen are left out."""
+        """Expert → its tokens, and its rank among each token's k choices. Unused experts are omitted."""
         k = chosen.experts.shape[1]
         order = chosen.experts.flatten().argsort(stable=True)
         counts = (chosen.experts.flatten() + 1).bincount(minlength=len(self.experts) + 1).tolist()
@@ -94,11 +94,12 @@ class Mixture(nn.Module):
         return {e: (part // k, part % k) for e, part in enumerate(parts) if len(part)}
 
     def mix(self, chosen: Chosen, answers: Mapping[int, Tensor], *, like: Tensor) -> Tensor:
-        """The weighted sum of `answers`, each for the expert's tokens in their order. Weights sum to 1 over the experts
-        that have answered; a token that nobody has answered gets zeros.
+        """The weighted sum of `answers`, each expert's outputs for its tokens in order.
+
+        Weights are normalised over the experts that answered; a token without any answer gets zeros.
 
         Args:
-            like: [N, D], what was asked.
+            like: the layer's input, [N, D].
         """
         there = torch.isin(chosen.experts, torch.tensor(sorted(answers), device=like.device))  # [N, k]
         heard = there.any(1, keepdim=True)
@@ -112,13 +113,12 @@ class Mixture(nn.Module):
 
 
 def best(marks: Sequence[Tensor], k: int, *, beam: int, alive: Tensor | None = None) -> Chosen:
-    """The k experts with the largest sums of marks, the best first.
+    """The k experts with the highest total scores, best first.
 
     Args:
-        marks: for each dimension of the grid those of its coordinates [N, size].
-        beam: prefixes kept on the way. `k` are enough if all experts are there: of a better prefix every continuation
-            is better, too.
-        alive: bool [experts]; a prefix counts only while somebody behind it lives.
+        marks: the coordinates' scores [N, size] for each grid dimension.
+        beam: prefixes kept per dimension. `k` is exact if all experts are alive, since scores are additive.
+        alive: bool [experts]; prefixes without a live expert are dropped.
     """
     totals = marks[0].new_zeros(len(marks[0]), 1)
     found = torch.zeros(totals.shape, dtype=torch.int64, device=totals.device)
@@ -135,7 +135,7 @@ def best(marks: Sequence[Tensor], k: int, *, beam: int, alive: Tensor | None = N
 
 
 def alone(walk: Walk) -> Any:
-    """What `walk` returns, with the experts that are here."""
+    """Run `walk` to its end with local experts, and return its result."""
     try:
         layer, h, *others = next(walk)
         while True:

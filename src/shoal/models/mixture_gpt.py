@@ -1,6 +1,6 @@
-"""The small GPT with many feed-forward networks in every block, of which each token goes through a few.
+"""The small GPT with a mixture-of-experts layer in place of each feed-forward network.
 
-It trains like any other model; with ``plan.name = "experts"`` its experts live on many machines
+It trains like any other model. With ``plan.name = "experts"`` its experts are distributed over machines
 (`shoal.runtime.experts`).
 """
 
@@ -19,11 +19,9 @@ class MixtureGPT(GPT):
     """Maps token ids, int64 [B, T], to logits [B, T, `vocab`].
 
     Args:
-        grid: of the experts in a block: their number is the product.
-        chosen: experts that a token goes through.
-        hidden: how wide an expert is inside; None: four times `width`.
-        beam: as of `Mixture`.
-        gpt: as of `GPT`.
+        grid, chosen, beam: as for `Mixture`.
+        hidden: hidden size of an expert; None means 4·`width`.
+        vocab, sequence, layers, width, heads, dropout: as for `GPT`.
     """
 
     def __init__(
@@ -43,17 +41,17 @@ class MixtureGPT(GPT):
         for block in self.blocks:
             assert isinstance(block, Block)
             block.feed = Mixture(width, lambda: FeedForward(width, hidden), grid=grid, chosen=chosen, beam=beam)
-        self._initialise()
+        self._initialise(layers)
 
     def walk(self, ids: Tensor, position_ids: Tensor | None = None) -> Walk:
-        """The way of a batch; see `shoal.models.mixture`."""
-        self._check(ids)
+        """The forward pass as a generator; see `shoal.models.mixture`."""
+        self._check_length(ids)
         x = self.dropout(self.embed(ids))  # [B, T, D]
-        turns = rotations(ids.shape[1], self.head_width, like=x)
-        seen = () if position_ids is None else (own_past(position_ids),)
+        rope = rotations(ids.shape[1], self.head_width, like=x)
+        mask = () if position_ids is None else (own_past(position_ids),)
         for block in self.blocks:
             assert isinstance(block, Block)
-            x = x + block.dropout(block.attend(block.attend_norm(x), turns, *seen))
+            x = x + block.dropout(block.attend(block.attend_norm(x), rope, *mask))
             mixed, x = yield block.feed, block.feed_norm(x), x
             x = x + block.dropout(mixed)
         return F.linear(self.norm(x), self.embed.weight)  # [B, T, V]

@@ -1,8 +1,7 @@
-"""A member's copy of a run's pretrained model, which may hold only some pieces of the weight files
-(`shoal.utils.pieces`).
+"""A member's copy of a run's pretrained model, possibly with only some pieces of the files (`shoal.utils.pieces`).
 
-The folder has a manifest, made on a machine with all weights. It has the hash of every piece, and whatever else only
-the whole files can tell, so a partial copy builds the same skeleton and reports the same digests as the original.
+The folder has a manifest, written on a machine with all weights. It holds the hash of every piece and everything else
+that depends on the whole files, so a partial copy builds the same skeleton and has the same digests as the original.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from shoal.utils.text import size
 
 MANIFEST = "shoal-manifest.json"
 COMMIT_PIECES = 128
-"""A download from the Hub is made durable this often."""
+"""Number of pieces after which a download from the Hub is synced to disk."""
 
 FileName = Annotated[str, Field(pattern=r"^\w[\w.-]*\.safetensors$")]
 Extent = tuple[str, int, int]
@@ -33,7 +32,7 @@ Wanted = dict[str, list[int]]
 
 
 class Origin(BaseModel):
-    """A model on the Hub. `converted`: the files there are not safetensors, so they have other bytes than ours."""
+    """A model on the Hub. `converted`: the Hub's files are not safetensors, so their bytes differ from the run's."""
 
     model_config = ConfigDict(strict=True, frozen=True)
     name: Annotated[str, Field(pattern=r"^\w[\w.-]*/\w[\w.-]*$")]
@@ -42,10 +41,12 @@ class Origin(BaseModel):
 
 
 class Manifest(BaseModel):
-    """Args:
-    checkpoint: `shoal.models.weight_files.digest` of all tensors.
-    digests: `shoal.models.trained.digests` of the files.
-    equal: the results of the comparisons with which ``from_pretrained`` decides whether to tie weights.
+    """Describes the complete weight files.
+
+    Args:
+        checkpoint: `shoal.models.weight_files.digest` of all tensors.
+        digests: `shoal.models.trained.digests` of the files.
+        equal: results of the comparisons by which ``from_pretrained`` decides whether to tie weights.
     """
 
     model_config = ConfigDict(strict=True, frozen=True)
@@ -88,7 +89,7 @@ class Copy:
         return [(name, 0, artifact.size) for name, artifact in self.files.items()]
 
     def missing(self, extents: Iterable[Extent]) -> Wanted:
-        """The pieces of `extents` that are not here, in their order."""
+        """The pieces of `extents` that have not been downloaded, in order."""
         absent = {name: pieces.absent(self.folder / name, artifact.size) for name, artifact in self.files.items()}
         wanted: dict[str, dict[int, None]] = {}
         for name, start, stop in extents:
@@ -146,7 +147,7 @@ class Copy:
 
 
 def complete(folder: Path, extents: Sequence[Extent]) -> None:
-    """If `folder` is a partial copy, get `extents` from the Hugging Face cache or the Hub.
+    """If `folder` is a partial copy, fetch `extents` from the Hugging Face cache or the Hub.
 
     Raises:
         UserError: neither has them, or the disk is full.

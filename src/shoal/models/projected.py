@@ -1,12 +1,12 @@
-"""A GPT that goes through a few learned directions at its cuts: there only `rank` numbers a token cross.
+"""A GPT with learned low-rank projections at its stage boundaries (cuts), where only `rank` numbers per token are sent.
 
     z = (x − S[id] P) A        before a cut: x is the residual stream [B, T, D], z is [B, T, `rank`]
-    x′ = z Aᵀ + S′[id] P′      behind it
+    x′ = z Aᵀ + S′[id] P′      after it
 
-A has orthonormal columns and is learned, each cut its own. What it leaves out is lost, unless it follows from the
-token: that is what the small tables S and S′ are for, one for each side, with a fixed P. A is the Q of a matrix that is
-trained, so it is orthonormal after every step of any optimizer. That matrix is ten times as long, so that A turns at a
-tenth of the learning rate. It belongs to the stage before the cut, and the one behind gets it once a step.
+Each cut learns its own A, with orthonormal columns. Components outside its span are lost, except those that depend only
+on the token: small embedding tables S and S′, one per side, with a fixed P, restore these. A is the Q factor of a
+trained matrix, so it stays orthonormal under any optimizer. That matrix is scaled by 10, so A rotates at a tenth of the
+learning rate. It belongs to the stage before the cut, which sends it to the next stage once per step.
 
 Source: "Learned Subspace Compression for Communication-Efficient Pipeline Parallelism" (MAPL), arXiv 2606.05484, whose
 A moves along the tangent instead.
@@ -21,18 +21,20 @@ from torch import Tensor, nn
 from shoal.models.gpt import GPT, own_past, rotations
 
 SLOWER = 10.0
-"""How many times slower A turns than other matrices learn."""
+"""Factor by which A's effective learning rate is lower than that of other matrices."""
 
 
 class ProjectedGPT(GPT):
-    """Args:
-    rank: numbers a token that cross a cut, at most `width`.
-    cuts: so many, with as many blocks between them; less than `layers`.
-    table: width of S and S′.
-    vocab, sequence, layers, width, heads, dropout: as of `GPT`. Output and embedding have weights of their own.
+    """A `GPT` with untied embeddings and low-rank cuts.
+
+    Args:
+        rank: numbers per token that cross a cut, at most `width`.
+        cuts: number of evenly spaced cuts, less than `layers`.
+        table: width of S and S′.
+        vocab, sequence, layers, width, heads, dropout: as for `GPT`.
 
     Raises:
-        ValueError: the sizes do not fit together.
+        ValueError: the sizes are inconsistent.
     """
 
     def __init__(
@@ -48,8 +50,7 @@ class ProjectedGPT(GPT):
         dropout: float = 0.0,
     ) -> None:
         super().__init__(vocab, sequence, layers, width, heads, dropout, tied=False)
-        if not (1 <= rank <= width and 1 <= table <= width):
-            raise ValueError(f"rank {rank} and table {table} must be from 1 to width {width}")
+        self._check_ranks(width, rank=rank, table=table)
         if not 1 <= cuts < layers:
             raise ValueError(f"cuts must be from 1 to {layers - 1}, between {layers} blocks")
         self.after = tuple((k + 1) * layers // (cuts + 1) - 1 for k in range(cuts))
@@ -57,13 +58,13 @@ class ProjectedGPT(GPT):
         self.widen = nn.ModuleList(Widen(vocab, width, table) for _ in range(cuts))
 
     def forward(self, ids: Tensor, position_ids: Tensor | None = None) -> Tensor:
-        self._check(ids)
+        self._check_length(ids)
         x = self.dropout(self.embed(ids))
-        turns = rotations(ids.shape[1], self.head_width, like=x)
-        seen = None if position_ids is None else own_past(position_ids)
+        rope = rotations(ids.shape[1], self.head_width, like=x)
+        mask = None if position_ids is None else own_past(position_ids)
         cuts = dict(zip(self.after, zip(self.narrow, self.widen, strict=True), strict=True))
         for k, block in enumerate(self.blocks):
-            x = block(x, turns, seen)
+            x = block(x, rope, mask)
             if k in cuts:
                 narrow, widen = cuts[k]
                 x = widen(narrow(x, ids), ids, narrow.directions)
@@ -71,7 +72,7 @@ class ProjectedGPT(GPT):
 
 
 class Narrow(nn.Module):
-    """The side before a cut: x [B, T, D] and the ids to z [B, T, `rank`]."""
+    """The projection before a cut: maps x [B, T, D] and the ids to z [B, T, `rank`]."""
 
     def __init__(self, vocab: int, width: int, rank: int, table: int) -> None:
         super().__init__()
@@ -83,7 +84,7 @@ class Narrow(nn.Module):
 
 
 class Widen(nn.Module):
-    """The side behind it: z and the ids to x′."""
+    """The reconstruction after a cut: maps z and the ids to x′."""
 
     def __init__(self, vocab: int, width: int, table: int) -> None:
         super().__init__()
@@ -94,7 +95,7 @@ class Widen(nn.Module):
 
 
 class Anchor(nn.Module):
-    """S[id] P: what is known of a position's stream from its token alone."""
+    """S[id] P: the part of the residual stream that depends only on the token."""
 
     def __init__(self, vocab: int, width: int, table: int) -> None:
         super().__init__()

@@ -28,7 +28,7 @@ _SLICE = 2048
 _LOW_BITS = 13
 _UNDECIDED = 255
 _PAIR = {2: torch.int32, 4: torch.int64, 8: torch.complex128}
-"""Bytes of a number → a dtype that holds two of them."""
+"""Element size in bytes → a dtype of twice that size."""
 
 
 def shapes(numel: int, kind: str) -> tuple[tuple[int, int], tuple[int, int]]:

@@ -20,11 +20,11 @@ from shoal.utils import hub, placeholders
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""
 _ADDING = ("Linear", "Embedding")
-"""`peft`'s layers that are merged by adding to one weight. Others have rules of their own."""
+"""`peft` layers that merge by adding to one weight. Other layers have their own merge rules."""
 
 
 def merged(model: Any) -> nn.Module:
-    """As `shoal.models.lora.merge`. Placeholders take their adapters in when they are read.
+    """Like `shoal.models.lora.merge`, but placeholders are merged lazily, when they are read.
 
     A tied weight with an adapter is untied: `peft` would add the adapter to every use of it.
     """
@@ -63,7 +63,7 @@ def _with_adapter(weight: Tensor, layer: Any) -> Tensor:
 
 
 def save_transformers(model: Any, out: Path, metadata: Mapping[str, str]) -> None:
-    """What ``save_pretrained`` writes, in a single file and with the names and shapes of the original checkpoint."""
+    """Like ``save_pretrained``, in a single file with the names and shapes of the original checkpoint."""
     from transformers.core_model_loading import revert_weight_conversion
 
     state = model.state_dict(keep_vars=True)
@@ -96,7 +96,7 @@ def _keeping_last() -> Callable[[Tensor], Tensor]:
 
 
 def save_adapter(model: Any, out: Path, *, embeddings: bool, base: tuple[str, str | None] | None) -> None:
-    """What `peft` reads. No base weights are read, except with `embeddings`.
+    """Save the adapter in `peft`'s format. No base weights are read unless `embeddings` is set.
 
     Args:
         embeddings: save the input and output embeddings too.

@@ -1,4 +1,4 @@
-"""Reusable CPU buffers for widened weights.
+"""Reusable CPU buffers for upcast weights.
 
 Allocating megabytes for every product costs page faults, and fragments the heap (see `shoal.runtime.launch.heap`).
 """
@@ -13,12 +13,15 @@ from torch._subclasses.fake_tensor import is_fake
 from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 _buffers: ContextVar[dict[str, Tensor]] = ContextVar("scratch")
-"""Of the present thread."""
+"""The current thread's buffers, by name."""
 
 
 def scratch(name: str, like: Tensor, numel: int, dtype: torch.dtype) -> Tensor | None:
-    """A vector in the buffer of this name, valid until it is asked for again. None where the caller should allocate: on
-    the GPU of `like`, whose allocator caches, and where operators are traced, compiled or watched."""
+    """A vector in the named buffer, valid until the next request for that name.
+
+    None if the caller should allocate: on a GPU, whose allocator caches, and under tracing, compilation or a dispatch
+    mode.
+    """
     if not like.is_cpu or torch.compiler.is_compiling() or _get_current_dispatch_mode() is not None or is_fake(like):
         return None
     buffers, nbytes = _buffers.get({}), numel * dtype.itemsize

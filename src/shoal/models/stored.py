@@ -1,6 +1,6 @@
-"""Products with frozen weights that are stored in fewer bits than they are used in.
+"""Matrix products with frozen weights that are stored at lower precision than they are used in.
 
-A weight is widened one tile at a time, in the forward pass and again in the backward pass. No wide copy is kept.
+A weight is upcast one tile at a time, in the forward pass and again in the backward pass. No upcast copy is kept.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from shoal.models.scratch import scratch
 
 CPU_TILE = 2**21
 GPU_TILE = 2**25
-"""Elements widened at once. A GPU needs larger tiles to stay busy."""
+"""Elements upcast at once. A GPU needs larger tiles to stay busy."""
 
 
 @dataclass(frozen=True, eq=False)
 class Stored(LazyTensor):
     """A frozen matrix, or a stack of them, that a module's own code can use like a float32 tensor.
 
-    Products and lookups read the stored form. Any other operation gets the whole tensor, widened.
+    Products and lookups read the stored form. Any other operation upcasts the whole tensor.
 
     Args:
         data: the values, or their codes if there is a `scale` (see `shoal.models.quantize`).
         size: the shape it was stored with.
-        first: the row of `data` at which it begins, if it is one matrix of a stack.
-        flipped: its last two dimensions are swapped.
-        update: factors whose product is added to it, as stored: an adapter.
+        first: its first row in `data`, if it is one matrix of a stack.
+        flipped: its last two dimensions are transposed.
+        update: adapter factors whose product is added to it, in the stored orientation.
     """
 
     data: Tensor
@@ -161,8 +161,8 @@ def multiply(x: Tensor, matrix: Stored) -> Tensor:
 
 
 def _outline(matrix: Stored, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
-    """Tiles of a matrix without values: the first, then all other rows as a view of it. The operations and the memory
-    that a planner counts are the same, and it need not wait for every tile."""
+    """Tiles of a fake matrix: the first, then all other rows as a view of it. The planner counts the same operations
+    and memory without iterating over every tile."""
     rows, tile = next(matrix.tiles(dtype))
     yield rows, tile
     yield slice(rows.stop, matrix.size[0]), tile[:1].expand(matrix.size[0] - rows.stop, -1)

@@ -1,4 +1,4 @@
-"""Give a module another forward pass by changing its class. Its parameters, names and hooks stay, and so do copies'."""
+"""Replace a module's forward pass by changing its class. Parameters, names and hooks are kept, also in copies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def swap(module: nn.Module, mixin: type) -> None:
 
 @cache
 def _mixed(mixin: type, original: type) -> Any:
-    """It keeps the original's name, by which transformers and peft recognise modules."""
+    """The combined class. It keeps the original's name, by which transformers and peft recognise modules."""
 
     def reduce(module: nn.Module, protocol: int) -> Any:  # pickle would look the class up by that name
         return _blank, (mixin, original), module.__getstate__()

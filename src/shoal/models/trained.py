@@ -1,4 +1,4 @@
-"""Weights from a file into any ``nn.Module``, by the names of its state_dict; all that does not fit is listed."""
+"""Load a checkpoint into any ``nn.Module`` by state_dict name, reporting all mismatches in one error."""
 
 from __future__ import annotations
 
@@ -17,35 +17,35 @@ from shoal.models.weight_files import Source
 from shoal.utils.tensors import fill
 
 WRAPPED = ("module.", "_orig_mod.")
-"""What torch's own wrappers put before all names."""
+"""Name prefixes added by DDP and ``torch.compile``."""
 TABLES = ("state_dict", "model_state_dict", "model")
-"""Where training programs put the weights in a larger dictionary."""
+"""Keys under which training scripts commonly nest the state_dict."""
 SHOWN = 5
 PIECE, PIECES = 1 << 16, 256
-"""Bytes that `digests` reads at a time, and how often in a large file."""
+"""Bytes per sample and samples per large file in `digests`."""
 
 
 def load_into(model: nn.Module, file: Path, *, fresh: Sequence[str] = ()) -> None:
     """Write the weights in `file` into `model`, one tensor at a time.
 
-    Of a tied parameter one name is enough. Nothing of the file is executed.
+    A tied parameter needs only one of its names. No code in the file is executed.
 
     Args:
-        fresh: patterns of names that stay as they are.
+        fresh: name patterns of tensors that keep their current values.
 
     Raises:
-        UserError: the file cannot be read, or its names or shapes are not the model's.
+        UserError: the file cannot be read, or its names or shapes do not match the model.
     """
     found, mine = sources(file), _by_name(model)
     here = {id(tensor) for name, tensor in mine.items() if name in found}
     missing = [name for name, tensor in mine.items() if id(tensor) not in here]
     extra = [name for name in found if name not in mine]
-    unlike = {
+    mismatched = {
         name: (tuple(found[name].shape), tuple(tensor.shape))
         for name, tensor in mine.items()
         if name in found and found[name].shape != tensor.shape
     }
-    check(missing, extra, unlike, key="model.weights", value=str(file), fresh=fresh)
+    check(missing, extra, mismatched, key="model.weights", value=str(file), fresh=fresh)
     with torch.no_grad():
         for name, value in found.items():
             if name in mine and not _is_fresh(name, fresh):
@@ -53,10 +53,10 @@ def load_into(model: nn.Module, file: Path, *, fresh: Sequence[str] = ()) -> Non
 
 
 def sources(file: Path) -> Mapping[str, Source]:
-    """The tensors in a file of safetensors, or of ``torch.save``, unread.
+    """The tensors in a safetensors or ``torch.save`` file, unread.
 
     Raises:
-        UserError: it is neither, or has something else in it.
+        UserError: the file has another format, or holds something other than a state_dict.
     """
     try:
         held: Any = weight_files.index(file)
@@ -64,15 +64,15 @@ def sources(file: Path) -> Mapping[str, Source]:
         hint = "the path is relative to the job's folder"
         raise UserError("cannot be read", key="model.weights", value=str(file), hint=hint) from error
     except (RuntimeError, ValueError, EOFError) as error:
-        raise UserError("damaged, or no file of weights", key="model.weights", value=str(file)) from error
-    except Exception as error:  # pickle's own, which torch imports under a name of its own
-        problem, hint = "it holds more than tensors", "save model.state_dict() alone, best as safetensors"
+        raise UserError("damaged, or not a weights file", key="model.weights", value=str(file)) from error
+    except Exception as error:  # UnpicklingError, which torch imports under another name
+        problem, hint = "it holds more than tensors", "save only model.state_dict(), preferably as safetensors"
         raise UserError(problem, key="model.weights", value=str(file), hint=hint) from error
     for table in TABLES:
         held = held[table] if isinstance(held, dict) and isinstance(held.get(table), dict) else held
     if not isinstance(held, dict) or not held or not all(isinstance(t, Source) for t in held.values()):
-        hint = "save model.state_dict() alone"
-        raise UserError("it holds something else than a state_dict", key="model.weights", value=str(file), hint=hint)
+        hint = "save only model.state_dict()"
+        raise UserError("it does not hold a state_dict", key="model.weights", value=str(file), hint=hint)
     for prefix in WRAPPED:
         if all(name.startswith(prefix) for name in held):
             held = {name.removeprefix(prefix): tensor for name, tensor in held.items()}
@@ -80,8 +80,10 @@ def sources(file: Path) -> Mapping[str, Source]:
 
 
 def digests(path: Path) -> dict[str, str]:
-    """A digest of each file of weights that `path` names, or has in it. Of large ones a few thousandths are read, which
-    training would have changed."""
+    """A digest of the weight file `path`, or of each one in that folder.
+
+    Large files are only sampled, which is enough to detect training.
+    """
     if (known := partial.if_partial(path)) is not None:
         return known.digests
     files = [path] if path.is_file() else [*path.glob("*.safetensors")] or [*path.glob("*.bin")]
@@ -100,35 +102,36 @@ def digests(path: Path) -> dict[str, str]:
 def check(
     missing: Iterable[str],
     extra: Iterable[str],
-    unlike: Mapping[str, tuple[Sequence[int], Sequence[int]]],
+    mismatched: Mapping[str, tuple[Sequence[int], Sequence[int]]],
     *,
     key: str,
     value: str,
     fresh: Sequence[str] = (),
 ) -> None:
-    """Refuse weights that are not the model's.
+    """Check that a checkpoint matches the model.
 
     Args:
-        unlike: name → its shape in the file, and in the model.
-        fresh: patterns of names that need not fit.
+        mismatched: name → (shape in the file, shape in the model).
+        fresh: name patterns exempt from the check.
 
     Raises:
-        UserError: lists what is missing, what is there in vain, and what has another shape.
+        UserError: lists missing keys, unexpected keys and shape mismatches.
     """
-    wrong = {name: sizes for name, sizes in unlike.items() if not _is_fresh(name, fresh)}
-    said = [
-        _told("lack", sorted(name for name in missing if not _is_fresh(name, fresh))),
-        _told("have in vain", sorted(name for name in extra if not _is_fresh(name, fresh))),
-        _told("have in another shape", [f"{n} ({(*a,)}, here {(*b,)})" for n, (a, b) in sorted(wrong.items())]),
+    wrong = {name: sizes for name, sizes in mismatched.items() if not _is_fresh(name, fresh)}
+    problems = [
+        _listed("missing keys", sorted(name for name in missing if not _is_fresh(name, fresh))),
+        _listed("unexpected keys", sorted(name for name in extra if not _is_fresh(name, fresh))),
+        _listed("shape mismatches", [f"{n} (file {(*a,)}, model {(*b,)})" for n, (a, b) in sorted(wrong.items())]),
     ]
-    if any(said):
-        hint = "write the model.args that they were trained with, or name in model.fresh what is to begin anew"
-        raise UserError(f"these weights {'; they '.join(filter(None, said))}", key=key, value=value, hint=hint)
+    if any(problems):
+        hint = "use the model.args they were trained with, or list parameters to reinitialise in model.fresh"
+        problem = f"the weights do not match the model ({'; '.join(filter(None, problems))})"
+        raise UserError(problem, key=key, value=value, hint=hint)
 
 
-def _told(what: str, names: Collection[str]) -> str:
+def _listed(what: str, names: Collection[str]) -> str:
     more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return f"{what} {', '.join([*names][:SHOWN])}{more}" if names else ""
+    return f"{what}: {', '.join([*names][:SHOWN])}{more}" if names else ""
 
 
 def _is_fresh(name: str, fresh: Sequence[str]) -> bool:

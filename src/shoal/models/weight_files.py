@@ -48,7 +48,7 @@ DTYPES = {
     "F8_E4M3FNUZ": torch.float8_e4m3fnuz,
     "F8_E5M2FNUZ": torch.float8_e5m2fnuz,
 }
-"""By their names in a safetensors header."""
+"""Dtypes by their names in a safetensors header."""
 SLICE = 1 << 21
 """Elements that are converted or compared at a time."""
 SAMPLE, SAMPLES = 4096, 8
@@ -115,7 +115,7 @@ class Stored:
 
 
 Source = Stored | Tensor
-"""A tensor or placeholder, too: the format of ``torch.save`` before PyTorch 1.6 has to be read whole."""
+"""Also a tensor or placeholder: the ``torch.save`` format before PyTorch 1.6 has to be read whole."""
 
 
 def read(source: Source, dtype: torch.dtype | None = None) -> Tensor:
@@ -139,7 +139,7 @@ def equal(a: Source, b: Source) -> bool:
         same = a == b or (a.shape == b.shape and all(torch.equal(a.elements(*r), b.elements(*r)) for r in ranges))
     for reads, length in zip(_recording, before, strict=True):
         reads.equal[key] = same
-        del reads.extents[length:]  # who knows the result need not read them
+        del reads.extents[length:]  # a copy that has the result need not read these bytes
     return same
 
 
@@ -165,7 +165,7 @@ def recording() -> Iterator[Reads]:
 
 
 def extents_of(parameter: Tensor) -> list[partial.Extent]:
-    """What a placeholder of a pretrained model reads; nothing for any other tensor."""
+    """The byte ranges that a placeholder of a pretrained model reads; empty for any other tensor."""
     return [source.extent for source in placeholders.sources(parameter) if isinstance(source, Stored)]
 
 
@@ -235,7 +235,7 @@ def write(
     values: Callable[[Any], Tensor],
     metadata: Mapping[str, str] | None = None,
 ) -> None:
-    """Write a safetensors file, whole or not at all, with one tensor in memory at a time.
+    """Write a safetensors file atomically, with one tensor in memory at a time.
 
     Args:
         tensors: by name, anything with a `shape` and a `dtype`.
