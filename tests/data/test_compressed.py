@@ -63,7 +63,7 @@ def test_what_is_damaged_or_grows_beyond_measure(tmp_path: Path, monkeypatch: py
     for ending, compress in KINDS.items():
         packed = compress(TEXT.encode())
         (tmp_path / f"cut.txt{ending}").write_bytes(packed[: len(packed) // 2])
-        with pytest.raises(UserError, match=rf"data.files: cut.txt{ending} is damaged, or cut off"):
+        with pytest.raises(UserError, match=rf"data.files: cut.txt{ending} is damaged or truncated"):
             load(tmp_path, f"cut.txt{ending}")
     monkeypatch.setattr(compressed, "LEAST_BYTES", 1 << 20)
     (tmp_path / "bomb.txt.gz").write_bytes(gzip.compress(bytes([97]) * (1 << 22)))

@@ -1,4 +1,4 @@
-"""Text files as people save them: the text is the same, or the file is named."""
+"""Text files in any encoding give the same text, or an error that names the file."""
 
 from __future__ import annotations
 
@@ -78,7 +78,9 @@ def test_a_byte_order_mark_says_what_a_text_is_in(
 def test_a_legacy_encoding_is_refused_by_name_until_the_job_says_it(tmp_path: Path) -> None:
     (tmp_path / "new.txt").write_text("Äpfel\n" * 9, encoding="utf-8")
     (tmp_path / "old.txt").write_bytes(PLAIN.encode("cp1252"))
-    shown = r"data.encoding: old.txt is no UTF-8.*encoding = \"cp1252\" if this reads right: \"[^\"]*Grüße aus Zürich"
+    shown = (
+        r"data.encoding: old.txt is not UTF-8.*encoding = \"cp1252\" if this looks correct: \"[^\"]*Grüße aus Zürich"
+    )
     with pytest.raises(UserError, match=shown):
         load(tmp_path)
     found = load(tmp_path, encoding="windows-1252", held_out=0.0)
@@ -109,14 +111,16 @@ def test_what_is_no_text_is_left_out_and_told_each_time(tmp_path: Path, told: An
     for name in ("photo.jpg", "Thumbs.db", "x.png", "z.zip"):
         (tmp_path / name).write_bytes(b"\xff\xd8\xff\xe0\0\x10" + bytes(range(256)) * 9 + name.encode())
     assert [rows(load(tmp_path)), rows(load(tmp_path))] == [alone, alone]
-    assert told() == ["data.files: 4 files are no text and left out: Thumbs.db, photo.jpg, x.png and 1 more"] * 2
-    with pytest.raises(UserError, match=r"photo.jpg is no text; .*encoding = \"bytes\" to train on them as they are"):
+    assert told() == ["data.files: 4 files are skipped (not text): Thumbs.db, photo.jpg, x.png and 1 more"] * 2
+    with pytest.raises(UserError, match=r"photo.jpg is not text; .*encoding = \"bytes\" to train on raw bytes"):
         load(tmp_path, "*.jpg")
     as_it_is = load(tmp_path, "*.jpg", encoding="bytes", held_out=0.0)
     assert rows(as_it_is)[0] == (tmp_path / "photo.jpg").read_bytes() + b"\0"
 
 
-@pytest.mark.parametrize(("name", "why"), [("cp12", "no such encoding"), ("utf-7", "cannot be told from UTF-8")])
+@pytest.mark.parametrize(
+    ("name", "why"), [("cp12", "no such encoding"), ("utf-7", "cannot be distinguished from UTF-8")]
+)
 def test_an_encoding_that_cannot_be_used_is_refused(tmp_path: Path, name: str, why: str) -> None:
     (tmp_path / "a.txt").write_text(TEXT, encoding="utf-8")
     with pytest.raises(UserError, match=rf"data.encoding: .*{why}, got '{name}'"):

@@ -1,4 +1,4 @@
-"""Which samples are still to be done when workers come, leave and are lost, against sets of places."""
+"""The sample queue of an elastic run, compared with plain sets of positions."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def test_steps_are_a_chain_of_permutations(seed: int, samples: int, size: int, s
 
 
 def test_workers_cover_every_epoch_without_overlap() -> None:
-    """Case D6: 103 samples, 4 workers, 2 epochs."""
+    """103 samples, 4 workers, 2 epochs."""
     peers = [f"w{n}" for n in range(4)]
     shares = split(8, peers)
     seen = {peer: [] for peer in peers}
@@ -56,7 +56,7 @@ def test_workers_cover_every_epoch_without_overlap() -> None:
 
 @pytest.mark.parametrize(("workers", "expected"), [(1, [32]), (2, [16, 16]), (3, [11, 11, 10]), (4, [8] * 4)])
 def test_the_batch_does_not_depend_on_the_number_of_workers(workers: int, expected: list[int]) -> None:
-    """Case D13: the same samples per step for 1, 2, 3 and 4 workers; 3 take 11/11/10."""
+    """The same samples per step for 1, 2, 3 and 4 workers; 3 take 11/11/10."""
     ids = step_samples(0, 5, samples=1000, size=32)
     shares = split(32, [f"w{n}" for n in range(workers)])
     parts = [share(ids, shares, peer) for peer in shares]

@@ -1,4 +1,4 @@
-"""Samples that share windows: nothing is lost, and none sees another."""
+"""Sequence packing loses no target, and no sample attends to another."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def windows(samples: list[list[Part]], sequence: int, *, together: bool = True) 
 
 
 def answers(samples: list[list[Part]]) -> list[int]:
-    """All that is to be learned: what is learned of a sample's bytes, but for its first."""
+    """All targets: a sample's bytes that count towards the loss, except its first."""
     return sorted(
         byte
         for sample in samples

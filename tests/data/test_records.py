@@ -1,4 +1,4 @@
-"""Records as people have them: each form gives the same samples, or a message that says what is missing."""
+"""Every record format gives the same samples, or an error that says what is missing."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def load(folder: Path, *files: str, **given: Any) -> TextCorpus:
 
 
 def said(corpus: TextCorpus) -> list[str]:
-    """The samples as text; what is only read stands in braces."""
+    """The samples as text, with the parts excluded from the loss in braces."""
     samples: list[bytes] = []
     before = False
     for mark, byte in zip(*np.divmod(corpus.rows.train, 256), strict=True):
@@ -99,10 +99,10 @@ def test_parquet_and_what_datasets_has_saved(tmp_path: Path) -> None:
     (tmp_path / "saved" / "dataset_dict.json").write_text('{"splits": ["train", "test"]}')
     wanted = [text + "\0" for text in TEXTS]
     assert said(load(tmp_path, "a.parquet")) == said(load(tmp_path, "saved/test")) == wanted
-    with pytest.warns(Notice, match=r"data.files: saved/test/data-00000-of-00001.arrow is no records and left out"):
+    with pytest.warns(Notice, match=r"data.files: saved/test/data-00000-of-00001.arrow is skipped \(not records\)"):
         assert said(load(tmp_path, "saved")) == wanted
     (tmp_path / "cut.parquet").write_bytes((tmp_path / "a.parquet").read_bytes()[:-9])
-    with pytest.raises(UserError, match=r"cut.parquet cannot be read .*; is the file whole\?"):
+    with pytest.raises(UserError, match=r"cut.parquet cannot be read .*; is the file complete\?"):
         load(tmp_path, "cut.parquet")
 
 
@@ -158,7 +158,7 @@ def test_what_is_trained_on_is_asked_for_where_it_is_not_clear(tmp_path: Path) -
         "{Not for me}1\0",
     ]
     with pytest.raises(
-        UserError, match=r'data.fields: a.csv has none of this name, got \'text\'; it has "review", "stars"'
+        UserError, match=r'data.fields: a.csv has no such field, got \'text\'; it has "review", "stars"'
     ):
         load(tmp_path, "a.csv", fields=["text"])
     (tmp_path / "b.jsonl").write_text(in_lines([{"text": "x", "prompt": "a", "completion": "b"}]))
@@ -169,18 +169,22 @@ def test_what_is_trained_on_is_asked_for_where_it_is_not_clear(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("a.jsonl", '{"text": "a"}\n{"text": \'b\'}\n', r"a.jsonl:2 is no JSON \(Expecting value\)"),
-        ("a.jsonl", '{"text": "a"}\n\n{"text": "b', r"a.jsonl:3 is no JSON \(Unterminated string"),
-        ("a.json", '[{"text": "a"},\n', r"a.json:2 ends too early; is the file whole\?"),
-        ("a.jsonl", '{"text": "a"}\n7\n', r"a.jsonl:2 is no record"),
+        ("a.jsonl", '{"text": "a"}\n{"text": \'b\'}\n', r"a.jsonl:2 is not valid JSON \(Expecting value\)"),
+        ("a.jsonl", '{"text": "a"}\n\n{"text": "b', r"a.jsonl:3 is not valid JSON \(Unterminated string"),
+        ("a.json", '[{"text": "a"},\n', r"a.json:2 ends too early; is the file complete\?"),
+        ("a.jsonl", '{"text": "a"}\n7\n', r"a.jsonl:2 is not a record"),
         ("a.jsonl", '{"messages": [{"content": "a"}]}\n', r"a.jsonl: record 1 has a message without a role"),
         (
             "a.csv",
             "text,label\na,1\nb, and more,2\n",
             r"a.csv:3 has 3 cells, and the first row 2; put cells that hold a",
         ),
-        ("a.txt", "text\n", r"a.txt is no file of records; known are .jsonl, .*for texts write source = \"files\""),
-        ("a.jsonl", "", r"data.files: no training record has something to learn; are their texts"),
+        (
+            "a.txt",
+            "text\n",
+            r"a.txt is not a record file; supported are .jsonl, .*for plain text write source = \"files\"",
+        ),
+        ("a.jsonl", "", r"data.files: no training record has any target tokens; are their texts"),
     ],
 )
 def test_what_cannot_be_read_is_named(tmp_path: Path, name: str, content: str, message: str) -> None:
@@ -217,9 +221,11 @@ def test_what_is_cut_or_read_as_text_is_told(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text(
         in_lines([{"messages": TURNS}, {"prompt": "a", "messages": TURNS[:1] * 9 + TURNS[1:]}])
     )
-    with pytest.warns(Notice, match="data.sequence: 1 of 2 conversations are longer than 64 tokens and cut, 1 of them"):
+    with pytest.warns(
+        Notice, match="data.sequence: 1 of 2 conversations are longer than 64 tokens and were truncated, 1 of them"
+    ):
         load(tmp_path, "a.jsonl")
-    with pytest.warns(Notice, match=r"a.jsonl is read as plain text.*; source = \"records\" reads what they say"):
+    with pytest.warns(Notice, match=r"a.jsonl is read as plain text.*; use source = \"records\" to parse the records"):
         data.load(source="files", base=tmp_path, files=["a.jsonl"], tokenizer="bytes", sequence=8, held_out=0, args={})
 
 

@@ -1,4 +1,4 @@
-"""Datasets as torch has them, as data of a job."""
+"""Torch datasets as a job's data."""
 
 from __future__ import annotations
 

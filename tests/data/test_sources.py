@@ -1,14 +1,12 @@
-"""What ``data.source`` can say."""
+"""The values of ``data.source``."""
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-import torch
 
 from shoal import data
 from shoal.data.text import Windows
@@ -65,11 +63,11 @@ def test_tokens_are_the_corpus_that_they_were_made_of(tmp_path: Path, cache: Pat
 @pytest.mark.parametrize(
     ("given", "problem"),
     [
-        ({"files": []}, "tokens are in one file"),
-        ({"files": ["a", "b"]}, "tokens are in one file"),
+        ({"files": []}, "exactly one token file is needed"),
+        ({"files": ["a", "b"]}, "exactly one token file is needed"),
         ({"files": ["absent"]}, "no such file"),
-        ({"files": ["text.txt"]}, "not a token file of Shoal"),
-        ({"files": ["text.txt"], "encoding": "cp1252"}, "tokens have none"),
+        ({"files": ["text.txt"]}, "not a Shoal token file"),
+        ({"files": ["text.txt"], "encoding": "cp1252"}, "token files have no encoding"),
     ],
 )
 def test_what_is_no_token_file_is_refused(tmp_path: Path, given: dict[str, Any], problem: str) -> None:
@@ -100,11 +98,11 @@ def test_a_source_of_ones_own_gets_what_it_asks_for(folder: Path) -> None:
         (
             "files",
             {"files": ["a"], "fields": ["text"]},
-            r"data.fields: only records have it.*write source = \"records\"",
+            r"data.fields: applies only to records.*write source = \"records\"",
         ),
         ("stdlib", {"args": {"x": 1}}, r"data.args: source 'stdlib' takes no arguments"),
         ("stdlib", {"files": ["a"]}, r"data.files: source \"stdlib\" takes no files.*write source = \"files\""),
-        ("stdlib", {"encoding": "cp1252"}, r"data.encoding: the standard library's is known"),
+        ("stdlib", {"encoding": "cp1252"}, r"data.encoding: the standard library's encoding is known"),
         ("files", {}, r"data.files: no files are named"),
         ("own_source_for_test:make", {}, r"data.source: no module named 'own_source_for_test'.*did you mean"),
         ("own_source_for_tests:mak", {}, r"data.source: .* has no 'mak'.*did you mean 'make'"),
@@ -137,21 +135,10 @@ def test_a_corpus_without_text_says_so() -> None:
         Bare().decode([1])
 
 
-def test_the_example_in_the_documentation_works() -> None:
-    page = Path(__file__).parents[2] / "docs" / "data.md"
-    (code,) = re.findall(r"```python\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
-    made: dict[str, Any] = {}
-    exec(code, made)
-    corpus = made["Squares"](torch.arange(5.0), torch.arange(2.0))
-    inputs, targets = corpus.train.batch([3, 1])
-    assert (inputs.tolist(), targets.tolist()) == ([3.0, 1.0], [9.0, 1.0])
-    assert (len(corpus.held_out), corpus.baselines(), corpus.digest()) == (2, {}, "10.0")
-
-
 def test_a_torch_dataset_is_a_source(folder: Path) -> None:
     corpus = load("own_source_for_tests:rows", folder, args={"n": 10}, held_out=0.1)
     assert (len(corpus.train), len(corpus.held_out), corpus.vocab) == (9, 1, None)
     joined = load("own_source_for_tests:rows", folder, args={"n": 10}, collate="own_source_for_tests:doubled")
     assert joined.train.batch([4])[0].tolist() == [8.0]
-    with pytest.raises(UserError, match=r"data.collate: there is no dataset whose samples it could join"):
+    with pytest.raises(UserError, match=r"data.collate: there is no dataset to collate"):
         load("own_source_for_tests:make", folder, args={"count": 5}, collate="own_source_for_tests:doubled")

@@ -1,4 +1,4 @@
-"""Token files are whole or absent, whoever builds them and whatever happens meanwhile."""
+"""Token files are written atomically, also with concurrent or failing writers."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Training data: corpora, tokenizers, token files, and who gets which sample.
+"""Training data: corpora, tokenizers, token files, and the assignment of samples to steps and workers.
 
-Which samples belong to which step is a pure function of (seed, step), and where workers come and go also of what was
-lost with them.
+A step's samples are a pure function of (seed, step) and, in an elastic run, of the work lost with failed workers.
 """
 
 from shoal.data.corpus import Corpus, Dataset

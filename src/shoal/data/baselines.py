@@ -1,13 +1,13 @@
-"""What trivial models reach on a row of tokens: the entropies that a trained model has to beat.
+"""Unigram and bigram entropies of a token sequence: baselines that a trained model should beat.
 
 With c(a) the count of token a among N tokens and c(a, b) the count of the pair "a then b" among the N - 1 pairs:
 
-* unigram: H(X) = -Σ c(a)/N · ln(c(a)/N), the loss of the best model that looks at nothing.
-* bigram: H(X₂ | X₁) = -Σ c(a, b)/(N-1) · ln(c(a, b)/c(a, ·)), the loss of the best model that looks at one token.
+* unigram: H(X) = -Σ c(a)/N · ln(c(a)/N), the loss of the best model without context.
+* bigram: H(X₂ | X₁) = -Σ c(a, b)/(N-1) · ln(c(a, b)/c(a, ·)), the loss of the best model with one token of context.
 
-Both are in nats per token and are fitted to the very tokens that they are measured on, so no unigram or bigram table
-does better there. Where the vocabulary is large for the text, most pairs occur once and the bigram figure is far too
-good to be a yardstick for unseen text.
+Both are in nats per token and are fitted to the tokens they are measured on, so no unigram or bigram model does better
+there. If the vocabulary is large relative to the text, most pairs occur once and the bigram figure is far too
+optimistic for unseen text.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 LIMIT = 1 << 27
-"""Of a longer row only the first LIMIT tokens (134 million) are counted."""
+"""Only the first LIMIT tokens (134 million) are counted."""
 
 DENSE = 1 << 24
-"""Pairs are counted in a table while it has at most so many entries; beyond, only pairs that occur are kept."""
+"""Maximum size of a dense table of pair counts; larger vocabularies are counted sparsely."""
 
 CHUNK = 1 << 22
-"""Pairs looked at at a time."""
+"""Pairs processed at a time."""
 
 
 def entropies(tokens: NDArray[Any], vocab: int) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Conversations as text: by the tokenizer's own template, or a plain one.
+"""Renders conversations as text, with the tokenizer's chat template or this plain one:
 
     user:
     What is a shoal?
@@ -6,7 +6,7 @@
     assistant:
     Many fish.<end of text>
 
-What the assistant says is learned, and what ends it; the rest is only read.
+Only the assistant's turns and their end markers count towards the loss.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ _DATE = {"Y": "2024", "y": "24", "m": "07", "-m": "7", "B": "July", "b": "Jul", 
 _DATE |= {"A": "Friday", "a": "Fri", "F": "2024-07-26", "H": "00", "I": "12", "M": "00", "S": "00", "p": "AM"}
 _FILLED = "".join(f" | replace('%{code}', '{text}')" for code, text in _DATE.items())
 _FIXED_DATE = "{% macro strftime_now(format) %}{{ format" + _FILLED + " }}{% endmacro %}\n"
-"""Put before a template that asks for the date: tokens must not depend on the day on which a machine makes them."""
+"""Prepended to templates that use the date, so that tokens do not depend on the day of tokenisation."""
 
 
 class Template(Protocol):
-    """`digest` names the template."""
+    """A chat template, identified by `digest`."""
 
     digest: str
 
     def __call__(self, turns: Sequence[Turn]) -> list[Part]:
-        """Raises: ValueError: it has no place for such turns."""
+        """Render `turns`. Raises `ValueError` if the template does not support them."""
         ...
 
 
 class Plain:
-    """Each turn below its role; `joined`: the texts alone, one behind the other."""
+    """Writes each turn below its role; with `joined`, concatenates the texts without roles."""
 
     def __init__(self, end: str, *, joined: bool = False) -> None:
         self._end, self._joined, self.digest = end or "\n\n", joined, "joined" if joined else "plain"
@@ -56,7 +56,7 @@ class Plain:
 
 
 class Own:
-    """The template that came with the tokenizer in `folder`, filled in by the `transformers` library."""
+    """The chat template of the tokenizer in `folder`, rendered by `transformers`."""
 
     def __init__(self, folder: Path, template: bytes) -> None:
         self._folder, self._dated = folder, b"strftime_now" in template
@@ -69,14 +69,14 @@ class Own:
             content = turn["content"].strip()
             if turn["role"] != ASSISTANT or not content:
                 continue
-            start = _alike(whole, self._fill(turns[:place], answer=True)) if place else 0
+            start = _common_prefix(whole, self._fill(turns[:place], answer=True)) if place else 0
             found = whole.find(content, max(start, at))
             if found < 0:
                 raise ValueError(f"has an answer that the tokenizer's chat template changes: {content[:40]!r}")
             start, stop = start if place else found, found + len(content)
             alone = whole if place == len(turns) - 1 else self._fill(turns[: place + 1])
             behind = alone[alone.rfind(content) + len(content) :]
-            stop += _alike(behind, whole[stop:])
+            stop += _common_prefix(behind, whole[stop:])
             parts += [(whole[at:start], False), (whole[start:stop], True)]
             at = stop
         return [*parts, (whole[at:], False)]
@@ -87,7 +87,7 @@ class Own:
             return self._tokenizer.apply_chat_template(
                 list(turns), chat_template=template, tokenize=False, add_generation_prompt=answer
             )
-        except Exception as error:  # a template raises what it likes
+        except Exception as error:  # a template may raise anything
             raise ValueError(f"does not fit the tokenizer's chat template ({error})") from error
 
     @cached_property
@@ -101,17 +101,19 @@ class Own:
         return PreTrainedTokenizerFast.from_pretrained(self._folder)
 
 
-def _alike(a: str, b: str) -> int:
-    """How many characters `a` and `b` begin with alike."""
+def _common_prefix(a: str, b: str) -> int:
+    """The length of the common prefix of `a` and `b`."""
     if a.startswith(b):
         return len(b)
     return next((place for place, (one, other) in enumerate(zip(a, b, strict=False)) if one != other), len(a))
 
 
 def load_template(name: str | None, tokenizer: Tokenizer, path: Path | None) -> Template:
-    """Args:
-    name: "plain", "none" or None: that of the tokenizer, if it has one, else the plain one.
-    path: of the tokenizer's file or folder; None: it has none.
+    """The template that ``data.template`` selects.
+
+    Args:
+        name: "plain", "none", or None for the tokenizer's template if it has one and the plain one otherwise.
+        path: the tokenizer's file or folder, if any.
     """
     if name is None and path is not None:
         folder = path if path.is_dir() else path.parent
@@ -121,7 +123,7 @@ def load_template(name: str | None, tokenizer: Tokenizer, path: Path | None) -> 
 
 
 def _template_in(folder: Path) -> bytes:
-    """The settings that a template depends on, if there is one."""
+    """The contents of the files that define the chat template; empty if there is none."""
     try:
         settings = (folder / "tokenizer_config.json").read_bytes()
     except OSError:

@@ -1,6 +1,6 @@
-"""Compressed files, read as what is in them. What a file is, its first bytes say.
+"""Streaming decompression of data files, whose format is detected from their magic bytes.
 
-Nothing is unpacked to disk. What grows beyond all measure, as no text does, is refused.
+Nothing is unpacked to disk. Files with a compression ratio implausible for text are refused.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from typing import Any, BinaryIO
 from shoal.errors import UserError
 
 ENDINGS = (".gz", ".bz2", ".xz", ".zst")
-"""Of their names, behind what they would have without."""
+"""File name suffixes of compressed files."""
 LEAST_BYTES = 1 << 28
 MOST_GROWTH = 250
-"""A file of more than `LEAST_BYTES` is at most so many times larger than it was compressed; texts grow tenfold."""
+"""Maximum compression ratio, enforced beyond `LEAST_BYTES` of output. Text compresses about tenfold."""
 
 
 def plain_name(path: Path) -> Path:
@@ -31,10 +31,10 @@ def plain_name(path: Path) -> Path:
 
 @contextmanager
 def opened(path: Path) -> Iterator[BinaryIO]:
-    """The file, or what is in it if it is compressed.
+    """Open a file, decompressing it if necessary.
 
     Raises:
-        UserError: that is damaged, or grows beyond measure, or its kind needs a library that is not here.
+        UserError: it is damaged, exceeds the maximum compression ratio, or needs a library that is not installed.
     """
     with path.open("rb") as file:
         head = file.read(6)
@@ -44,7 +44,7 @@ def opened(path: Path) -> Iterator[BinaryIO]:
             yield file
             return
         try:
-            yield io.BufferedReader(_Growing(unpack(file), path))
+            yield io.BufferedReader(_LimitedReader(unpack(file), path))
         except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
             raise _damaged(path) from error
         except OSError as error:
@@ -53,8 +53,8 @@ def opened(path: Path) -> Iterator[BinaryIO]:
             raise _damaged(path) from error
 
 
-class _Growing(io.RawIOBase):
-    """What `inner` unpacks of the file `path`, up to a limit."""
+class _LimitedReader(io.RawIOBase):
+    """Reads the decompressor `inner`, and enforces the size limit for `path`."""
 
     def __init__(self, inner: Any, path: Path) -> None:
         self._inner, self._path, self._so_far = inner, path, 0
@@ -68,13 +68,13 @@ class _Growing(io.RawIOBase):
         into[: len(data)] = data
         self._so_far += len(data)
         if self._so_far > self._most:
-            problem = f"{self._path.name} unpacks to more than {MOST_GROWTH} times its size, as no text does"
-            raise UserError(problem, key="data.files", hint="unpack it yourself, if it is right")
+            problem = f"{self._path.name} unpacks to more than {MOST_GROWTH} times its size, implausible for text"
+            raise UserError(problem, key="data.files", hint="if the file is correct, unpack it first")
         return len(data)
 
 
 def _damaged(path: Path) -> UserError:
-    return UserError(f"{path.name} is damaged, or cut off", key="data.files", hint="is the file whole?")
+    return UserError(f"{path.name} is damaged or truncated", key="data.files", hint="is the file complete?")
 
 
 def _zstd(file: BinaryIO) -> Any:

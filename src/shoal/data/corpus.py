@@ -1,4 +1,4 @@
-"""The face of all data: a corpus has a training and a held-out dataset of numbered samples."""
+"""The data interface: a corpus has a training and a held-out dataset of indexed samples."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ class Dataset(Protocol):
 
 
 class Corpus(Protocol):
-    """What a source of data hands out. A subclass inherits the answers for data that is not text.
+    """The result of a data source. Subclasses inherit defaults for non-text data.
 
-    `tokens_per_sample` is 1 where samples are not sequences. `vocab` is None where there is no text; then nobody calls
-    `encode` and `decode`. `held_out` may be empty.
+    `tokens_per_sample` is 1 if samples are not sequences. `vocab` is None for non-text data; `encode` and `decode` are
+    then never called. `held_out` may be empty.
     """
 
     train: Dataset
@@ -40,5 +40,5 @@ class Corpus(Protocol):
         return {}
 
     def digest(self) -> str:
-        """Peers with different data find out before the first step. Depends on content, not on paths or times."""
+        """A hash of the content, not of paths or times. Peers compare it before the first step."""
         ...

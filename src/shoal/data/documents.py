@@ -1,8 +1,8 @@
-"""A person's text files, whatever they were saved in, as documents in UTF-8.
+"""Reads text files in any encoding as UTF-8 documents with Unix line endings.
 
-What a file is in is told by its byte-order mark; else it is UTF-8, if it can be; else what its first lines declare
-(``charset=``, ``coding:``); else what the job says. What remains is refused by name, since a guess would be trained on
-without a word. Files that are no text, such as a picture among the texts, are left out. Lines end as on Linux.
+The encoding is the first that applies of: the byte-order mark, valid UTF-8, a declaration in the first lines
+(``charset=``, ``coding:``), and the job's setting. Otherwise the file is refused, because a wrong guess would silently
+corrupt the training data. Binary files, such as images, are skipped.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from shoal.data.tokenizer import CHUNK, cut
 from shoal.errors import UserError
 
 BYTES = "bytes"
-"""The encoding of files that are taken as they are, text or not."""
+"""The pseudo-encoding that reads files as raw bytes."""
 
 _KEY = "data.encoding"
 _MARKS = (  # UTF-32's begins like UTF-16's
@@ -34,24 +34,24 @@ _MARKS = (  # UTF-32's begins like UTF-16's
 )
 _DECLARED = re.compile(rb"(?:charset|coding)\s*[:=]\s*[\"']?([-\w.]+)", re.IGNORECASE)
 _BROADER = {"iso8859-1": "cp1252", "ascii": "cp1252"}
-"""Who declares the first mostly has the second, as browsers know: only that has quotes and dashes."""
+"""As in browsers: files that declare these encodings are usually cp1252, which adds quotes and dashes."""
 
 _HEAD = 1 << 16
-"""Bytes that are looked at to tell text from other things."""
+"""Bytes inspected to tell text from binary data."""
 _CONTROLS = re.compile("[\0-\7\x0e-\x19\x1c-\x1f]")
 _MOST_CONTROLS = 0.01
-"""The share of control characters, beside white space and those of terminals, up to which something is text."""
+"""Maximum share of control characters in text, not counting white space and terminal escapes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Document:
-    """A text, or the part from byte `start` to `stop` of it, counted in UTF-8.
+    """A text, or its UTF-8 bytes from `start` to `stop`.
 
     Args:
-        codec: what the text is in; None: it is UTF-8; `BYTES`: the file as it is, compressed or not.
-        skip: length of its byte-order mark.
-        digest: of the whole text, however it was saved.
-        damaged: some of its characters are none; they stay as they are, or become U+FFFD where it is no UTF-8.
+        codec: the file's encoding; None for UTF-8; `BYTES` for the raw file, without decompression.
+        skip: length of the byte-order mark.
+        digest: hash of the whole text, independent of its encoding.
+        damaged: it has invalid characters, which are kept in UTF-8 and become U+FFFD in other encodings.
     """
 
     path: Path
@@ -73,7 +73,7 @@ class Document:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """What there is in a list of files. `no_text` and `damaged` are places in that list."""
+    """The documents in a list of files. `no_text` and `damaged` are indices into that list."""
 
     documents: Sequence[Document]
     no_text: Sequence[int]
@@ -81,13 +81,13 @@ class Found:
 
 
 def find(files: Sequence[Path], encoding: str | None = None) -> Found:
-    """The documents in `files`, without empty ones and those that have the text of an earlier one.
+    """The documents in `files`, without empty ones and duplicates.
 
     Args:
-        encoding: of the files that are no UTF-8 and do not say what they are; `BYTES`: all are taken as they are.
+        encoding: used for files that are not UTF-8 and declare no encoding; `BYTES` reads all files raw.
 
     Raises:
-        UserError: there is no such encoding, nobody knows that of a file, or none of the files is text.
+        UserError: `encoding` is invalid, a file's encoding is unknown, or none of the files is text.
         OSError: a file cannot be read.
     """
     encoding = _checked(encoding)
@@ -105,8 +105,8 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
             found.setdefault(document.digest, document)
     if no_text and not found:
         several = f" and {len(no_text) - 1} more files are" if len(no_text) > 1 else " is"
-        hint = f'name text files, or write encoding = "{BYTES}" to train on them as they are'
-        raise UserError(f"{files[no_text[0]].name}{several} no text", key=_KEY, hint=hint)
+        hint = f'name text files, or write encoding = "{BYTES}" to train on raw bytes'
+        raise UserError(f"{files[no_text[0]].name}{several} not text", key=_KEY, hint=hint)
     return Found(documents=list(found.values()), no_text=no_text, damaged=damaged)
 
 
@@ -136,7 +136,7 @@ class _Pieces(io.RawIOBase):
 
 
 def _checked(encoding: str | None) -> str | None:
-    """The encoding by Python's name of it."""
+    """Validate `encoding`, and return its canonical Python name."""
     if encoding is None or encoding == BYTES:
         return encoding
     try:
@@ -147,16 +147,12 @@ def _checked(encoding: str | None) -> str | None:
         raise UserError("no such encoding", key=_KEY, value=encoding, hint=hint) from None
     if sample and sample.isascii():
         hint = f"convert the files: iconv -f {encoding} -t utf-8"
-        raise UserError("its texts cannot be told from UTF-8", key=_KEY, value=encoding, hint=hint)
+        raise UserError("this encoding cannot be distinguished from UTF-8", key=_KEY, value=encoding, hint=hint)
     return name
 
 
 def _text(path: Path, encoding: str | None) -> Document | None:
-    """The text in a file, or None if there is none.
-
-    Raises:
-        UserError: nobody knows what it is in.
-    """
+    """The text in a file, or None if it is binary. Raises `UserError` if its encoding is unknown."""
     with compressed.opened(path) as file:
         head = file.read(_HEAD)
     refused: UnicodeError | None = None
@@ -176,7 +172,7 @@ def _text(path: Path, encoding: str | None) -> Document | None:
 
 
 def _candidates(head: bytes, encoding: str | None) -> Iterator[tuple[str, int]]:
-    """What a file may be in, and the length of its mark; the surest first."""
+    """Candidate (encoding, length of the byte-order mark) pairs, most reliable first."""
     for mark, codec in _MARKS:
         if head.startswith(mark):
             yield codec, len(mark)
@@ -197,8 +193,10 @@ def _is_text(head: str) -> bool:
 
 
 def _is_damaged(path: Path, codec: str, skip: int) -> bool:
-    """Whether it is in `codec` but for a few characters, as a file that was cut off is. In UTF-8 only the characters
-    beyond ASCII say so."""
+    """Whether the file is valid in `codec` except for a few characters, as after truncation.
+
+    For UTF-8, only non-ASCII characters count as evidence.
+    """
     lost = sure = 0
     for data in _read(path, codec, skip, "replace"):
         text = data.decode()
@@ -208,24 +206,20 @@ def _is_damaged(path: Path, codec: str, skip: int) -> bool:
 
 
 def _unknown(path: Path, encoding: str | None, error: UnicodeError) -> UserError:
-    """What to write, shown by the words around the first byte that is no UTF-8."""
+    """The error for an unknown encoding. It quotes the words around the first invalid byte."""
     words = ""
     if isinstance(error, UnicodeDecodeError):
         around = error.object[max(0, error.start - 30) : error.start + 30].decode("cp1252", "replace")
         words = " ".join(around.split()[1:-1] or around.split())
-    neither = "no UTF-8" if encoding is None else f"neither UTF-8 nor {encoding}"
-    hint = "save it as UTF-8, or write the encoding that it is in"
+    neither = "not UTF-8" if encoding is None else f"neither UTF-8 nor {encoding}"
+    hint = "save it as UTF-8, or specify its encoding"
     if encoding is None and words and "\ufffd" not in words:
-        hint = f'write encoding = "cp1252" if this reads right: "{words}"; else the one that it was saved in'
-    return UserError(f"{path.name} is {neither}, and does not say what it is", key=_KEY, hint=hint)
+        hint = f'write encoding = "cp1252" if this looks correct: "{words}"; otherwise specify its encoding'
+    return UserError(f"{path.name} is {neither} and declares no encoding", key=_KEY, hint=hint)
 
 
 def _document(path: Path, codec: str, skip: int = 0, *, damaged: bool = False) -> Document:
-    """All of a file.
-
-    Raises:
-        UnicodeError: it is not in `codec`, and not said to be damaged.
-    """
+    """A whole file as a document. Raises `UnicodeError` if it is invalid in `codec`, unless `damaged` is set."""
     digest, size, kept = hashlib.sha256(), 0, None if codec == "utf-8" else codec
     for data in _read(path, kept if damaged else codec, skip, "replace" if damaged else "strict"):
         digest.update(data)
@@ -252,7 +246,7 @@ def _decoded(pieces: Iterable[bytes], codec: str, errors: str) -> Iterator[bytes
 
 
 def _in_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The same text with lines that end as on Linux, whatever system has saved it."""
+    """Convert line endings to LF."""
     held = b""
     for data in pieces:
         data = held + data
@@ -263,7 +257,7 @@ def _in_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _between(pieces: Iterable[bytes], start: int, stop: int) -> Iterator[bytes]:
-    """Bytes `start` … `stop` of what the pieces are together."""
+    """Bytes `start` … `stop` of the concatenated pieces."""
     at = 0
     for piece in pieces:
         if at >= stop:

@@ -1,9 +1,8 @@
-"""Which samples are still to be done, where workers come, leave and are lost.
+"""Tracks which samples remain to be trained on in an elastic run.
 
-All samples of a run stand in one endless order (`shoal.data.order`), and each has a *place* in it. Without any change
-step t takes the places from t·size on. When a worker is lost, the places whose work nobody else has go back to the head
-of the queue, so the next steps take them before any new ones. Everything is a pure function of what all members agree
-on, so all of them draw the same without a word.
+Each sample has a *position* in one endless global order (`shoal.data.order`). Without membership changes, step t takes
+the positions from t·size on. When a worker fails, the positions whose results no other worker holds return to the front
+of the queue. This is a pure function of state that all members agree on, so it needs no communication.
 """
 
 from __future__ import annotations
@@ -15,28 +14,28 @@ from functools import cached_property
 from itertools import accumulate, pairwise
 
 Span = tuple[int, int]
-"""Places from the first number on, up to before the second."""
+"""A half-open range of positions."""
 
 
 @dataclass(frozen=True)
 class Leases:
-    """All places before `next` have been handed out; those in `back`, sorted and apart, are to be done again."""
+    """The sample queue. Positions before `next` are assigned; those in `back` (sorted, disjoint) must be redone."""
 
     next: int = 0
     back: tuple[Span, ...] = ()
 
     @property
     def seen(self) -> int:
-        """Samples that are done."""
+        """Number of completed samples."""
         return self.next - self._ends[-1]
 
     @cached_property
     def _ends(self) -> Sequence[int]:
-        """How many places the first k spans of `back` hold."""
+        """Cumulative lengths of the spans in `back`, starting at 0."""
         return list(accumulate((stop - start for start, stop in self.back), initial=0))
 
     def spans(self, start: int, stop: int) -> list[Span]:
-        """The places that come next, from the one of this number on, up to before the other's; 0: the very next."""
+        """The positions of queue entries `start` to `stop` (exclusive); entry 0 is the front."""
         found, k = [], bisect_right(self._ends, start) - 1
         while start < stop:
             if k < len(self.back):
@@ -50,34 +49,33 @@ class Leases:
         return found
 
     def after(self, count: int) -> Leases:
-        """What is left when the next `count` places are done."""
+        """The queue after completing its first `count` entries."""
         fresh = max(0, count - self._ends[-1])
         rest = [] if fresh else self.spans(count, self._ends[-1])
         return Leases(self.next + fresh, tuple(rest))
 
     def returned(self, spans: Iterable[Span]) -> Leases:
-        """The same with these places in the queue again."""
+        """The queue with these positions returned to it."""
         return Leases(self.next, joined([*self.back, *spans]))
 
     def __or__(self, other: Leases) -> Leases:
-        """Of two who went on apart: what either has done is done."""
+        """Merge two diverged queues: a sample is complete if it is complete in either."""
         lower, upper = sorted((self, other), key=lambda leases: leases.next)
         back = common(joined([*lower.back, (lower.next, upper.next)]), upper.back)
         return Leases(upper.next, back)
 
     def __and__(self, other: Leases) -> Leases:
-        """What both have done is done."""
+        """Merge two diverged queues: a sample is complete only if it is complete in both."""
         upto = min(self.next, other.next)
         return Leases(upto, common(joined([*self.back, *other.back]), [(0, upto)]))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drawn:
-    """What one group of workers has taken from `leases`, from step `since` on.
+    """The samples that one group of workers has taken from `leases` since step `since`.
 
     Args:
-        shares: who had how many samples of a step and of those after it, in the order in which they took them; the
-            first of them is step `since`.
+        shares: (first step, samples per step of each worker, in drawing order); the first entry is for step `since`.
     """
 
     leases: Leases
@@ -85,7 +83,7 @@ class Drawn:
     shares: tuple[tuple[int, Mapping[str, int]], ...]
 
     def spans(self, t: int, peer: str) -> list[Span]:
-        """The places of `peer` in step `t`."""
+        """The positions of `peer` in step `t`."""
         latest = [shares for step, shares in self.shares if step <= t][-1]
         start = (t - self.since) * sum(latest.values())
         for name, count in latest.items():
@@ -95,11 +93,11 @@ class Drawn:
         return []
 
     def closed(self, upto: int, done: Mapping[str, Span], rested: Mapping[str, Iterable[Span]] | None = None) -> Leases:
-        """What is left before step `upto`, with which another group begins.
+        """The queue with which the next group begins at step `upto`.
 
         Args:
-            done: of which steps each worker's samples are in what goes on; of nobody else's any.
-            rested: but for these steps, which a worker has left out.
+            done: worker → the steps whose samples are in the surviving state; none for workers not listed.
+            rested: worker → the steps that it skipped, which are excluded from `done`.
         """
         size = sum(self.shares[0][1].values())
         left = self.leases.after((upto - self.since) * size)
@@ -114,7 +112,7 @@ class Drawn:
 
 
 def joined(spans: Iterable[Span]) -> tuple[Span, ...]:
-    """The same places, sorted, in as few spans as can be."""
+    """Sort the spans, and merge those that overlap or touch."""
     found: list[Span] = []
     for start, stop in sorted(spans):
         if start == stop:
@@ -127,7 +125,7 @@ def joined(spans: Iterable[Span]) -> tuple[Span, ...]:
 
 
 def common(some: Sequence[Span], others: Sequence[Span]) -> tuple[Span, ...]:
-    """The places in both; each sorted and apart."""
+    """The intersection of two sorted lists of disjoint spans."""
     cuts = sorted({cut for span in (*some, *others) for cut in span})
     return joined(span for span in pairwise(cuts) if _holds(some, span[0]) and _holds(others, span[0]))
 

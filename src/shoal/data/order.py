@@ -1,10 +1,10 @@
-"""Which samples belong to which step: a pure function of (seed, step), the same on every peer and machine.
+"""The sample order: a pure function of (seed, step), identical on every machine.
 
 The global order is an endless chain of permutations of all samples, one per epoch, and step t takes the ids from
 t·size on. Nothing depends on the number of workers: each takes its contiguous share of the step's ids.
 
-A permutation sorts the ids by a keyed hash of them. Library shuffles may change from one version to the next, and two
-peers with different versions would train on overlapping data without noticing; this one is integer arithmetic.
+A permutation sorts the ids by a keyed hash, in integer arithmetic. Library shuffles may change between versions, and
+peers with different versions would silently train on overlapping data.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ def step_samples(seed: int, step: int, *, samples: int, size: int) -> list[int]:
     """
     if step < 0 or samples < 1 or size < 1:
         raise ValueError(f"step {step}, samples {samples} or size {size} is out of range")
-    return _standing(seed, step * size, (step + 1) * size, samples)
+    return _ids_at(seed, step * size, (step + 1) * size, samples)
 
 
-def _standing(seed: int, start: int, stop: int, samples: int) -> list[int]:
-    """The ids at these places of the global order."""
+def _ids_at(seed: int, start: int, stop: int, samples: int) -> list[int]:
+    """The ids at positions `start` to `stop` of the global order."""
     ids: list[int] = []
     while start + len(ids) < stop:
         epoch, at = divmod(start + len(ids), samples)
@@ -46,17 +46,17 @@ def _standing(seed: int, start: int, stop: int, samples: int) -> list[int]:
 
 
 def samples_of(train: Dataset, seed: int, step: int, *, size: int) -> Sequence[int]:
-    """`step_samples` of a dataset; one that has its own order is taken as it comes."""
+    """`step_samples` of a dataset. A dataset with ``in_order`` set is not shuffled."""
     if getattr(train, "in_order", False):
         return range(step * size, (step + 1) * size)
     return step_samples(seed, step, samples=len(train), size=size)
 
 
 def samples_at(train: Dataset, seed: int, spans: Iterable[tuple[int, int]]) -> list[int]:
-    """The ids at these places of the global order, each span from its first place up to before its second."""
+    """The ids in these half-open spans of the global order."""
     if getattr(train, "in_order", False):
         return [place for start, stop in spans for place in range(start, stop)]
-    return [id_ for start, stop in spans for id_ in _standing(seed, start, stop, len(train))]
+    return [id_ for start, stop in spans for id_ in _ids_at(seed, start, stop, len(train))]
 
 
 def share(ids: Sequence[int], shares: Mapping[str, int], peer: str) -> list[int]:

@@ -1,9 +1,9 @@
-"""Samples of unequal length in windows of one length, several to a window, without attention from one to another.
+"""Sequence packing: several samples per fixed-length window, without attention across samples.
 
-A row holds the samples' tokens, each with a mark: whether it is learned, and where a sample begins. A sample takes one
-place of a window less than it has tokens, since its last is only a target. Which samples share a window is found by
-best fit, the longest first, for all of a length at once (Krell et al. 2021, arXiv 2107.02027): sorting apart, the time
-depends on the window's length and not on the number of samples.
+The samples' tokens are stored in one array, marked with whether they count towards the loss and where samples begin. A
+sample of n tokens takes n - 1 positions, since its last token is only a target. Windows are filled by best-fit
+decreasing, for all samples of one length at once (Krell et al. 2021, arXiv 2107.02027). Apart from sorting, the time
+depends on the window length and not on the number of samples.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from torch import Tensor
 from shoal.data.tokenizer import Part, Tokenizer
 
 LEARNED, READ, BEGINS, BEGINS_TEXT = range(4)
-"""Marks of a token: id + mark · vocab. The last two are of a sample's first token, which nothing predicts. A text that
-is longer than a window goes on in another one; what has a question and an answer is cut."""
+"""Token marks, stored as id + mark · vocab. The last two mark a sample's first token, which is never a target. Plain
+text longer than a window continues in another one; a conversation is truncated."""
 MARKS = 4
 IGNORE = -100
-"""The target where there is none, as the losses have it."""
+"""The target of positions that do not count; equal to `shoal.models.losses.IGNORE`."""
 CHUNK = 1 << 24
-"""Tokens looked at at a time."""
+"""Tokens processed at a time."""
 
 
 class Marking:
@@ -38,7 +38,7 @@ class Marking:
         self._tokenizer, self.vocab = tokenizer, tokenizer.vocab
 
     def pieces(self, document: Sequence[Part]) -> Iterator[NDArray[Any]]:
-        if all(learned for _, learned in document):  # of any length, so piece by piece
+        if all(learned for _, learned in document):  # plain text may be very long
             text = "".join(text for text, _ in document).encode(errors="replace")
             first = BEGINS_TEXT
             for ids in self._tokenizer.pieces(text):
@@ -54,14 +54,13 @@ class Marking:
 
 
 class Packed:
-    """A dataset of windows over a row of marked tokens.
+    """A dataset of windows over an array of marked tokens.
 
-    `cut` samples are longer than a window, and `unlearned` ones of them have nothing to learn in their first window:
-    these are left out.
+    `cut` counts truncated samples. `unlearned` counts those left without a target, which are dropped.
 
     Args:
-        vocab: of the tokens without their marks.
-        together: whether samples share windows. Then a third tensor says their positions, which begin at 0 with each.
+        vocab: the vocabulary size, without marks.
+        together: pack several samples per window. Batches then include positions, which restart at 0 with each sample.
     """
 
     def __init__(self, tokens: NDArray[Any], *, vocab: int, sequence: int, together: bool) -> None:
@@ -107,15 +106,11 @@ class Packed:
 
 
 def fit(sizes: NDArray[np.int64], room: int) -> NDArray[np.int64]:
-    """The window that each sample goes to, numbered from 0; each holds `room` in all.
-
-    Args:
-        sizes: of the samples, each in 1 … room.
-    """
+    """The window index of each sample, for `sizes` in 1 … `room` and windows of capacity `room`."""
     window = np.empty(len(sizes), np.int64)
     order = np.argsort(-sizes, kind="stable")
     lengths, counts = np.unique(-sizes, return_counts=True)
-    free: dict[int, list[NDArray[np.int64]]] = {}  # windows by the room that is left in them
+    free: dict[int, list[NDArray[np.int64]]] = {}  # windows by remaining capacity
     rooms: list[int] = []  # the keys of `free`, sorted
     at = made = 0
     for size, count in zip((-lengths).tolist(), counts.tolist(), strict=True):
@@ -145,7 +140,7 @@ def fit(sizes: NDArray[np.int64], room: int) -> NDArray[np.int64]:
 
 
 def _find(tokens: NDArray[Any], vocab: int) -> tuple[NDArray[np.int64], NDArray[np.bool_], NDArray[np.int64]]:
-    """Of each sample where it begins, whether it may go on in another window, and its first token that is learned."""
+    """For each sample: its start, whether it may continue in another window, and the offset of its first target."""
     starts, texts, learned = [], [], []
     before = False
     for at in range(0, len(tokens), CHUNK):
@@ -164,7 +159,7 @@ def _find(tokens: NDArray[Any], vocab: int) -> tuple[NDArray[np.int64], NDArray[
 def _parts(
     starts: NDArray[np.int64], sizes: NDArray[np.int64], most: int
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """The same samples in parts of at most `most`."""
+    """Split the samples into parts of at most `most` positions."""
     counts = -(-sizes // most)
     ahead = (np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)) * most
     return np.repeat(starts, counts) + ahead, np.minimum(np.repeat(sizes, counts) - ahead, most)

@@ -23,9 +23,9 @@ from shoal.data.tokenizer import Part, Tokenizer
 from shoal.errors import UserError
 
 FORMAT = 2
-"""Raised when the same records would give other tokens or another held-out part than before."""
+"""Cache version. Increase it when the same records would give different tokens or a different held-out split."""
 FIRST = 100
-"""Records by which a file's fields are found."""
+"""Number of records inspected to detect a file's fields."""
 
 
 Sample = str | list[turns.Turn]
@@ -41,11 +41,7 @@ class File:
     fields: tuple[str, ...]
 
     def samples(self, make: Callable[[Sample], T]) -> Iterator[T]:
-        """What `make` makes of each sample.
-
-        Raises:
-            UserError: a record is none.
-        """
+        """Apply `make` to each sample. Raises `UserError` for an invalid record."""
         for number, record in enumerate(self.read(self.document, self.fields), 1):
             try:
                 sample = turns.read(record, self.fields)
@@ -69,17 +65,17 @@ def load_records(
 ) -> TextCorpus:
     """The corpus of the records in `files`. Tokens are read from the cache, or written there first.
 
-    About the share `held_out` of the records is held out, chosen by a digest of what they say, so that equal ones are
-    on the same side.
+    About the share `held_out` of the records is held out, chosen by a hash of their content so that duplicates fall in
+    the same split.
 
     Args:
-        template: how a conversation becomes text.
-        encoding: of the files that do not say theirs; see `shoal.data.documents`.
-        fields: those that are read; None: they are found by their names.
+        template: the chat template.
+        encoding: the fallback encoding; see `shoal.data.documents`.
+        fields: the fields to read; None detects them by name.
         pack: whether samples share windows; see `shoal.data.packing`.
 
     Raises:
-        UserError: a file cannot be read, or it is not clear what to train on.
+        UserError: a file cannot be read, or the fields to train on are ambiguous.
     """
     parts = (FORMAT, "records", tokenizer.digest, template.digest, float(held_out), encoding, fields)
 
@@ -102,15 +98,15 @@ def load_records(
 def find(
     files: Sequence[Path], encoding: str | None, fields: Sequence[str] | None
 ) -> tuple[list[File], list[int], list[int]]:
-    """The files of records, and the places of those that are left out and of those with damaged characters."""
+    """The record files, the indices of skipped files, and the indices of files with invalid characters."""
     places = {path: place for place, path in enumerate(files)}
-    there = [path for path in files if formats.reader(path) and not _is_apart(path, places)]
+    there = [path for path in files if formats.reader(path) and not _is_excluded(path, places)]
     binary = [path for path in there if path.suffix.lower() in formats.BINARY]
     textual = [path for path in there if path not in binary]
     if not textual and not binary:
         known = ", ".join([*formats.TEXTUAL, *formats.BINARY])
-        hint = f'known are {known}; for texts write source = "files"'
-        raise UserError(f"{files[0].name} is no file of records", key="data.files", hint=hint)
+        hint = f'supported are {known}; for plain text write source = "files"'
+        raise UserError(f"{files[0].name} is not a record file", key="data.files", hint=hint)
     found = documents.find(textual, encoding) if textual else documents.Found(documents=[], no_text=[], damaged=[])
     whole = [*found.documents, *(documents.find(binary, documents.BYTES).documents if binary else ())]
     made: list[File] = []
@@ -121,18 +117,18 @@ def find(
             chosen = turns.fields_of(first, document.path.name, fields)
             made.append(File(document=document, read=read, fields=chosen))
     left_out = {*files} - {*there} | {textual[place] for place in found.no_text}
-    told = [places[path] for path in left_out if not _is_about(path)]
+    told = [places[path] for path in left_out if not _is_metadata(path)]
     return made, sorted(told), [places[textual[place]] for place in found.damaged]
 
 
-def _is_about(path: Path) -> bool:
-    """Whether the `datasets` library has written it beside the records, or for itself."""
+def _is_metadata(path: Path) -> bool:
+    """Whether `path` is a metadata or cache file of the `datasets` library."""
     return path.name in ("dataset_info.json", "dataset_dict.json", "state.json") or path.name.startswith("cache-")
 
 
-def _is_apart(path: Path, given: dict[Path, int]) -> bool:
-    """Whether it holds no records to train on: notes, or where a saved data set is split, all but its part "train"."""
-    if _is_about(path):
+def _is_excluded(path: Path, given: dict[Path, int]) -> bool:
+    """Whether `path` is metadata, or belongs to a split other than "train" of a saved dataset."""
+    if _is_metadata(path):
         return True
     split = path.parent
     if path.suffix != ".arrow" or split.name == "train" or not (split.parent / "dataset_dict.json").is_file():
@@ -141,7 +137,7 @@ def _is_apart(path: Path, given: dict[Path, int]) -> bool:
 
 
 def _hold_out(there: Sequence[File], share: float) -> NDArray[np.bool_]:
-    """Which samples are held out."""
+    """A mask of the held-out samples."""
     digests = array("Q", (digest for file in there for digest in file.samples(_digest)))
     found = np.array(digests, np.uint64)
     quota = min(len(found) - 1, max(1, round(share * len(found)))) if share else 0

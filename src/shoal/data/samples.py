@@ -1,4 +1,4 @@
-"""A ``torch.utils.data.Dataset`` as a corpus, or anything else whose samples can be asked for or iterated."""
+"""A map-style or iterable dataset, such as a ``torch.utils.data.Dataset``, as a corpus."""
 
 from __future__ import annotations
 
@@ -20,17 +20,16 @@ from shoal.errors import UserError
 Collate = Callable[[list[Any]], Any]
 
 MOST_HELD_OUT = 1024
-"""Of a held-out stream so many samples are taken, and kept in memory."""
+"""Maximum number of samples read from an iterable held-out dataset. They are kept in memory."""
 
 
 class Samples(Corpus):
     """Datasets as a corpus.
 
     Args:
-        given: a dataset, of which the share `held_out` is held out, chosen by a fixed permutation; or a pair, to train
-            on and held out. One that can only be iterated is trained on in its own order, again and again, and nothing
-            of it is held out.
-        collate: makes a batch of a list of samples, as a ``DataLoader``'s does.
+        given: a dataset, of which the share `held_out` is held out by a fixed permutation, or a (train, held-out) pair.
+            An iterable dataset is repeated in its own order, and none of it is held out.
+        collate: like a ``DataLoader``'s ``collate_fn``.
 
     Raises:
         UserError: it has no samples.
@@ -53,7 +52,7 @@ class Samples(Corpus):
         self.held_out = Numbered(held if _is_numbered(held) else list(islice(held, MOST_HELD_OUT)), collate)
 
     def digest(self) -> str:
-        """Of some samples, or only of their shapes where these differ each time that they are asked for."""
+        """A hash of a few samples, or only of their shapes if their values are random."""
         h = hashlib.sha256(f"{len(self.train)} {len(self.held_out)}".encode())
         for part in (self.train, self.held_out):
             last = 0 if isinstance(part, Stream) else len(part) - 1
@@ -65,7 +64,7 @@ class Samples(Corpus):
 
 
 class Numbered:
-    """A dataset whose samples can be asked for in any order."""
+    """A map-style dataset."""
 
     def __init__(self, source: Any, collate: Collate) -> None:
         self._source, self._collate = source, collate
@@ -78,7 +77,7 @@ class Numbered:
 
 
 class Stream:
-    """A dataset that can only be iterated; when it ends it begins anew, so its samples are numbered without an end.
+    """An iterable dataset, repeated endlessly.
 
     Every worker reads all of it and keeps its own samples.
     """
@@ -114,7 +113,7 @@ class Stream:
 
 
 class _Part:
-    """Some samples of a dataset."""
+    """A subset of a dataset."""
 
     def __init__(self, source: Any, places: np.ndarray[Any, Any]) -> None:
         self._source, self._places = source, places
@@ -127,7 +126,7 @@ class _Part:
 
 
 def is_dataset(given: Any) -> bool:
-    """Whether `Samples` can be made of it."""
+    """Whether `Samples` accepts `given`."""
     if isinstance(given, tuple):
         return len(given) == 2 and all(map(is_dataset, given))
     return not isinstance(given, str | bytes | Mapping | Tensor) and (
@@ -140,13 +139,13 @@ def _is_numbered(given: Any) -> bool:
 
 
 def _tensors(batch: Any) -> tuple[Tensor, ...]:
-    """A batch as a loss gets it: of a dictionary the values, in their order."""
+    """A batch as a tuple of tensors; a dictionary gives its values in order."""
     parts = tuple(
         batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, tuple | list) else [batch]
     )
     for part in parts:
         if not isinstance(part, Tensor):
-            hint = 'write collate = "module:function", which makes a tuple of tensors of a list of samples'
+            hint = 'write collate = "module:function" to turn a list of samples into a tuple of tensors'
             raise UserError(f"a batch of the dataset holds a {type(part).__name__}", key="data.collate", hint=hint)
     return parts
 

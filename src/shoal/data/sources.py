@@ -1,4 +1,4 @@
-"""What ``data.source`` can say: the standard library, files of text or records, tokens, or one's own callable."""
+"""The values of ``data.source``: the standard library, text files, records, a token file, or a custom callable."""
 
 from __future__ import annotations
 
@@ -38,29 +38,29 @@ def load(
 
     Args:
         source: ``"stdlib"``, ``"files"``, ``"records"``, ``"tokens"``, or ``package.module:callable``, which is called
-            with `args` and returns a `Corpus`, a dataset as torch has them, or a pair of those (see
-            `shoal.data.samples`). It is handed those of `files`, `tokenizer`, `sequence`, `held_out`, `base` and
-            `encoding` that it has a parameter for and `args` does not set.
+            with `args` and returns a `Corpus`, a torch dataset, or a pair of datasets (see `shoal.data.samples`). It
+            also gets those of `files`, `tokenizer`, `sequence`, `held_out`, `base` and `encoding` that it has a
+            parameter for and `args` does not set.
         files: paths and globs, for ``"files"`` and ``"records"``; the path of one token file, for ``"tokens"``.
         tokenizer: ``"bytes"`` or the path of a ``tokenizer.json``.
         sequence: tokens per window.
         held_out: share of the text that is held out.
-        encoding: of files that do not say theirs; ``"bytes"`` takes all as they are.
-        collate: ``package.module:callable`` that makes a batch of a list of a dataset's samples; None: as torch does.
+        encoding: the fallback for files that declare none; ``"bytes"`` reads all files raw.
+        collate: ``package.module:callable`` that collates a dataset's samples; None uses torch's default.
         fields, template, pack: for ``"records"``; see `shoal.data.records`.
 
     Warns:
-        Notice: some files are no text and left out, or have bytes that are none.
+        Notice: files were skipped or have invalid characters, or conversations were truncated.
 
     Raises:
         UserError: the source, a file or the tokenizer cannot be used, or there is too little text.
     """
     for key, value in (("fields", fields), ("template", template)):
         if value is not None and source != "records":
-            raise UserError("only records have it", key=f"data.{key}", value=value, hint='write source = "records"')
+            raise UserError("applies only to records", key=f"data.{key}", value=value, hint='write source = "records"')
     if source not in ("stdlib", "files", "records", "tokens"):
         given = {"files": files, "tokenizer": tokenizer, "sequence": sequence, "held_out": held_out, "base": base}
-        corpus = _own(source, args, given | ({} if encoding is None else {"encoding": encoding}), base)
+        corpus = _call_custom(source, args, given | ({} if encoding is None else {"encoding": encoding}), base)
         if not hasattr(corpus, "train") and samples.is_dataset(corpus):
             joined = default_collate if collate is None else resolve(collate, key="data.collate", base=base)
             return samples.Samples(corpus, held_out=held_out, collate=joined)
@@ -68,7 +68,7 @@ def load(
             return _checked(corpus, source)
     if collate is not None:
         hint = "leave it out, or let data.source return a torch.utils.data.Dataset"
-        raise UserError("there is no dataset whose samples it could join", key="data.collate", value=collate, hint=hint)
+        raise UserError("there is no dataset to collate", key="data.collate", value=collate, hint=hint)
     if args:
         raise UserError(
             f"source {source!r} takes no arguments", key="data.args", value=dict(args), hint="leave them out"
@@ -78,11 +78,11 @@ def load(
             'source "stdlib" takes no files', key="data.files", value=list(files), hint='write source = "files"'
         )
     if source not in ("files", "records") and encoding is not None:
-        whose = "the standard library's is known" if source == "stdlib" else "tokens have none"
+        whose = "the standard library's encoding is known" if source == "stdlib" else "token files have no encoding"
         raise UserError(whose, key="data.encoding", value=encoding, hint="leave it out")
     if source == "tokens":
         if len(files) != 1:
-            raise UserError("tokens are in one file", key="data.files", value=list(files), hint="name one")
+            raise UserError("exactly one token file is needed", key="data.files", value=list(files), hint="name one")
         reader = load_tokenizer(tokenizer, base)
         return text.load_tokens(base / files[0], tokenizer=reader, sequence=sequence, pack=pack)
     paths = stdlib.sources() if source == "stdlib" else text.find_files(files, base)
@@ -92,12 +92,10 @@ def load(
         corpus = load_records(paths, **how, encoding=encoding, template=turned, fields=fields, pack=pack)
     else:
         if all(formats.reader(path) for path in paths):
-            hint = '; source = "records" reads what they say'
-            warnings.warn(
-                _named(paths, "read as plain text, names of fields and all", base) + hint, Notice, stacklevel=2
-            )
+            hint = '; use source = "records" to parse the records'
+            warnings.warn(_named(paths, "read as plain text, including field names", base) + hint, Notice, stacklevel=2)
         corpus = text.load_text(paths, **how, encoding=encoding)
-    none = "no records and left out" if source == "records" else "no text and left out"
+    none = "skipped (not records)" if source == "records" else "skipped (not text)"
     for places, what in ((corpus.no_text, none), (corpus.damaged, "UTF-8 with damaged characters")):
         if places:
             warnings.warn(_named([paths[place] for place in places], what, base), Notice, stacklevel=2)
@@ -105,12 +103,12 @@ def load(
         problem = f"{corpus.train.cut} of {corpus.train.samples} conversations are longer than {sequence} tokens"
         left_out = f", {corpus.train.unlearned} of them before an answer begins" if corpus.train.unlearned else ""
         hint = "raise it if there is memory for more"
-        warnings.warn(f"data.sequence: {problem} and cut{left_out}; {hint}", Notice, stacklevel=2)
+        warnings.warn(f"data.sequence: {problem} and were truncated{left_out}; {hint}", Notice, stacklevel=2)
     return corpus
 
 
 def _named(paths: Sequence[Path], what: str, base: Path) -> str:
-    """One line about some files, however many they are."""
+    """A one-line notice about any number of files."""
     root = base.resolve()
     names = [str(path.relative_to(root) if path.is_relative_to(root) else path) for path in paths[:3]]
     if len(paths) == 1:
@@ -119,8 +117,8 @@ def _named(paths: Sequence[Path], what: str, base: Path) -> str:
     return f"data.files: {len(paths)} files are {what}: {', '.join(names)}{more}"
 
 
-def _own(source: str, args: Mapping[str, Any], given: Mapping[str, Any], base: Path) -> Any:
-    """What a person's own source returns."""
+def _call_custom(source: str, args: Mapping[str, Any], given: Mapping[str, Any], base: Path) -> Any:
+    """Call a custom source."""
     if ":" not in source:
         raise UserError(
             "no such source",
@@ -132,7 +130,7 @@ def _own(source: str, args: Mapping[str, Any], given: Mapping[str, Any], base: P
 
 
 def _checked(corpus: Any, source: str) -> Corpus:
-    """`corpus`, if it is one."""
+    """Check that `corpus` implements `Corpus`, and return it."""
     missing = [
         name for name in ("train", "held_out", "tokens_per_sample", "vocab", "digest") if not hasattr(corpus, name)
     ]

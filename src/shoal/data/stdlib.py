@@ -1,9 +1,8 @@
 """The default corpus: the source code of the Python standard library that runs Shoal.
 
-About 10 MB of text that every machine with Python already has. Left out are tests (17 MB, half the library),
-installed packages, and what is data rather than code: ``encodings`` (character tables), ``pydoc_data`` (help texts) and
-``_sysconfigdata*`` (build settings, different on each machine). Machines with the same Python version have the same
-corpus; others find out by its digest.
+About 10 MB of text that every Python installation has. It excludes tests (17 MB, half the library), installed packages,
+and data: ``encodings`` (character tables), ``pydoc_data`` (help texts) and ``_sysconfigdata*`` (machine-specific build
+settings). Machines with the same Python version have the same corpus; the digest detects any difference.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ LEFT_OUT = frozenset(
 
 
 def sources(root: Path | None = None) -> list[Path]:
-    """The files of the corpus, sorted by their place below `root` (the running Python's library).
+    """The corpus files under `root` (default: the running Python's library), sorted by path.
 
     Raises:
         UserError: this Python comes without the source of its library.
@@ -29,9 +28,8 @@ def sources(root: Path | None = None) -> list[Path]:
     root = root or Path(sysconfig.get_path("stdlib")).resolve()
     found: list[Path] = []
     for folder, below, names in os.walk(root):
-        below[:] = [
-            name for name in below if name not in LEFT_OUT
-        ]  # installed packages can be a hundred times the library
+        # Prune before descending: installed packages can be a hundred times the size of the library.
+        below[:] = [name for name in below if name not in LEFT_OUT]
         found += [
             Path(folder, name) for name in names if name.endswith(".py") and not name.startswith("_sysconfigdata")
         ]

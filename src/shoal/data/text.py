@@ -1,4 +1,4 @@
-"""A corpus of text files: tokens in one long row, cut into windows, with whole documents held out."""
+"""A corpus of text files: one token array cut into windows, with whole documents held out."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
 
 FORMAT = 3
-"""Raised when the same files would give other tokens or another held-out part than before: old caches are not used."""
+"""Cache version. Increase it when the same files would give different tokens or a different held-out split."""
 
 
 @dataclass(frozen=True, slots=True)
 class Windows:
-    """A dataset of windows over a row of tokens: sample i predicts tokens i·sequence + 1 … (i + 1)·sequence.
+    """A dataset of windows over a token array: sample i predicts tokens i·sequence + 1 … (i + 1)·sequence.
 
     Every token but the first is the target of one sample. The last few, which do not fill a window, are left out.
     """
@@ -56,10 +56,10 @@ class Windows:
 
 
 class TextCorpus(Corpus):
-    """Tokens as windows of `sequence`: of text files (`load_text`) or of records (`shoal.data.records`).
+    """Windows of `sequence` tokens, from text files (`load_text`) or records (`shoal.data.records`).
 
-    `rows` is the tokens themselves. `no_text` and `damaged` are places in the list of files: those that are left out,
-    and those with some bytes that are no text.
+    `rows` holds the tokens. `no_text` and `damaged` are the indices of skipped files and of files with invalid
+    characters.
 
     Args:
         pack: whether short records share windows.
@@ -86,7 +86,7 @@ class TextCorpus(Corpus):
         return self._tokenizer.decode(tokens)
 
     def baselines(self) -> Mapping[str, float]:
-        """Entropies of the training tokens in nats per token; see `shoal.data.baselines`. Counted once, when asked."""
+        """Entropies of the training tokens in nats per token (`shoal.data.baselines`), computed on first use."""
         return self._baselines
 
     @cached_property
@@ -110,13 +110,13 @@ def load_text(
     """The corpus of `files`, each one document. Tokens are read from the cache, or written there first.
 
     Documents follow each other in the order of `files`, each ended by the tokenizer's end-of-text. Files of equal
-    content are one document. About the share `held_out` of the bytes is held out: whole documents, chosen by a digest
-    of their content, or the end of the largest document where whole ones are too large. Training and held-out tokens
-    are separate rows, so no window reaches from one into the other.
+    content count once. About the share `held_out` of the bytes is held out: whole documents, chosen by a hash of their
+    content, or the end of the largest document if whole ones are too large. Training and held-out tokens are separate
+    arrays, so no window spans both.
 
     Args:
         held_out: share of the text in [0, 1); 0 holds out nothing.
-        encoding: of the files that do not say theirs; see `shoal.data.documents`.
+        encoding: the fallback encoding; see `shoal.data.documents`.
 
     Raises:
         UserError: there is too little text for one window, or a file cannot be read.
@@ -133,13 +133,13 @@ def load_text(
 
 
 def cached(files: Sequence[Path], parts: Sequence[object], write: Callable[[Path], None]) -> tokens.Tokens:
-    """The tokens of `files`, which `write` writes to a path if they are not in the cache.
+    """The cached tokens of `files`. On a cache miss, `write` creates the token file at the given path.
 
     Args:
-        parts: all that they depend on beside the files.
+        parts: the rest of the cache key.
 
     Raises:
-        UserError: a file cannot be read, or there is no room.
+        UserError: a file cannot be read, or the cache cannot be written.
     """
     try:
         path = tokens.cache_folder() / f"{tokens.key_of(files, *parts)}.tokens"
@@ -156,27 +156,27 @@ def cached(files: Sequence[Path], parts: Sequence[object], write: Callable[[Path
 
 
 def load_tokens(path: Path, *, tokenizer: Tokenizer, sequence: int, pack: bool = True) -> TextCorpus:
-    """The corpus of a token file of the cache, here or elsewhere. What is held out was decided then.
+    """The corpus in a token file, possibly from another machine's cache. The file fixes the held-out split.
 
     Raises:
-        UserError: it is none, or made by a tokenizer with more tokens, or too short for one window.
+        UserError: it is not a token file, has ids beyond the tokenizer's vocabulary, or is shorter than one window.
     """
     found = tokens.read(path)
     if found is None:
-        problem = "not a token file of Shoal" if path.exists() else "no such file"
-        raise UserError(problem, key="data.files", value=str(path), hint='write source = "files" for files of text')
+        problem = "not a Shoal token file" if path.exists() else "no such file"
+        raise UserError(problem, key="data.files", value=str(path), hint='write source = "files" for text files')
     if found.largest >= tokenizer.vocab:
-        problem = f"it has token {found.largest}, and the tokenizer only {tokenizer.vocab}"
-        raise UserError(problem, key="data.tokenizer", hint="name the one that the file was made with")
+        problem = f"the file has token {found.largest}, but the tokenizer's vocabulary has only {tokenizer.vocab}"
+        raise UserError(problem, key="data.tokenizer", hint="use the tokenizer that the file was made with")
     return checked(TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack), 0.0)
 
 
 def find_files(patterns: Sequence[str], base: Path) -> list[Path]:
     """The files that `patterns` name, relative to `base`; ``**`` matches any folders.
 
-    Patterns are taken in their order, the files of each are sorted, and a file that two patterns match comes once. A
-    pattern that is the name of a file means that file, that of a folder all files below it. What runs have left behind
-    is no data, unless nothing else fits.
+    Patterns keep their order, each pattern's files are sorted, and duplicates are removed. An existing file name is
+    taken literally, and a folder means all files below it. Files in run folders are ignored unless nothing else
+    matches.
 
     Raises:
         UserError: no patterns, or one that matches no file.
@@ -184,7 +184,7 @@ def find_files(patterns: Sequence[str], base: Path) -> list[Path]:
     if not patterns:
         raise UserError("no files are named", key="data.files", hint='write e.g. files = ["texts/**/*.txt"]')
     found: dict[str, None] = {}
-    place, left_behind = lru_cache(os.path.realpath), lru_cache(_is_in_run)  # asked of folders, not of every file
+    place, left_behind = lru_cache(os.path.realpath), lru_cache(_is_in_run)  # computed per folder, not per file
     for pattern in patterns:
         wanted = _literal(os.path.expanduser(pattern), base)
         if os.path.isdir(os.path.join(base, os.path.expanduser(pattern))):
@@ -202,13 +202,13 @@ def find_files(patterns: Sequence[str], base: Path) -> list[Path]:
 
 
 def _is_in_run(folder: str) -> bool:
-    """Whether a run of Shoal has written into `folder`."""
+    """Whether `folder` is a run folder or lies inside one."""
     written = ("job.toml", "cluster.toml", "plan.json")
     return any(all((above / name).is_file() for name in written) for above in (Path(folder), *Path(folder).parents))
 
 
 def _literal(pattern: str, base: Path) -> str:
-    """`pattern`, in which brackets and the like stand for themselves where a file or folder has that very name."""
+    """Escape glob characters in those components of `pattern` that exist as files or folders."""
     here, parts = base, list[str]()
     for part in Path(pattern).parts:
         here = here / part
@@ -241,7 +241,7 @@ def _line_start(document: Document, at: int) -> int:
 
 
 def checked(corpus: TextCorpus, held_out: float) -> TextCorpus:
-    """`corpus`, if it has samples to train on, and some that are held out where `held_out` asks for them.
+    """Check that `corpus` has training samples, and held-out ones if `held_out` is non-zero; return it.
 
     Raises:
         UserError: there is too little text.
@@ -250,8 +250,8 @@ def checked(corpus: TextCorpus, held_out: float) -> TextCorpus:
         for key, part in {"files": corpus.train, "held_out": corpus.held_out if held_out else corpus.train}.items():
             if not len(part):
                 whose = "training" if part is corpus.train else "held-out"
-                hint = "are their texts or answers empty, or behind data.sequence tokens?"
-                raise UserError(f"no {whose} record has something to learn", key=f"data.{key}", hint=hint)
+                hint = "are their texts or answers empty, or beyond the first data.sequence tokens?"
+                raise UserError(f"no {whose} record has any target tokens", key=f"data.{key}", hint=hint)
         return corpus
     needed = f"tokens do not fill one window of {corpus.tokens_per_sample + 1}"
     if not len(corpus.train):

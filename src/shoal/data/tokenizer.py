@@ -15,18 +15,18 @@ from numpy.typing import NDArray
 from shoal.errors import UserError
 
 CHUNK = 1 << 20
-"""Bytes that the Hugging Face tokenizer gets at once, cut after a line: its memory is a hundred times its text."""
+"""Bytes per call of the Hugging Face tokenizer, split at line ends. It needs about 100 times its input in memory."""
 
 END_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
 """Tokens that mark the end of a document, in the vocabularies that have one."""
 
 
 Part = tuple[str, bool]
-"""Some text, and whether it is learned or only read, as a question is."""
+"""A piece of text, and whether it counts towards the loss (a prompt does not)."""
 
 
 class Tokenizer(Protocol):
-    """`vocab` is the largest id plus one, `end` the ids written after each document, `digest` names the mapping."""
+    """`vocab` is the largest id plus one, `end` the ids written after each document, `digest` a hash of the mapping."""
 
     vocab: int
     end: tuple[int, ...]
@@ -37,7 +37,7 @@ class Tokenizer(Protocol):
         ...
 
     def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        """The ids of the parts' text, and which of them are learned."""
+        """The ids of the concatenated parts, and the loss mask."""
         ...
 
     def encode(self, text: str) -> list[int]: ...
@@ -69,7 +69,7 @@ class Bytes:
 class HuggingFace:
     """A ``tokenizer.json``, read by the `tokenizers` library. Bytes that are not UTF-8 become U+FFFD.
 
-    A folder with one, as ``save_pretrained`` writes it, says which of its tokens ends a text.
+    Given a ``save_pretrained`` folder, the end-of-text token comes from its configuration.
     """
 
     def __init__(self, path: Path) -> None:
@@ -107,7 +107,7 @@ class HuggingFace:
             yield np.array(self.encode(piece.decode(errors="replace")), np.uint32)
 
     def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        """A token that lies in two parts belongs to the later one, with which it ends."""
+        """A token that spans two parts belongs to the later one."""
         found = self._inner.encode("".join(text for text, _ in parts), add_special_tokens=False)
         last = np.array([stop for _, stop in found.offsets], np.int64) - 1
         part = np.searchsorted(np.cumsum([len(text) for text, _ in parts]), last, side="right")
@@ -135,7 +135,7 @@ def file_of(path: Path) -> Path:
 
 
 def _end_in(folder: Path) -> tuple[str, ...]:
-    """The token that ends a text, if `folder` is one and its settings name it."""
+    """The ``eos_token`` in the tokenizer configuration in `folder`, if any."""
     try:
         told = json.loads((folder / "tokenizer_config.json").read_bytes()).get("eos_token")
     except (OSError, ValueError, AttributeError):
@@ -145,7 +145,7 @@ def _end_in(folder: Path) -> tuple[str, ...]:
 
 
 def save_bytes(folder: Path) -> None:
-    """Write `Bytes` as a tokenizer of the Hugging Face library: the same ids for the same text, the end included."""
+    """Save `Bytes` as a Hugging Face tokenizer with the same ids, including the end-of-text token."""
     import tokenizers as library
 
     alphabet = [_letter(byte) for byte in range(256)]
@@ -160,13 +160,13 @@ def save_bytes(folder: Path) -> None:
 
 
 def _letter(byte: int) -> str:
-    """What stands for `byte` in a byte-level vocabulary: itself if it is printed, else one of those from U+0100 on."""
+    """The character for `byte` in a byte-level vocabulary: itself if printable, otherwise one from U+0100 on."""
     plain = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
     return chr(byte) if byte in plain else chr(0x100 + sum(other not in plain for other in range(byte)))
 
 
 def cut(pieces: Iterable[bytes], size: int) -> Iterator[bytes]:
-    """The same bytes in other pieces, of `size` at most, which end after a line where there is one."""
+    """Re-chunk the bytes into pieces of at most `size`, split at line ends where possible."""
     held = b""
     for piece in pieces:
         held += piece

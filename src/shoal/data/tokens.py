@@ -1,8 +1,7 @@
-"""Token files: tokens written once, then memory-mapped by everyone.
+"""Token files: written once, then memory-mapped, so that all workers on a machine share their pages.
 
-A file is the training tokens, then the held-out tokens, then a JSON footer, the footer's length and a magic word. It is
-written aside, synced and renamed, so it is whole or absent, whoever else builds it at the same time; readers of an
-older one keep it. All workers of a machine share its pages.
+A file holds the training tokens, the held-out tokens, a JSON footer, the footer's length and a magic string. It is
+written atomically (temporary file, sync, rename), so concurrent writers are safe and existing readers keep their copy.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ T = TypeVar("T", contravariant=True)
 
 
 class Writer(Protocol[T]):
-    """What makes ids of a piece of a document; a tokenizer is one of bytes. `end` is written after each document."""
+    """Converts pieces of a document to ids, as a tokenizer does with bytes. `end` is written after each document."""
 
     vocab: int
     end: tuple[int, ...]
@@ -39,8 +38,8 @@ class Writer(Protocol[T]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tokens:
-    """Memory-mapped tokens, read only. `digest` is of the tokens: it does not depend on paths or times. `largest`
-    is the largest id, and `about` what their writer has noted."""
+    """Read-only, memory-mapped tokens. `digest` is a hash of the tokens alone, `largest` the largest id, and `about`
+    the writer's metadata."""
 
     path: Path
     train: NDArray[Any]
@@ -57,21 +56,21 @@ def cache_folder() -> Path:
 
 
 def read(path: Path) -> Tokens | None:
-    """Map a token file; None if there is none, or it was cut short."""
+    """Map a token file; None if it is missing, truncated or invalid."""
     try:
         whole = np.memmap(path, np.uint8, "r")
         length, magic = _TAIL.unpack(whole[-_TAIL.size :].tobytes())
         end = len(whole) - _TAIL.size - length
         if magic != MAGIC or end < 0:
             return None
-        told = json.loads(whole[end : -_TAIL.size].tobytes())
-        if told["dtype"] not in [dtype_for(vocab).str for vocab in (1 << 8, 1 << 16, 1 << 32)]:
+        footer = json.loads(whole[end : -_TAIL.size].tobytes())
+        if footer["dtype"] not in [dtype_for(vocab).str for vocab in (1 << 8, 1 << 16, 1 << 32)]:
             return None
-        tokens, train = whole[:end].view(told["dtype"]), told["train"]
-        if len(tokens) != train + told["held_out"]:
+        tokens, train = whole[:end].view(footer["dtype"]), footer["train"]
+        if len(tokens) != train + footer["held_out"]:
             return None
-        told = {key: told[key] for key in ("digest", "largest", "about")}
-        return Tokens(path=path, train=tokens[:train], held_out=tokens[train:], **told)
+        footer = {key: footer[key] for key in ("digest", "largest", "about")}
+        return Tokens(path=path, train=tokens[:train], held_out=tokens[train:], **footer)
     except (OSError, ValueError, KeyError, TypeError, struct.error):
         return None
 
@@ -85,10 +84,10 @@ def write(
     *,
     marks: int = 1,
 ) -> None:
-    """Tokenize documents into a token file at `path`. They come in pieces, one of which is in memory at a time.
+    """Tokenize documents into a token file at `path`, with one piece of a document in memory at a time.
 
     Args:
-        marks: n if `writer` may also give an id as id + vocab, … or id + (n-1)·vocab, each with a meaning of its own.
+        marks: n if `writer` encodes a mark k < n in each token, as id + k·vocab.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     with writing(path, durable=True) as aside, aside.open("wb") as file:
@@ -123,7 +122,7 @@ def _write_all(
 
 
 def key_of(files: Sequence[Path], *parts: object) -> str:
-    """The name under which tokens of `files` are kept; it depends on their paths, sizes and times, and on `parts`."""
+    """The cache key of `files`: a hash of their paths, sizes and modification times, and of `parts`."""
     h = hashlib.sha256(repr(parts).encode())
     for file in files:
         stat = file.stat()

@@ -1,4 +1,4 @@
-"""What a record says: a text, or the turns of a conversation, by the names that public data sets give their fields."""
+"""Extracts a text or a conversation from a record, using the field names common in public datasets."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, TypedDict
 from shoal.errors import UserError
 
 ASSISTANT = "assistant"
-"""Whose turns are learned; all others are only read."""
+"""The only role whose turns count towards the loss."""
 
 _FORMS = (
     ("text",),
@@ -27,10 +27,10 @@ _FORMS = (
     ("question", "answer"),
     ("question", "response"),
 )
-"""A text, a conversation, or questions and their answer, which is the last."""
+"""Known field sets: a text, a conversation, or prompt fields followed by the answer."""
 _ROLES = {"human": "user", "gpt": ASSISTANT, "chatgpt": ASSISTANT, "bot": ASSISTANT, "model": ASSISTANT}
 _UNNAMED = ("", "Unnamed: 0")
-"""What tables call the numbers of their rows."""
+"""Names that table libraries give to the index column."""
 
 
 class Turn(TypedDict):
@@ -39,23 +39,21 @@ class Turn(TypedDict):
 
 
 def fields_of(records: Sequence[Mapping[str, Any]], name: str, given: Sequence[str] | None = None) -> tuple[str, ...]:
-    """The fields that a file's records are read from, by its first records.
+    """The fields to read from a file, detected from its first records.
 
     Args:
-        name: of the file, for errors.
-        given: what the job says.
+        name: the file's name, for errors.
+        given: the job's ``data.fields``.
 
     Raises:
-        UserError: the job must say it, or says what is not there.
+        UserError: the fields are ambiguous, or a given one does not exist.
     """
     there = list(dict.fromkeys(key for record in records for key in record))
     listed = ", ".join(json.dumps(key, ensure_ascii=False)[:40] for key in there[:20])
     if given is not None:
         for field in given:
             if field not in there:
-                raise UserError(
-                    f"{name} has none of this name", key="data.fields", value=field, hint=f"it has {listed}"
-                )
+                raise UserError(f"{name} has no such field", key="data.fields", value=field, hint=f"it has {listed}")
         return tuple(given)
     plain = {key.strip().casefold(): key for key in there}
     fits = [tuple(plain[part] for part in form) for form in _FORMS if plain.keys() >= set(form)]
@@ -65,7 +63,7 @@ def fields_of(records: Sequence[Mapping[str, Any]], name: str, given: Sequence[s
         fits = [(key,) for key in texts]
     if len(fits) == 1:
         return fits[0]
-    hint = 'write fields = ["…"] with that of the text or the messages, or fields = ["…", "…"] with question and answer'
+    hint = 'write fields = ["…"] for a text or messages field, or fields = ["…", "…"] for a prompt and an answer'
     raise UserError(
         f"{name} has {listed or 'no fields'}, and it is not clear which to train on", key="data.fields", hint=hint
     )
@@ -96,14 +94,14 @@ def _turns(given: list[Any]) -> list[Turn]:
         if not isinstance(role, str):
             raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
         content = each.get("content", each.get("value"))
-        if isinstance(content, list):  # pictures and the like are left out
+        if isinstance(content, list):  # images and other non-text parts are skipped
             content = "".join(_text(part.get("text")) for part in content if isinstance(part, Mapping))
         turns.append(Turn(role=_ROLES.get(role, role), content=_text(content)))
     return turns
 
 
 def _unpacked(value: Any) -> Any:
-    """Messages that a table holds as text, in JSON or as Python prints them."""
+    """Parse messages that a table stores as a JSON or Python string; return other values unchanged."""
     if not (isinstance(value, str) and value.startswith("[{") and value.rstrip().endswith("}]")):
         return value
     for parse in (json.loads, ast.literal_eval):
@@ -121,4 +119,4 @@ def _text(value: Any) -> str:
         return value or ""
     if isinstance(value, int | float):
         return str(value)
-    raise ValueError(f"has a {type(value).__name__} where a text belongs")
+    raise ValueError(f"has a {type(value).__name__} where text is expected")

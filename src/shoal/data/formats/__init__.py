@@ -1,7 +1,7 @@
-"""Files of records: what reads each of them, by the end of its name.
+"""Readers of record files, selected by file extension.
 
-A reader is given a document and the fields that are wanted of its records (None: all), and yields one record after the
-other, so that a file of any size can be read. What it cannot read ends in a `UserError` that names file and line.
+A reader takes a document and the fields to read (None for all) and streams the records, so files may be of any size.
+Invalid input raises a `UserError` that names the file and line.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ TEXTUAL: dict[str, Reader] = {
     ".csv": separated.read,
     ".tsv": separated.read,
 }
-"""Those that are text, in any encoding."""
+"""Readers of text formats, in any encoding."""
 BINARY: dict[str, Reader] = {".parquet": columnar.read_parquet, ".arrow": columnar.read_arrow}
 
 
 def reader(path: Path) -> Reader | None:
-    """What reads the records of a file with this name."""
+    """The reader for this file name, if there is one."""
     return TEXTUAL.get(plain_name(path).suffix.lower()) or BINARY.get(path.suffix.lower())
 
 

@@ -1,4 +1,4 @@
-"""Parquet, and Arrow as the `datasets` library saves it; both read by `pyarrow`, a piece at a time."""
+"""Parquet files and the Arrow files of the `datasets` library, streamed with `pyarrow`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def read_arrow(document: Document, fields: Collection[str] | None = None) -> Ite
 
 
 def _batches(pyarrow: Any, file: Any) -> Iterator[Any]:
-    """Of a stream, as `datasets` writes it, or of a file, which begins with a magic word."""
+    """The batches of an Arrow stream (as `datasets` writes) or an Arrow file (which has a magic prefix)."""
     if file.read(6) == b"ARROW1":
         reader = pyarrow.ipc.open_file(file)
         yield from (reader.get_batch(k) for k in range(reader.num_record_batches))
@@ -55,4 +55,4 @@ def _explained(document: Document) -> Iterator[None]:
         raise UserError(f"{name} needs the pyarrow library", key="data.files", hint=hint) from error
     except (ValueError, OSError) as error:  # ArrowInvalid is a ValueError
         problem = f"{name} cannot be read ({' '.join(str(error).split())[:200]})"
-        raise UserError(problem, key="data.files", hint="is the file whole?") from error
+        raise UserError(problem, key="data.files", hint="is the file complete?") from error

@@ -1,4 +1,4 @@
-"""JSON Lines, and a list of records in one JSON file: a value at a time, wherever lines end."""
+"""JSON Lines, or a JSON array of records, streamed one value at a time regardless of line breaks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal.errors import UserError
 CHUNK = 1 << 20
 """Characters read at once."""
 MOST = 1 << 26
-"""Characters of one record; where more make no sense, the file is no JSON."""
+"""Maximum characters per record; a longer one that does not parse is reported as invalid."""
 _BETWEEN = re.compile(r"[\s,]*")
 
 
@@ -26,11 +26,11 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
                 yield value
             else:
                 hint = 'write each record as {"text": "…"}, on a line of its own'
-                raise UserError(f"{document.path.name}:{line} is no record", key="data.files", hint=hint)
+                raise UserError(f"{document.path.name}:{line} is not a record", key="data.files", hint=hint)
 
 
 def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
-    """The line that each value begins in, and the value. A list around all of them is looked through."""
+    """(first line, value) for each top-level value, or for each element of a top-level array."""
     decode = json.JSONDecoder(strict=False).raw_decode
     text, at, line, size = file.read(CHUNK), 0, 1, CHUNK
     depth = int(text.lstrip().startswith("["))
@@ -51,8 +51,8 @@ def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
                 continue
             if at == len(text) and not depth:
                 return
-            what = "ends too early" if at == len(text) else f"is no JSON ({error.msg})"
-            hint = "is the file whole? Each record is written as {…}, with double quotes"
+            what = "ends too early" if at == len(text) else f"is not valid JSON ({error.msg})"
+            hint = "is the file complete? Each record is written as {…}, with double quotes"
             raise UserError(f"{name}:{line} {what}", key="data.files", hint=hint) from None
         yield line, value
         line += text.count("\n", at, stop)

@@ -1,6 +1,6 @@
-"""CSV as spreadsheets save it: commas, semicolons, tabs or bars between the cells, and perhaps a title above the names.
+"""CSV as spreadsheets save it: separated by commas, semicolons, tabs or bars, possibly with a title above the header.
 
-What separates cells is seen from the first rows: that with which most of them are equally wide.
+The separator is the one that gives most of the first rows the same width.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from shoal.errors import UserError
 
 SEPARATORS = ",;\t|"
 _HEAD, _ROWS = 1 << 18, 50
-"""Characters and rows that are looked at."""
+"""Characters and rows inspected to detect the separator."""
 _NONE = "\x1f"
-"""Separates nothing: a line is one cell."""
+"""The separator of single-column files."""
 
 
 def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, str]]:
@@ -42,11 +42,11 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
                     raise UserError(problem, key="data.files", hint=hint)
                 yield dict(zip(names, row, strict=False))
         except csv.Error as error:
-            raise UserError(f"{name}:{rows.line_num} is no CSV ({error})", key="data.files") from None
+            raise UserError(f"{name}:{rows.line_num} is not valid CSV ({error})", key="data.files") from None
 
 
 def _separator(head: str) -> str:
-    """What separates the cells of most rows alike."""
+    """The separator that gives most rows the same width."""
     if head.lower().startswith("sep=") and head[4:5]:
         return head[4]
     best = (0.0, 0, _NONE)
@@ -62,5 +62,5 @@ def _separator(head: str) -> str:
 
 
 def _is_above(row: list[str], separator: str) -> bool:
-    """Whether a row stands above the names: a title, or what Excel is told."""
+    """Whether a row precedes the header: a title, or Excel's ``sep=`` line."""
     return separator != _NONE and bool(row[0]) and not any(row[1:])
