@@ -1,4 +1,4 @@
-"""One crowd of processes for all tests of the drop-in."""
+"""One process pool for all tests of the wrapper."""
 
 from __future__ import annotations
 

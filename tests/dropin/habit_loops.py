@@ -1,4 +1,4 @@
-"""What the processes do in `test_habits`."""
+"""The per-process loops of `test_habits`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from shoal.errors import ShoalError, UserError
 
 
 def idle(rank: int, scaled: bool, zeros: bool, told: bool) -> Any:
-    """All-reduce with clipping, where in step 1 the second process has no batch; and what the mean then says.
+    """All-reduce with clipping, where the second process has no batch in step 1; also the mean's warnings.
 
     Args:
         zeros: gradients are zeroed, not dropped.
-        told: that process asks for the mean before it clips.
+        told: that process calls `average_gradients` before clipping.
     """
     (model,), _ = build("plain")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -51,7 +51,7 @@ def idle(rank: int, scaled: bool, zeros: bool, told: bool) -> Any:
 
 
 class Odd(nn.Module):
-    """Has what models have beside parameters that an optimizer trains."""
+    """A model with state other than trained parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -76,7 +76,7 @@ class Odd(nn.Module):
 
 
 def odd(rank: int, mixing: str) -> list[tuple[dict[str, Any], dict[str, Any], float, int]]:
-    """After each of two epochs: my state, the mean's, its temperature, and my count of passes after an evaluation."""
+    """After each of two epochs: the local and mean state, its temperature, and the pass count after an evaluation."""
     torch.manual_seed(0)
     model = Odd()
     optimizer = torch.optim.SGD(model.online.parameters(), lr=0.1)
@@ -129,7 +129,7 @@ def stranger(rank: int) -> tuple[list[str], float | None]:
 
 
 def told(rank: int, case: str) -> str:
-    """What is said of a mistake."""
+    """The error message for a mistake."""
     (model,), (optimizer,) = build("plain")
     x, y = Place(rank, 2, [], []).batch(0)
     ddp = None
@@ -197,7 +197,7 @@ def one_file(rank: int, mixing: str, options: dict[str, Any]) -> tuple[bool, boo
 
 
 def shaped(rank: int, topology: Any, options: dict[str, Any]) -> float:
-    """Distance from the mean after a step of gossip that all peers take the whole of."""
+    """Distance from the mean after a gossip step that averages all peers completely."""
     (model,), (optimizer,) = build("plain")
     with DecentralizedDataParallel(model, optimizer, topology=topology, options=options, **WAITS) as ddp:
         optimizer.step()

@@ -1,4 +1,4 @@
-"""Islands of processes, each one worker: under torch's DDP or FSDP2 inside, mixed between; and what they must equal."""
+"""Loops with DDP or FSDP2 within islands and gossip between them, and their reference implementations."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def steps(place: Place, model: Any, after: Callable[[int], None], first: int = 0
 def islands(
     rank: int, size: int, inside: int, kind: str, topology: str | None, cut: int = 0, mixing: Mixing = GOSSIP
 ) -> Any:
-    """My model's values after every step, the mean model's at the end, the islands' distance from it and its share of
-    the norm, and which blocks I mix; with `cut`, resumed then."""
+    """The local values after every step, the final mean, consensus distance, drift, and the buckets that this process
+    carries. With `cut`, it resumes from a checkpoint at that step."""
     distributed.init_process_group("gloo")
     try:
         return _islands(rank, size, inside, kind, topology, cut, mixing)
@@ -103,7 +103,7 @@ def _settings(mixing: Mixing) -> dict[str, Any]:
 
 
 def alone(rank: int, size: int, inside: int, topology: str | None, mixing: Mixing) -> Any:
-    """A process for each island: my model's values after every step with the mean gradient of the island's members."""
+    """One process per island: its values after every step with the mean gradient of the island's members."""
     model, optimizer = build()
     settings: dict[str, Any] = {"topology": topology, "bucket_bytes": 300, **_settings(mixing), **WAITS}
     after: list[Values] = []

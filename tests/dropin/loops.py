@@ -1,7 +1,7 @@
-"""Real processes for tests of the drop-in: started once, then given one user's loop after another.
+"""A pool of real processes that runs the training loops of the wrapper's tests.
 
-Importing torch takes seconds, so the processes stay. Each launch gets the environment that torchrun would set, and a
-corner of its own in a store that the tests keep.
+Importing torch takes seconds, so the processes are reused. Each launch gets the environment that torchrun would set,
+and its own prefix in a store hosted by the tests.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Loops:
         self._members: list[tuple[Any, Connection]] = []
 
     def run(self, n: int, loop: Callable[..., Any], *args: Any) -> list[Any]:
-        """What the `n` processes returned, or the error each raised; None for one that died without a word."""
+        """The result or error of each of `n` processes; None for one that died silently."""
         while len(self._members) < n:
             self._members.append(self._member())
         members = self._members[:n]
@@ -77,7 +77,7 @@ class Loops:
 
 
 def example(rank: int, name: str, *arguments: str) -> str:
-    """What the script `name` of ``examples/drop-in`` prints; what frameworks keep in a process is forgotten."""
+    """The output of the script `name` in ``examples/drop-in``. Frameworks' per-process state is reset."""
     sys.argv = [name, *arguments]
     try:
         with contextlib.redirect_stdout(io.StringIO()) as printed:

@@ -1,4 +1,4 @@
-"""What the processes do in `test_tensors`: models with every kind of tensor that people bring."""
+"""The per-process loops of `test_tensors`: models with every kind of tensor."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Brought(nn.Module):
         return (y * self.phases * self.taps).abs() + self.table[0]
 
     def kept(self) -> list[Tensor]:
-        """What is the first process's everywhere, from the beginning to the end."""
+        """The tensors that must keep the first process's values on every process."""
         found = [getattr(self, name).detach() for name in LEFT_ALONE]
         return [(t.to_dense() if t.layout != torch.strided else t).to(torch.complex64) for t in found]
 
@@ -51,8 +51,8 @@ def step(ddp: Any, optimizer: torch.optim.Optimizer, x: Tensor) -> None:
 
 
 def brought(rank: int, mixing: str) -> Any:
-    """Of each of two evaluations: my history, that of the mean model, and that which I have inside `averaged`. And
-    whether everything else was left alone in all three, the drift, and what was said."""
+    """For each of two evaluations: the history buffer locally, in the mean model and inside `averaged`. Also whether
+    all other tensors were unchanged in all three, the drift, and the warnings."""
     torch.manual_seed(rank)
     model = Brought()
     first = [t.clone() for t in model.kept()]
@@ -93,7 +93,7 @@ class Codes(nn.Module):
 
 
 def codes(rank: int, mixing: str, alike: bool) -> tuple[float | None, float | None, list[str]]:
-    """Distance, drift, and what was said, where the codes are in the same order everywhere, or in another."""
+    """Distance, drift and warnings, with the codes in the same or a different order on each process."""
     model = Codes()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     data = (4 * torch.eye(4)).roll(0 if alike else rank, 0)
@@ -109,7 +109,7 @@ def codes(rank: int, mixing: str, alike: bool) -> tuple[float | None, float | No
 
 
 def refused(rank: int, case: str) -> str:
-    """What is said of a tensor that cannot be handled."""
+    """The error message for an unsupported tensor."""
     model: Any = Brought()
     if case == "tied":
         model.head = nn.Linear(4, 4, bias=False)

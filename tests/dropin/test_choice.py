@@ -1,4 +1,4 @@
-"""What a training loop may choose, and what it is told where it may not."""
+"""Validation of the wrapper's algorithm and options."""
 
 from __future__ import annotations
 

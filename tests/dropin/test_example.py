@@ -1,4 +1,4 @@
-"""The example trains, and goes on from its checkpoint: with the same bits, or with another number of processes."""
+"""The example trains, and resumes from its checkpoint: bit-identically, or at another world size."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Somebody dies, fails, finishes early or computes NaN: the others are told who, where, in their own thread."""
+"""When a process dies, fails, finishes early or computes NaN, the others raise an error with its name and step."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import forks
-from dropin import wrapper_loops as loops_of
+from dropin import failure_loops
 from dropin.loops import Loops
 from shoal.runtime.worlds.rendezvous import keep_store
 
@@ -24,14 +24,13 @@ from shoal.runtime.worlds.rendezvous import keep_store
     ],
 )
 def test_a_lost_process_is_named(loops: Loops, mixing: str, how: str, ending: str | None, words: str) -> None:
-    survivor, lost = loops.run(2, loops_of.lost, mixing, how)
+    survivor, lost = loops.run(2, failure_loops.lost, mixing, how)
     assert lost == ending
     assert survivor.startswith("PeerLost: peer 'rank-1'") and words in survivor, survivor
 
 
 def test_nan_is_refused_by_name(loops: Loops) -> None:
-    """Case D14."""
-    found = loops.run(2, loops_of.not_a_number, "gossip")
+    found = loops.run(2, failure_loops.not_a_number, "gossip")
     assert all("rank-1" in told and "not finite" in told for told in found), found
 
 
@@ -68,7 +67,7 @@ print([os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
 
 
 def test_a_program_may_end_without_closing(tmp_path: Path) -> None:
-    """It does not hang, and an uncaught error is what the others are told."""
+    """It does not hang, and the other processes receive its uncaught error."""
     with keep_store() as where:
         environment = {**os.environ, **where.environment()}
         ended = forks.run([sys.executable, "-c", PROGRAMS], cwd=tmp_path, environment=environment)

@@ -1,4 +1,4 @@
-"""What loops and models do that no tutorial shows: steps without a batch, followers, loose tensors, late closures."""
+"""Unusual loops and models: steps without a batch, momentum encoders, unregistered tensors, late closures."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ def test_the_mean_has_all_that_a_model_has(loops: Loops, mixing: str) -> None:
         ("closure that comes late", "at parameters that it has changed"),
         ("copied", "its .module"),
         ("saved", "its .module"),
-        ("mean of one", "equally often and in one order"),
-        ("two steps", "processes would go on from different steps"),
+        ("mean of one", "equally often and in order"),
+        ("two steps", "processes would resume from different steps"),
     ],
 )
 def test_mistakes_are_named(loops: Loops, case: str, words: str) -> None:
@@ -119,7 +119,7 @@ def test_two_models_may_share_what_one_of_them_trains(loops: Loops) -> None:
 
 
 def test_what_unlike_processors_round_apart_is_no_difference(loops: Loops) -> None:
-    """Last bits of float32 that differ everywhere pass; a hundredth in one layer does not."""
+    """Differences in the last bits of float32 are tolerated; 1 % in one layer is not."""
     assert loops.run(2, habit_loops.rounded, 1e-7) == [(0.0, 0), (0.0, 0)]
     (drift, said), (same, silent) = loops.run(2, habit_loops.rounded, 1e-2)
     assert drift == same == pytest.approx(0.005, rel=0.1) and (said, silent) == (1, 0)

@@ -7,7 +7,7 @@ import torch
 
 from dropin import island_loops
 from dropin.loops import Loops
-from dropin.user_loops import apart
+from dropin.runners import apart
 
 SHAPES = [(2, 1, "ring"), (4, 2, "one-peer-exponential"), pytest.param(6, 2, "ring", marks=pytest.mark.slow)]
 
@@ -80,7 +80,7 @@ def test_resuming_gives_the_same_bits(loops: Loops, kind: str) -> None:
 @pytest.mark.parametrize(
     ("case", "words"),
     [
-        ("plain model", "two dimensions for a plain model"),
+        ("plain model", "2-D device mesh needs a wrapped or sharded model"),
         ("one dimension", "already wrapped in DistributedDataParallel"),
         ("sharded, no mesh", "already sharded by fully_shard"),
         ("other ranks", "DistributedDataParallel spans ranks"),

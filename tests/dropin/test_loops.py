@@ -1,8 +1,8 @@
-"""Users' loops under the wrapper equal what they say: gossip to the bit, all-reduce one process on the joined batch.
+"""Wrapped loops match their references: gossip bit for bit, all-reduce a single process on the joined batch.
 
-Of the published implementation's defects (see tests/runtime/worker/test_defects.py) the loops cover those of a wrapper:
-2 weights that vary, 4 and 14 `contrastive` (forwards do not count), 5 all `accumulation`s, 6 `plain` and `zero_after`,
-7 clipping in `plain` under three block sizes, 11 and 13 `odd`, 16 `gan`, 17 `scaled`.
+They also cover common defects of such wrappers: time-varying weights, counting forward passes (`contrastive`),
+accumulation, the place of ``zero_grad`` (`plain`, `zero_after`), clipping under three bucket sizes (`plain`), frozen
+and unused parameters (`odd`), several models (`gan`) and loss scaling (`scaled`).
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from dropin import user_loops
+from dropin import runners, user_loops
 from dropin.loops import Loops
-from dropin.user_loops import LOOPS, many
+from dropin.runners import many
+from dropin.user_loops import LOOPS
 
 
 def equal(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:
@@ -26,7 +27,7 @@ def test_gossip_is_the_loop_over_mixed_parameters_to_the_bit(loops: Loops, n: in
     found = loops.run(n, many, n, [(name, "gossip", 300, topology) for name in names])
     assert not [ending for ending in found if not isinstance(ending, list)]
     for k, name in enumerate(names):
-        expected = user_loops.lockstep(n, name, topology)
+        expected = runners.lockstep(n, name, topology)
         for rank in range(n):
             assert equal(found[rank][k], expected[rank]), (name, rank)
 
@@ -38,7 +39,7 @@ def test_all_reduce_is_one_process_on_the_joined_batch(loops: Loops, collective:
     names = list(LOOPS)
     found = loops.run(2, many, 2, [(name, "all-reduce", 300, None, collective) for name in names])
     for k, name in enumerate(names):
-        expected = user_loops.joined(name)
+        expected = runners.joined(name)
         for label, tensor in found[0][k].items():
             if "norm" in label:
                 continue  # running statistics are each worker's own
@@ -48,7 +49,7 @@ def test_all_reduce_is_one_process_on_the_joined_batch(loops: Loops, collective:
 
 
 def test_block_size_changes_nothing(loops: Loops) -> None:
-    """Defect 7: neither clipping nor anything else knows of blocks."""
+    """Neither clipping nor anything else depends on the buckets."""
     cases = [(name, mixing, size) for name in ("plain", "odd") for mixing in ("gossip",) for size in (1, 300, 10**6)]
     found = loops.run(2, many, 2, cases)
     for rank in range(2):
@@ -57,16 +58,16 @@ def test_block_size_changes_nothing(loops: Loops) -> None:
 
 
 def test_one_process_is_the_plain_loop(loops: Loops) -> None:
-    """Defect 3: nobody to mix with, nothing divided by zero."""
+    """Without peers, nothing is divided by zero."""
     names = ("plain", "scaled", "gan")
     cases = [(name, mixing) for name in names for mixing in ("gossip", "all-reduce", "none")]
     (found,) = loops.run(1, many, 1, cases)
     for k, (name, _) in enumerate(cases):
-        assert equal(found[k], user_loops.joined(name)), cases[k]
+        assert equal(found[k], runners.joined(name)), cases[k]
 
 
 def test_frozen_and_never_used_parameters_stay(loops: Loops) -> None:
-    """Defects 11 and 12, case D4: no weight decay by accident, also where processes use different heads."""
+    """No accidental weight decay, even if processes use different heads."""
     for loop, still in (("odd", ("frozen", "never")), ("heads", ("heads.2", "spare"))):
         before = user_loops.build(loop)[0][0].state_dict()
         for mixing in ("gossip", "all-reduce"):

@@ -1,4 +1,4 @@
-"""What the loop's thread asks of a GPU, in words: there need not be one."""
+"""The GPU calls of the loop's thread, recorded without a GPU."""
 
 from __future__ import annotations
 

@@ -26,8 +26,8 @@ def test_what_nobody_trains_stays_and_what_grows_is_averaged(loops: Loops, mixin
 
 @pytest.mark.parametrize("mixing", ["gossip", "all-reduce"])
 def test_buffers_that_differ_are_counted_and_named(loops: Loops, mixing: str) -> None:
-    """Of two codes of length 4 in unlike places each is sqrt(8) from the mean, and so is the mean's norm: 32 over four
-    codes, beside a scale of norm 2. Statistics differ by their nature."""
+    """Two swapped codes of length 4 are each sqrt(8) from the mean, and so is the mean's norm: 32 over four codes,
+    plus a scale of norm 2. Batch norm statistics are expected to differ."""
     for distance, drift, _ in loops.run(2, tensor_loops.codes, mixing, False):
         assert distance == pytest.approx(math.sqrt(32)) and drift == pytest.approx(math.sqrt(32 / 36))
     (*_, said), (*_, silent) = loops.run(2, tensor_loops.codes, mixing, False)

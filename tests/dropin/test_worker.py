@@ -1,4 +1,4 @@
-"""The drop-in and the worker are the same training: one job, both ways, the same bits."""
+"""The wrapper and the worker train the same job bit-identically."""
 
 from __future__ import annotations
 
@@ -81,11 +81,11 @@ QUICK = {"gossip", "all-reduce, top-k", "choco, one-peer", "local-sgd, int4", "d
          "gradient-flow", "power-sgd", "zero-one-adam", "hop, tokens"}  # fmt: skip
 """One of each kind of state that a checkpoint holds; the others are among the slow tests."""
 BUCKET = 6144
-"""Bytes: several blocks."""
+"""Small enough to give several buckets."""
 
 
 def cluster_of() -> Cluster:
-    """Peers with the names that a loop's processes have: what is drawn depends on them."""
+    """Peers named like the wrapper's processes, because random draws depend on the names."""
     local = clusters.local(PEERS)
     named = [replace(device, name=f"rank-{n}") for n, device in enumerate(local.devices)]
     return replace(local, devices=tuple(named))
@@ -105,7 +105,7 @@ def job_of(folder: str, kind: str, steps: int = 5) -> Any:
 
 
 def plan_of(job: Any, cluster: Cluster) -> Plan:
-    """With the blocks of the drop-in, which does not know which parameters get weight decay."""
+    """With the wrapper's buckets, which are not split by weight decay."""
     parts = loading.load(job)
     plan = planning.plan(job, cluster, loaded=parts)
     order = [name for name, _ in reversed(list(parts.model.named_parameters()))]
@@ -168,7 +168,7 @@ def _optimizer(kind: str, model: torch.nn.Module, lr: float) -> torch.optim.Opti
 @pytest.mark.parametrize("cut", [pytest.param(0, marks=pytest.mark.slow), 3])
 @pytest.mark.parametrize("kind", [pytest.param(k, marks=[] if k in QUICK else pytest.mark.slow) for k in MIXINGS])
 def test_the_same_bits_as_the_worker(loops: Loops, tmp_path: Path, kind: str, cut: int) -> None:
-    """Every mixing that a loop can have, in one go (0) and cut in two by a checkpoint."""
+    """Every algorithm that the wrapper supports, uninterrupted (0) and resumed from a checkpoint."""
     (tmp_path / "job.toml").write_text(JOB)
     (tmp_path / "text.txt").write_text("".join(f"def f{k}(x):\n    return x + {k}\n" for k in range(200)))
     job, cluster = job_of(str(tmp_path), kind), cluster_of()

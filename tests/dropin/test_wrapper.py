@@ -1,8 +1,4 @@
-"""Names, checkpoints, evaluation, process groups and mistakes around the wrapper.
-
-Defects of the published implementation, by number: 8, 9 and 10 `evaluated`; 12 `names`; 15 and 16 the mistakes; 19
-`names`, `resumed`, `grouped` and the mistakes.
-"""
+"""The wrapper's names, checkpoints, evaluation, process groups and error messages."""
 
 from __future__ import annotations
 
@@ -13,13 +9,13 @@ import pytest
 import torch
 from torch import nn
 
-from dropin import user_loops
+from dropin import runners, user_loops
 from dropin import wrapper_loops as loops_of
 from dropin.loops import Loops
 
 
 def test_state_dict_has_no_prefix_and_all_start_from_the_first(loops: Loops) -> None:
-    """Defects 12 and 19, case G6: frozen parameters and buffers are handed out too."""
+    """Frozen parameters and buffers are broadcast too."""
     (one, ok), (other, ok_too) = loops.run(2, loops_of.names)
     assert ok and ok_too
     assert all(torch.equal(one[name], other[name]) for name in one) and float(other["1.running_mean"].sum()) == 0.0
@@ -36,7 +32,7 @@ def test_resuming_gives_the_same_bits(loops: Loops, mixing: str) -> None:
 def test_other_processes_or_another_mixing_start_from_the_mean(
     loops: Loops, tmp_path: Path, n: int, mixing: str
 ) -> None:
-    """CHOCO's steps keep the workers' sum only if all remember the same of one another."""
+    """CHOCO preserves the workers' sum only if their estimates of each other agree."""
     (_, one, *_), (_, other, *_) = loops.run(2, loops_of.moved, str(tmp_path), False, "choco")
     found = loops.run(n, loops_of.moved, str(tmp_path), True, mixing)
     for name, value in one.items():
@@ -48,7 +44,10 @@ def test_other_processes_or_another_mixing_start_from_the_mean(
         torch.testing.assert_close(torch.stack([end[name] for _, end, *_ in found]).mean(0), mean, rtol=0, atol=1e-14)
     assert [steps for *_, steps, _ in found] == [(5,)] * n
     assert [len(said) for *_, said in found] == [1] + [0] * (n - 1)
-    assert "of 2 processes, choco" in found[0][-1][0] and f"here are {n} processes, {mixing}" in found[0][-1][0]
+    assert (
+        "saved with 2 processes, choco" in found[0][-1][0]
+        and f"this run has {n} processes, {mixing}" in found[0][-1][0]
+    )
 
 
 def test_loading_in_mid_run_forgets_what_is_in_flight(loops: Loops) -> None:
@@ -57,8 +56,8 @@ def test_loading_in_mid_run_forgets_what_is_in_flight(loops: Loops) -> None:
 
 
 def test_evaluation_needs_nobody_and_the_mean_disturbs_nothing(loops: Loops) -> None:
-    """Defects 8 to 10: before the first step, on one process only, and with nothing to revert."""
-    expected = user_loops.lockstep(2, "plain", "one-peer-exponential")
+    """Before the first step, on one process only, and with nothing to revert."""
+    expected = runners.lockstep(2, "plain", "one-peer-exponential")
     start = list(user_loops.build("plain")[0][0].parameters())
     found = loops.run(2, loops_of.evaluated)
     for rank, (first, mean, mine) in enumerate(found):
@@ -77,10 +76,10 @@ def test_a_closure_is_a_pass_before_the_step(loops: Loops, mixing: str) -> None:
 
 @pytest.mark.parametrize("inference", [False, True])
 def test_the_model_itself_can_hold_the_mean_for_a_while(loops: Loops, inference: bool) -> None:
-    """Cases 8 to 10 again: not a bit of training's state changes, in whatever mode the caller is."""
+    """The training state is unchanged bit for bit, whatever the caller's autograd mode."""
     found = loops.run(2, loops_of.averaged, inference)
     trained = ["0.weight", "0.bias", "1.weight", "1.bias", "2.weight", "2.bias"]
-    distance = user_loops.apart([found[0][0], found[1][0]], trained)
+    distance = runners.apart([found[0][0], found[1][0]], trained)
     for before, inside, after, steps, differ, apart, _ in found:
         assert steps == (3,) and differ and apart == pytest.approx(distance, rel=1e-9)
         for name, value in inside.items():
@@ -98,7 +97,7 @@ def _names() -> list[str]:
 
 
 def test_a_process_without_data_is_left_out_of_the_mean(loops: Loops) -> None:
-    """Cases D2 and D3: no sample, no weight."""
+    """A process without samples has no weight."""
     one, other = loops.run(2, loops_of.unequal_shares)
     (model,), (optimizer,) = user_loops.build("plain")
     for t in range(3):
@@ -117,7 +116,7 @@ def test_data_may_come_from_other_processes(loops: Loops) -> None:
 
 
 def test_every_valid_token_weighs_the_same(loops: Loops) -> None:
-    """Case D2: five tokens of loss 1 and one of loss 7 have the mean 2, not 4; the third process has none."""
+    """Five tokens of loss 1 and one of loss 7 have the mean 2, not 4; the third process has none."""
     assert loops.run(3, loops_of.weighted, (5, 1, 0)) == [[2.0, None]] * 3
 
 
@@ -129,14 +128,14 @@ def test_every_valid_token_weighs_the_same(loops: Loops) -> None:
         ("another dtype", "torch.float64 here, (9, 6) torch.float16 there"),
         ("frozen on one", "differ in '0.weight'"),
         ("mixing on one", "differ in 'the mixing'"),
-        ("another model's optimizer", "holds a parameter of shape (9, 6) that the model has not"),
+        ("another model's optimizer", "holds a parameter of shape (9, 6) that is not in the model"),
         ("lazy", "'3.weight' has no shape yet: its layer takes it from the first input; run one forward pass"),
         ("wrapped", "already wrapped in DecentralizedDataParallel"),
         ("mixing", "did you mean 'gossip'?"),
         ("topology", "did you mean 'ring'?"),
         ("option", "options.speed"),
         ("its own optimizer", "is an Adam of its own"),
-        ("its own optimizer, scaled", "and a GradScaler"),
+        ("its own optimizer, scaled", "GradScaler does not work with"),
         ("rests", "lets workers rest"),
         ("momentum", "has its own momentum"),
         ("changing", "changes from step to step"),
@@ -150,13 +149,13 @@ def test_every_valid_token_weighs_the_same(loops: Loops) -> None:
         ("closure", "evaluates its closure twice"),
         ("inside averaged", "while the model holds the mean"),
         ("changed", "parameters were changed between steps"),
-        ("cast", "has left its block"),
+        ("cast", "has left its bucket"),
         ("weight", "batch_weight"),
         ("unfrozen", "has gained a parameter of shape (2,)"),
     ],
 )
 def test_mistakes_are_named(loops: Loops, case: str, words: str) -> None:
-    """Defects 15, 16 and 19, case D9: before anything could be mixed, on every process."""
+    """On every process, before anything is averaged."""
     processes = 3 if case == "changing" else 2  # of two, all topologies are one
     for told in loops.run(processes, loops_of.said, case):
         assert told.startswith(("UserError", "PeerLost")) and words in told, told
@@ -174,7 +173,7 @@ def test_mistakes_are_named(loops: Loops, case: str, words: str) -> None:
 def test_a_slow_process_holds_up_nobody(
     loops: Loops, mixing: str, topology: str | None, options: dict[str, Any], slow: int
 ) -> None:
-    """Averages keep a pair's sum, so all values together are what all steps together have made of them."""
+    """Averaging preserves a pair's sum, so the total equals the sum of all updates."""
     found = loops.run(4, loops_of.asynchronous, mixing, options, topology, slow)
     steps = loops_of.ASYNCHRONOUS_STEPS
     for name, begun in found[0][0].items():
@@ -192,7 +191,7 @@ def test_a_process_group_or_a_device_mesh_says_who_trains_together(loops: Loops)
     assert [apart for apart, *_ in found] == [("rank-0", "rank-2"), ("rank-1",), ("rank-0", "rank-2")]
     assert [value for _, value, *_ in found] == [5.0, 6.0, 5.0]
     assert all(together == ("rank-0", "rank-1", "rank-2") for _, _, together, _ in found)
-    assert all("two dimensions for a plain model" in text for *_, text in found)
+    assert all("2-D device mesh needs a wrapped or sharded model" in text for *_, text in found)
 
 
 def test_processes_meet_where_their_process_group_did(loops: Loops, tmp_path: Path) -> None:

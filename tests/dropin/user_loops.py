@@ -1,8 +1,6 @@
-"""Training loops as users write them, and two ways to run each: wrapped in real processes, and in lockstep in one.
+"""Training loops as users write them; `runners` runs them.
 
-A loop is a generator that yields where it would call ``optimizer.step()``: the number of the optimizer and the call.
-`wrapped` makes the call; `lockstep` first advances all workers' loops to that place and does by hand what gossip is to
-do: the parameters of that optimizer become W(t) X(t). Neither knows how the wrapper works.
+A loop is a generator that yields where it would call ``optimizer.step()``: the optimizer's index and the call.
 """
 
 from __future__ import annotations
@@ -16,11 +14,6 @@ from typing import Any
 import torch
 import torch.utils.checkpoint
 from torch import Tensor, nn
-
-from dropin.loops import WAITS
-from shoal import DecentralizedDataParallel
-from shoal.topology import matrix
-from shoal.utils import registry
 
 Step = tuple[int, Callable[[], Any]]
 
@@ -37,14 +30,14 @@ class Place:
     losses: list[float] = field(default_factory=list)
 
     def batch(self, t: int, m: int = 0, size: int = 12) -> tuple[Tensor, Tensor]:
-        """My part of batch (t, m)."""
+        """This process's part of batch (t, m)."""
         x = torch.randn(size, 6, generator=torch.Generator().manual_seed(100 * t + m), dtype=torch.float64)
         y = x.sum(1, keepdim=True).sin()
         part = slice(self.rank * size // self.n, (self.rank + 1) * size // self.n)
         return x[part], y[part]
 
     def numbers(self, size: int) -> Tensor:
-        """Which samples of a joined batch are mine."""
+        """This process's samples of a joined batch."""
         return torch.arange(self.rank * size // self.n, (self.rank + 1) * size // self.n)
 
 
@@ -57,9 +50,6 @@ def net(*widths: int) -> nn.Sequential:
 
 def adamw(*models: nn.Module) -> list[torch.optim.Optimizer]:
     return [torch.optim.AdamW(model.parameters(), lr=1e-2, weight_decay=0.1) for model in models]
-
-
-# ----------------------------------------------------------------------------------------------------- the loops
 
 
 def plain(place: Place) -> Iterator[Step]:
@@ -161,7 +151,7 @@ def checkpointed(place: Place) -> Iterator[Step]:
 
 
 def gan(place: Place) -> Iterator[Step]:
-    """Two backward passes through D in its step, and G's pass leaves gradients in D that nobody wants."""
+    """Two backward passes through D in its step; G's pass leaves unwanted gradients in D."""
     (g, d), (g_optimizer, d_optimizer) = place.nets, place.optimizers
     bce = nn.functional.binary_cross_entropy_with_logits
     for t in range(4):
@@ -337,7 +327,7 @@ class WholeNorm(torch.optim.Optimizer):
 
 
 class Uneven:
-    """Two workers; I keep 0.9, then 0.6, then 0.9 of my own: every step's weights must meet that step's values."""
+    """Two workers with self-weights 0.9, 0.6, 0.9: each step's weights must be applied to that step's values."""
 
     fixed = directed = False
 
@@ -411,90 +401,3 @@ LOOPS: dict[str, Callable[[Place], Iterator[Step]]] = {
         shaped,
     )
 }
-
-
-# ----------------------------------------------------------------------------------------------- two ways to run
-
-
-def state(models: Sequence[Any], place: Place) -> dict[str, Tensor]:
-    out = {
-        f"{k}.{name}": t.detach().clone() for k, model in enumerate(models) for name, t in model.state_dict().items()
-    }
-    return {**out, "losses": torch.tensor(place.losses)}
-
-
-def wrapped(
-    rank: int,
-    n: int,
-    name: str,
-    mixing: str,
-    bucket_bytes: int = 300,
-    topology: str | None = None,
-    collective: str = "ring",
-) -> dict[str, Tensor]:
-    """In a process of its own."""
-    models, optimizers = build(name)
-    split = [[optimizer] for optimizer in optimizers] if len(models) > 1 else [optimizers]
-    settings: dict[str, Any] = {"mixing": mixing, "topology": topology, "bucket_bytes": bucket_bytes, **WAITS}
-    settings["collective"] = collective
-    nets = [DecentralizedDataParallel(m, o, **settings) for m, o in zip(models, split, strict=True)]
-    place = Place(rank, n, nets, optimizers, no_sync=nets[0].no_sync)
-    for _, step in LOOPS[name](place):
-        step()
-    found = state(nets, place)
-    for each in nets:
-        each.close()
-    return found
-
-
-def many(rank: int, n: int, cases: Sequence[tuple[Any, ...]]) -> list[dict[str, Tensor]]:
-    return [wrapped(rank, n, *case) for case in cases]
-
-
-def lockstep(n: int, name: str, topology: str) -> list[dict[str, Tensor]]:
-    """Gossip over `n` copies in this process: x_i <- sum_j W_ij(t) x_j, then worker i's own optimizer steps."""
-    peers = [f"rank-{k}" for k in range(n)]
-    shape = registry.strategy("topology", topology)()
-    island = dict.fromkeys(peers, 0)
-    places = [Place(k, n, *build(name)) for k in range(n)]
-    done = [0] * len(places[0].optimizers)
-    for steps in zip(*(LOOPS[name](place) for place in places), strict=True):
-        number = steps[0][0]
-        w = matrix(shape, peers, island, done[number])
-        held = [[p for g in place.optimizers[number].param_groups for p in g["params"]] for place in places]
-        mixed = [[_mean([mine[k] for mine in held], w[i]) for k in range(len(held[0]))] for i in range(n)]
-        for (_, step), mine, news in zip(steps, held, mixed, strict=True):
-            with torch.no_grad():
-                for p, value in zip(mine, news, strict=True):
-                    p.copy_(value)
-            step()
-        done[number] += 1
-    return [state(place.nets, place) for place in places]
-
-
-def apart(models: Sequence[dict[str, Tensor]], names: Sequence[str]) -> tuple[float, float]:
-    """Root mean square distance of `models` from their mean over the parameters `names`, and its share of the mean's
-    norm."""
-    flat = torch.stack([torch.cat([model[name].flatten() for name in names]) for model in models])
-    distance = (flat - flat.mean(0)).square().sum(1).mean().sqrt()
-    return float(distance), float(distance / flat.mean(0).norm())
-
-
-def _mean(values: Sequence[Tensor], weights: Any) -> Tensor:
-    """In the order of workers; two of them as lerp rounds it."""
-    parts = [(value.detach(), float(weight)) for value, weight in zip(values, weights, strict=True) if weight]
-    if len(parts) == 2 and parts[0][1] + parts[1][1] == 1.0:
-        return torch.lerp(parts[0][0], parts[1][0], parts[1][1])
-    total = torch.zeros_like(values[0])
-    for value, weight in parts:
-        total.add_(value, alpha=weight)
-    return total
-
-
-def joined(name: str) -> dict[str, Tensor]:
-    """One process on the joined batch."""
-    models, optimizers = build(name)
-    place = Place(0, 1, models, optimizers)
-    for _, step in LOOPS[name](place):
-        step()
-    return state(models, place)

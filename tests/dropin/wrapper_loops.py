@@ -1,11 +1,10 @@
-"""What the processes do in `test_wrapper` and `test_failures`."""
+"""The per-process loops of `test_wrapper`."""
 
 from __future__ import annotations
 
 import io
 import multiprocessing
 import os
-import signal
 import time
 import warnings
 from collections.abc import Sequence
@@ -102,7 +101,7 @@ def moved(rank: int, folder: str, resume: bool, mixing: str) -> Any:
 
 
 def reloaded(rank: int) -> list[dict[str, Tensor]]:
-    """Back to an earlier state in mid-run, with a mix of the later one in flight: the same steps give the same bits."""
+    """Load an earlier state mid-run, with an exchange in flight: the same steps give the same bits."""
     (model,), _ = build("plain")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     ends = []
@@ -167,11 +166,10 @@ def closed(rank: int, mixing: str) -> list[list[Tensor]]:
 
 
 def averaged(rank: int, inference: bool) -> Any:
-    """Own parameters and buffers, what the model holds inside `averaged`, own ones again, and what is said of the
-    distance between them.
+    """Local parameters and buffers before, inside and after `averaged`, and the reported distance.
 
     Args:
-        inference: the mean is looked at for the first time in torch's inference mode, and training goes on after it.
+        inference: the first mean is computed in inference mode, and training continues afterwards.
     """
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Linear(4, 1)).double()
@@ -238,7 +236,7 @@ def read(rank: int, workers: int) -> list[Tensor]:
 
 def weighted(rank: int, valid: Sequence[int]) -> list[float | None]:
     """The mean gradient of a weight that is 1, where the loss of every valid token of process k is this weight, times
-    ``(1, 7, 5)[k]``: after a step with `valid` of them, and after one where nobody has any."""
+    ``(1, 7, 5)[k]``: after a step with `valid` of them, and after one without any."""
     model = nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     found = []
@@ -256,7 +254,7 @@ ASYNCHRONOUS_STEPS = 10
 
 
 def said(rank: int, case: str) -> str:
-    """What the wrapper says about a mistake that both processes make, or the second one."""
+    """The wrapper's message for a mistake that both processes make, or only the second."""
     try:
         _mistake(rank, case)
     except ShoalError as error:
@@ -350,8 +348,8 @@ def _mistake(rank: int, case: str) -> None:
 
 
 def asynchronous(rank: int, mixing: str, options: dict[str, Any], topology: str | None, slow: int) -> Any:
-    """The gradients are what I say: rank + 1. The process `slow` takes its time. Values at the end, and when I had done
-    every step; before the third all go back to the start, which forgets what is in flight."""
+    """Constant gradients of rank + 1, with process `slow` delayed. Returns the final values and the time of every
+    step. Before the third step all reload the initial state, which drops what is in flight."""
     model = nn.Linear(3, 2).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     settings: dict[str, Any] = {"mixing": mixing, "options": options, "topology": topology, "bucket_bytes": 32, **WAITS}
@@ -376,52 +374,8 @@ def asynchronous(rank: int, mixing: str, options: dict[str, Any], topology: str 
     return start, {name: p.detach() for name, p in model.named_parameters()}, mean, done, refused
 
 
-def lost(rank: int, mixing: str, how: str) -> Any:
-    """The last of the processes leaves in step 2."""
-    (model,), (optimizer,) = build("plain")
-    ddp = DecentralizedDataParallel(model, optimizer, mixing=mixing, **WAITS)
-    try:
-        for t in range(5):
-            x, y = Place(rank, 2, [], []).batch(t)
-            optimizer.zero_grad()
-            loss = nn.functional.mse_loss(ddp(x), y)
-            if t == 2 and rank == 1:
-                if how == "killed":
-                    os.kill(os.getpid(), signal.SIGKILL)
-                if how == "raises":
-                    with ddp:
-                        raise ZeroDivisionError("the user's own")
-                if how == "finishes":
-                    ddp.close()
-                    return "finished"
-            loss.backward()
-            optimizer.step()
-    except ZeroDivisionError:
-        return "raised"
-    except ShoalError as error:
-        ddp.__exit__(type(error), error, None)
-        return f"{type(error).__name__}: {error}"
-    ddp.close()
-    return "nothing"
-
-
-def not_a_number(rank: int, mixing: str) -> str:
-    """Without a scaler, one process's loss is NaN in step 1: the others do not take it in silently."""
-    (model,), (optimizer,) = build("plain")
-    try:
-        with DecentralizedDataParallel(model, optimizer, mixing=mixing, **WAITS) as ddp:
-            for t in range(4):
-                x, y = Place(rank, 2, [], []).batch(t)
-                optimizer.zero_grad()
-                (nn.functional.mse_loss(ddp(x), y) * (float("nan") if (rank, t) == (1, 1) else 1.0)).backward()
-                optimizer.step()
-    except ShoalError as error:
-        return f"{type(error).__name__}: {error}"
-    return "nothing"
-
-
 def grouped(rank: int) -> Any:
-    """Of three processes, the second trains alone; then a device mesh says who is together."""
+    """Of three processes, the second trains alone; then a device mesh defines the groups."""
     from torch import distributed
     from torch.distributed.device_mesh import init_device_mesh
 

@@ -1,4 +1,4 @@
-"""The same crowd of processes as the drop-in's tests."""
+"""The process pool of the wrapper's tests."""
 
 from dropin.conftest import loops
 

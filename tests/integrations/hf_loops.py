@@ -1,4 +1,4 @@
-"""What the processes do in `test_hugging_face`: a tiny GPT-2 under the Trainer, and under Accelerate."""
+"""The per-process loops of `test_hugging_face`: a tiny GPT-2 under the Trainer and under Accelerate."""
 
 from __future__ import annotations
 
@@ -79,8 +79,7 @@ def arguments(folder: str, **changes: Any) -> TrainingArguments:
 
 
 def trained(rank: int, folder: str, settings: dict[str, Any] | None, **options: Any) -> Any:
-    """Own values after every step, what was seen, what was evaluated, what the model holds at the end and what was
-    logged of evaluations."""
+    """The local values after every step, the batches seen, the evaluated models, the final model and the logs."""
     resume, dropout = options.pop("resume", None), options.pop("dropout", 0.0)
     dtype = torch.float32 if options.get("bf16") else torch.float64
     after: list[Values] = []
@@ -136,7 +135,7 @@ def trained_again(rank: int, folder: str) -> tuple[list[str], list[str], bool]:
 
 
 def pretended(rank: int, folder: str, found: dict[str, Any]) -> str:
-    """What is said when the Trainer says that it has found this."""
+    """The error message when the Trainer reports an unsupported feature."""
 
     class Elsewhere(Watched):
         def create_accelerator_and_postprocess(self) -> None:
@@ -155,7 +154,7 @@ def pretended(rank: int, folder: str, found: dict[str, Any]) -> str:
 
 
 def forget() -> None:
-    """What Accelerate keeps in a process for good."""
+    """Reset Accelerate's per-process state."""
     if distributed.is_initialized():
         distributed.destroy_process_group()
     AcceleratorState._reset_state(reset_partial_state=True)

@@ -1,4 +1,4 @@
-"""What the processes do in `test_lightning`: a small module under Lightning's Trainer."""
+"""The per-process loops of `test_lightning`: a small module under Lightning's Trainer."""
 
 from __future__ import annotations
 
@@ -114,8 +114,7 @@ def fitted(
     resume: str | None = None,
     precision: str | None = None,
 ) -> Any:
-    """Own values after every step, what was seen, what was evaluated, what the module holds at the end and what was
-    logged at last.
+    """The local values after every step, the batches seen, the evaluated models, the final module and the last logs.
 
     Args:
         precision: of the passes, of a module in 32 bits: "bf16", or "fp16" with a GradScaler; None: all in 64.

@@ -1,4 +1,4 @@
-"""A Trainer with two changed lines equals what a plain loop gives that takes the mixing's steps by hand."""
+"""The decentralised Trainer matches a plain loop that implements the algorithm by hand."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytest.importorskip("accelerate")
 pytest.importorskip("transformers")
 
 from dropin.loops import Loops
-from dropin.user_loops import apart
+from dropin.runners import apart
 from integrations import hf_loops
 from integrations.hf_loops import STEPS, Values
 
@@ -111,7 +111,7 @@ def test_one_process_is_the_plain_trainer(loops: Loops, tmp_path: Path) -> None:
     [
         (GOSSIP, {"auto_find_batch_size": True}, "args.auto_find_batch_size"),
         (GOSSIP, {"fsdp": "full_shard"}, "args.fsdp"),
-        ({"mixing": "ad-psgd"}, {}, "also while the framework evaluates the mean"),
+        ({"mixing": "ad-psgd"}, {}, "even while the framework evaluates the mean"),
     ],
 )
 def test_what_cannot_work_is_refused(

@@ -1,4 +1,4 @@
-"""A Lightning module under `ShoalStrategy` equals what a plain loop gives that takes the mixing's steps by hand."""
+"""A Lightning module under `ShoalStrategy` matches a plain loop that implements the algorithm by hand."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 pytest.importorskip("lightning")
 
 from dropin.loops import Loops
-from dropin.user_loops import apart
+from dropin.runners import apart
 from integrations import lightning_loops
 from integrations.lightning_loops import EPOCHS, STEPS, Values
 

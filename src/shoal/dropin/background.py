@@ -1,7 +1,7 @@
-"""A process world in a thread of its own, for a main thread that is not asynchronous.
+"""Runs a `ProcessWorld` in a background thread, for a synchronous main thread.
 
-The thread is a daemon: a program that ends without closing is not kept alive. At exit it says goodbye to the other
-peers, or what went wrong if the program ends with an uncaught error, so nobody waits for it in vain.
+The thread is a daemon, so it does not keep the program alive. At exit it notifies the other peers, including of any
+uncaught error, so that they do not wait for this process.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ from shoal.utils.gpu import Event, Gpu
 
 T = TypeVar("T")
 
-ALIKE = "all processes must call step(), and whatever makes or loads a mean or a state, equally often and in one order"
+CALL_ORDER_HINT = (
+    "all processes must call step(), and the methods that average, save or load state, equally often and in order"
+)
 
-LAST_WORDS_S = 5.0
-"""How long an ending program waits for its last messages and its goodbye to leave."""
+EXIT_FLUSH_S = 5.0
+"""Time that an exiting program waits for its last messages to be sent."""
 
 
 class Background:
@@ -38,13 +40,13 @@ class Background:
         run: `run_process` without its program.
 
     Raises:
-        ShoalError: what `run_process` raises at its start.
+        ShoalError: `run_process` failed to start.
     """
 
     world: ProcessWorld
 
     def __init__(self, run: Callable[[Program[None]], None]) -> None:
-        self.at_end: list[Callable[[], Coroutine[Any, Any, None]]] = []  # run on the loop before the goodbye
+        self.at_end: list[Callable[[], Coroutine[Any, Any, None]]] = []  # run on the loop before disconnecting
         self._ready: Future[None] = Future()
         self._over: Future[None] = Future()
 
@@ -72,24 +74,24 @@ class Background:
             await finish()
 
     def call(self, coro: Coroutine[Any, Any, T], *, at_once: bool = False) -> T:
-        """Run `coro` on the world's loop and wait for its result, which may be used here.
+        """Run `coro` on the world's loop and return its result, ready for use on the caller's CUDA stream.
 
         Args:
-            at_once: do not wait first for what the calling thread has asked of a GPU; `coro` knows when it is there.
+            at_once: do not wait for the caller's queued GPU work first; `coro` synchronises by itself.
 
         Raises:
-            ShoalError: why the world has ended, in particular `PeerLost`.
+            ShoalError: the error that ended the world, in particular `PeerLost`.
         """
         try:
             if self.world.gpu is None:
                 return self._call(coro)
             if not at_once:
                 self.until_done()
-            result, asked = self._call(_noted(coro, self.world.gpu))
+            result, asked = self._call(_with_event(coro, self.world.gpu))
             self.world.gpu.follow(asked)
             return result
         except Late as late:
-            raise Late(late.peer, late.step, f"{late.why}; {ALIKE}") from late
+            raise Late(late.peer, late.step, f"{late.why}; {CALL_ORDER_HINT}") from late
 
     def _call(self, coro: Coroutine[Any, Any, T]) -> T:
         if not self._over.done():
@@ -104,35 +106,35 @@ class Background:
         raise ShoalError("this DecentralizedDataParallel is closed: no step can follow")
 
     def until_done(self) -> None:
-        """Wait until a GPU has done what the calling thread has asked of it."""
+        """Wait for the calling thread's queued GPU work."""
         if self.world.gpu is not None:
             self.world.gpu.event().synchronize()
 
     def take(self, tensors: Iterable[Tensor]) -> None:
-        """The calling thread will use `tensors`, which were made in the world's: a GPU's memory is to last for that."""
+        """Keep the GPU memory of `tensors`, allocated on the world's stream, valid for the caller's stream."""
         if self.world.gpu is not None:
             self.world.gpu.take(tensors)
 
     def soon(self, fn: Callable[[], object]) -> None:
-        """Call `fn` on the world's loop. After the world's end nothing happens; the next `call` says why."""
+        """Schedule `fn` on the world's loop. If the world has ended, do nothing; the next `call` raises."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(fn)
 
     def close(self) -> None:
-        """Say goodbye to the other peers and end the thread. Returns when all that was spawned has ended.
+        """Disconnect from the other peers, and wait for the thread and all its tasks to end.
 
         Raises:
-            ShoalError: why the world had to end before its time.
+            ShoalError: the error that ended the world early.
         """
         self._finish(None)
         self._over.result()
         self._thread.join()
 
     def leave(self, error: BaseException | None) -> None:
-        """The program ends: say goodbye, or what went wrong. Never raises, and does not take long."""
+        """Disconnect at exit, reporting `error` to the peers. Never raises, and waits only briefly."""
         known = error is None or isinstance(error, ShoalError)
         self._finish(error if known else ShoalError(f"{type(error).__name__}: {error}"))
-        wait([self._over], LAST_WORDS_S)
+        wait([self._over], EXIT_FLUSH_S)
         if self._over.done():
             self._over.exception()
 
@@ -142,8 +144,8 @@ class Background:
         self.soon(lambda: self._end.done() or end())
 
 
-async def _noted(coro: Coroutine[Any, Any, T], gpu: Gpu) -> tuple[T, Event]:
-    """Its result, and the end of what it has asked of the device."""
+async def _with_event(coro: Coroutine[Any, Any, T], gpu: Gpu) -> tuple[T, Event]:
+    """The result of `coro`, and an event recorded after the GPU work it queued."""
     return await coro, gpu.event()
 
 

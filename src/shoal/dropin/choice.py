@@ -1,4 +1,4 @@
-"""What a loop asked for: the mixing, its topology and its options, checked before anything is sent."""
+"""Validates the wrapper's synchronisation algorithm, topology and options before any communication."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ KEYS = {
     "mixing.outer_momentum": "options.outer_momentum",
     "optimizer.name": "optimizer",
 }
-"""What keys of a job are called in a loop, where they have other names."""
+"""Job key → the wrapper argument that replaces it in error messages."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A mixing that a loop can have, with its options."""
+    """A synchronisation algorithm that the wrapper supports, with its topology and options."""
 
     name: str
     traits: Traits
@@ -42,14 +42,12 @@ class Choice:
         return registry.strategy("mixing", self.name)(context)
 
     def __str__(self) -> str:
-        """What must be the same in all processes."""
+        """The settings that must match across processes."""
         shape = "" if self.topology is None else type(self.topology).__qualname__
         return f"{self.name} {self.options.model_dump(exclude_defaults=True)} {shape}"
 
     def check_topology(self, peers: Sequence[Peer], island: Mapping[Peer, int]) -> None:
-        """Raises:
-        UserError: the topology is not sound, or not one for this mixing.
-        """
+        """Raise `UserError` if the topology is invalid or does not suit the algorithm."""
         if self.topology is not None:
             topologies.check(self.topology, peers, island, push_sum=self.traits.push_sum)
             weights = partial(topologies.matrix, self.topology, peers, island)
@@ -66,12 +64,13 @@ def choose(
     *,
     averaged_inside: bool,
 ) -> Choice:
-    """Args:
-        averaged_inside: torch averages gradients inside an island, before a mixing sees them.
+    """Look up and validate the algorithm `name`.
+
+    Args:
+        averaged_inside: DDP or FSDP2 averages gradients within an island before the algorithm sees them.
 
     Raises:
-        UserError: there is no such mixing or option, or it does not go with a loop, with these optimizers or with
-            islands.
+        UserError: the algorithm or an option is unknown, or incompatible with the wrapper, the optimizers or islands.
     """
     try:
         checked = registry.options("mixing", {**options, "name": name}) or registry.NoOptions()
@@ -96,17 +95,15 @@ def choose(
 
 
 def _as_in_a_job(optimizer: torch.optim.Optimizer) -> tuple[str, dict[str, Any]]:
-    """The optimizer's name in a job, and those of its options that a mixing may mind."""
+    """The optimizer's name in a job, and those of its options that may conflict with an algorithm."""
     names = {torch.optim.SGD: "sgd", torch.optim.AdamW: "adamw"}
     name = next((name for kind, name in names.items() if isinstance(optimizer, kind)), type(optimizer).__name__)
-    minded = ("momentum", "amsgrad", "maximize")
-    return name, {key: group[key] for group in optimizer.param_groups for key in minded if group.get(key)}
+    relevant = ("momentum", "amsgrad", "maximize")
+    return name, {key: group[key] for group in optimizer.param_groups for key in relevant if group.get(key)}
 
 
 def _refuse_unfit(name: str, traits: Traits, to: Setting, **given: object) -> None:
-    """Raises:
-    UserError: the mixing does not go with it; the value is that of `given`, by the argument's name.
-    """
+    """Raise `UserError` if the algorithm is incompatible with `to`. `given` has the arguments' values, by name."""
     for reason in unfit(name, traits, to):
         key = KEYS.get(reason.key, reason.key)
         raise UserError(reason.why, key=key, value={"mixing": name, **given}.get(key), hint=reason.mend)

@@ -1,8 +1,8 @@
-"""One worker may be an island of several processes: equal replicas (torch's DDP) or shards of one model (FSDP2).
+"""Islands: several processes that act as one worker, as replicas (DDP) or as shards of one model (FSDP2).
 
-Inside an island torch's own collectives average gradients. Between islands every process mixes with its counterparts,
-those at its place in the other islands, and only what it carries: its shards, or its share of the blocks. So one model
-per island crosses the slow links, over as many of them as an island has processes, as `shoal.mixing.hierarchical` does.
+Within an island, torch's collectives average gradients. Between islands, each process synchronises with the processes
+of the same local rank, and only the part it *carries*: its shards, or its share of the buckets. One model per island
+thus crosses the slow links, spread over all its processes, as in `shoal.mixing.hierarchical`.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 
 class Island(Team[int]):
-    """A process that is a worker by itself; or a team, whose members are called by their ranks.
+    """The processes of one worker, identified by rank; without `group`, a single process.
 
     Args:
-        model: whose names and parameters are trained.
+        model: the unwrapped model.
     """
 
     def __init__(self, model: nn.Module, group: ProcessGroup | None = None) -> None:
@@ -43,10 +43,10 @@ class Island(Team[int]):
         return wanted
 
     def share(self, blocks: Sequence[tuple[int, Tensor]]) -> None:
-        """Give all processes of the island the vectors of those who carry them; all call it with the same numbers."""
+        """Broadcast each (bucket index, vector) from the process that carries it. Collective within the island."""
 
     def share_buffers(self, buffers: Sequence[Tensor]) -> None:
-        """Give all processes of the island the first one's."""
+        """Broadcast `buffers` from the island's first process."""
         for buffer in buffers if self.several else ():
             whole = buffer.contiguous()
             distributed.broadcast(whole, src=self.members[0], group=self._group)
@@ -54,24 +54,24 @@ class Island(Team[int]):
                 buffer.copy_(whole)
 
     def add(self, values: Tensor) -> None:
-        """``values`` become their sum over all processes of the island."""
+        """Sum `values` in place over the island."""
         if self.several:
             distributed.all_reduce(values, group=self._group)
 
     def no_sync(self) -> AbstractContextManager[None]:
-        """Let gradients accumulate without travelling inside the island."""
+        """Accumulate gradients without synchronising them within the island."""
         return nullcontext()
 
 
 class Replicas(Island):
-    """The island's processes hold equal models, which torch's DistributedDataParallel keeps equal."""
+    """An island of replicas under torch's DistributedDataParallel."""
 
     def __init__(self, ddp: nn.parallel.DistributedDataParallel, group: ProcessGroup) -> None:
         super().__init__(ddp.module, group)
         self._ddp = ddp
 
     def bucket_bytes(self, wanted: int) -> int:
-        """At most an even share of the model, so that everybody has something to carry."""
+        """Cap the bucket size at an even share of the model, so that every process carries a bucket."""
         total = sum(p.numel() * p.element_size() for p in self.model.parameters() if p.requires_grad)
         return max(1, min(wanted, -(-total // len(self.members))))
 
@@ -88,7 +88,7 @@ class Replicas(Island):
 
 
 class Shards(Island):
-    """Every process of the island holds a part of each parameter (``fully_shard``), and carries that."""
+    """An island under ``fully_shard``: each process holds and carries a shard of every parameter."""
 
     def carries(self, part: int) -> bool:
         return True
@@ -104,13 +104,13 @@ class Shards(Island):
 
 
 def island_of(module: nn.Module, places: ProcessGroup | DeviceMesh | None) -> Island:
-    """What this process is in, by how `module` is wrapped and whether `places` is a mesh of two dimensions.
+    """This process's island, inferred from how `module` is wrapped and whether `places` is a 2-D device mesh.
 
     Args:
-        places: of two dimensions: (island, place in the island).
+        places: the wrapper's `process_group`. A 2-D mesh is (island, rank within the island).
 
     Raises:
-        UserError: the wrapping and the mesh do not fit.
+        UserError: the wrapping does not match the mesh.
     """
     is_ddp = isinstance(module, nn.parallel.DistributedDataParallel)
     sharded = {name: p for name, p in module.named_parameters() if hasattr(p, "device_mesh")}
@@ -119,18 +119,16 @@ def island_of(module: nn.Module, places: ProcessGroup | DeviceMesh | None) -> Is
         if not is_ddp and not sharded:
             return Island(module)
         how = "wrapped in DistributedDataParallel" if is_ddp else "sharded by fully_shard"
-        hint = "for islands of several processes give a mesh of two dimensions, (islands, processes of an island)"
-        raise UserError(f"the model is already {how}", key="process_group", hint=f"give the plain model, or {hint}")
+        hint = "for islands of several processes pass a 2-D device mesh, (islands, processes per island)"
+        raise UserError(f"the model is already {how}", key="process_group", hint=f"pass the plain model, or {hint}")
     group = mesh.get_group(1)
     inside = sorted(distributed.get_process_group_ranks(group))
     if is_ddp:
         _check_inside(inside, distributed.get_process_group_ranks(module.process_group), "DistributedDataParallel")
         return Replicas(module, group)
     if not sharded:
-        hint = (
-            "wrap it in DistributedDataParallel or fully_shard over the second dimension first, or give the first one"
-        )
-        raise UserError("a device mesh of two dimensions for a plain model", key="process_group", hint=hint)
+        hint = "apply DistributedDataParallel or fully_shard over its second dimension, or pass only its first"
+        raise UserError("a 2-D device mesh needs a wrapped or sharded model", key="process_group", hint=hint)
     for p in sharded.values():
         _check_inside(inside, p.device_mesh.mesh.flatten().tolist(), "fully_shard")  # type: ignore[attr-defined]
     whole = [name for name, p in module.named_parameters() if name not in sharded and p.requires_grad]
@@ -141,7 +139,7 @@ def island_of(module: nn.Module, places: ProcessGroup | DeviceMesh | None) -> Is
     return Shards(module, group)
 
 
-def _check_inside(inside: list[int], found: Sequence[int], who: str) -> None:
+def _check_inside(inside: list[int], found: Sequence[int], wrapper: str) -> None:
     if sorted(found) != inside:
-        problem = f"{who} spans ranks {sorted(found)}, an island of the mesh {inside}"
-        raise UserError(problem, key="process_group", hint=f"give {who} the mesh's second dimension")
+        problem = f"{wrapper} spans ranks {sorted(found)}, but the mesh's island is {inside}"
+        raise UserError(problem, key="process_group", hint=f"give {wrapper} the mesh's second dimension")

@@ -1,4 +1,4 @@
-"""The mean of all workers' models, beside the one that trains: a copy of it, or values where it cannot be copied."""
+"""The mean of all workers' models, kept as an evaluation copy, or as plain tensors if the model is sharded."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ from shoal.utils.tensors import Role, fill, held, real, roles, write_real
 
 
 class Mean:
-    """Args:
-        blocks: all of the island.
-        begun: as of `MeanValues`.
-        alarm: warn, once, if workers have drifted further apart than this.
+    """Computes the mean model and measures how far the replicas are from it.
 
-    `distance` is the workers' root mean square distance from the mean, `drift` the same as a share of the mean's norm;
-    None where they are not meant to agree. Parameters that ought to be equal are compared, and averaged if they are
-    not.
+    `distance` is the workers' RMS distance from the mean, and `drift` that distance divided by the mean's norm. Both
+    are None if the algorithm does not aim for consensus. Parameters that should be identical are compared, and averaged
+    if they differ.
+
+    Args:
+        blocks: all buckets of the island.
+        begun: as for `MeanValues`.
+        alarm: warn once if `drift` exceeds this.
     """
 
     distance: float | None = None
@@ -50,14 +52,14 @@ class Mean:
         self._count = 0
         self._alarm, self._warned = alarm, False
         self._agrees, self._differ = traits.agrees, traits.agrees and not traits.replicas_equal
-        self._unequal: list[str] = []  # though somebody trains them, and the mixing would have kept them equal
+        self._unequal: list[str] = []  # trainable parameters that differ although they should not
         carried = [block for number, block in enumerate(blocks) if island.carries(number)]
         settings: dict[str, Any] = {
             "begun": begun,
             "average_parameters": self._differ,
             "average_buffers": traits.agrees,
         }
-        self.model: nn.Module | None = None  # that holds the mean; none of a sharded model
+        self.model: nn.Module | None = None  # the evaluation copy; None if the model is sharded
         if isinstance(island, Shards):
             parameters = {name: held(p).clone() for name, p in island.model.named_parameters()}
             self._values = MeanValues(background.world, island.model, carried, parameters=parameters, **settings)
@@ -67,7 +69,7 @@ class Mean:
         self._parameters = self._values.parameters
 
     def refresh(self) -> None:
-        """All processes call it at the same step."""
+        """Recompute the mean. All processes must call this at the same step."""
         self._count += 1
         apart = self._background.call(self._refresh())
         self._background.take([apart, *self._values.buffers.values()])
@@ -81,13 +83,13 @@ class Mean:
             self.drift = drift([distance], [norm])
             speaks = self._island.leads and world.me == world.members.leader
             said = drifted(self.drift, self._values.unlike, alarm=self._alarm)
-            said = _told(self._unequal) if self._unequal else said
+            said = _mismatch_warning(self._unequal) if self._unequal else said
             if said is not None and speaks and not self._warned:
                 self._warned = True
-                warnings.warn(said, stacklevel=4)  # who asked the wrapper for the mean
+                warnings.warn(said, stacklevel=4)  # the wrapper's caller
 
     async def _refresh(self) -> Tensor:
-        """The sum over workers of their squared distances from the mean, and of its squared norm."""
+        """The squared distance from the mean and the mean's squared norm, each summed over workers."""
         world = self._background.world
         here = await self._values.refresh(self._count)
         if self._agrees and await self._compare():
@@ -98,10 +100,10 @@ class Mean:
         return apart
 
     async def _compare(self) -> bool:
-        """Look whether what is not averaged is equal everywhere, and average those untrained parameters that are not.
+        """Compare the parameters that are not averaged across workers, and average untrained ones that differ.
 
         Returns:
-            trained ones are not either: from now on they are averaged, too.
+            Whether trained parameters differ too; if so, they are averaged from now on.
         """
         world = self._background.world
         trained = {name for block in self._blocks for name, _ in block.pieces(block.x)}
@@ -124,7 +126,7 @@ class Mean:
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """With the names and kinds of tensors of the training model's. What is no tensor is that model's own."""
+        """The mean, with the training model's keys and tensor types. Non-tensor entries come from that model."""
         own = self._island.model.state_dict(keep_vars=True)
         if self.model is not None:
             found = self.model.state_dict()
@@ -137,9 +139,9 @@ class Mean:
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """The training model's parameters and buffers are the mean inside, and what they were afterwards.
+        """Temporarily load the mean into the training model's parameters and buffers.
 
-        Nobody may be reading them to send them.
+        No send may be reading the parameters meanwhile.
         """
         model = self._island.model
         own = [block.x.clone() for block in self._blocks]
@@ -161,7 +163,7 @@ class Mean:
 
     @torch.no_grad()
     def _flats(self) -> list[Tensor]:
-        """The mean in the layout of the blocks."""
+        """The mean as one flat vector per bucket."""
         flats = [torch.zeros_like(block.x) for block in self._blocks]
         for block, flat in zip(self._blocks, flats, strict=True):
             for name, piece in block.pieces(flat):
@@ -179,10 +181,10 @@ class Mean:
 
 
 async def _differing(world: World, tensors: Mapping[str, Tensor], tag: Tag) -> list[str]:
-    """Names of those whose sum or norm is not the same on all peers; all get the same answer.
+    """Names of the tensors whose sum or norm differs between peers. All peers get the same result.
 
-    Differences up to the root of a dtype's precision, as a share of the norm, are let pass: unlike processors round the
-    same step in their own ways, and replicas on them move apart by that, however equal their gradients are.
+    Relative differences up to √eps of the dtype are tolerated: heterogeneous devices round the same step differently,
+    so replicas drift by that much even with identical gradients.
 
     Args:
         tensors: floating-point, with the same names and shapes on all peers.
@@ -204,17 +206,17 @@ async def _differing(world: World, tensors: Mapping[str, Tensor], tag: Tag) -> l
     return [name for name, is_apart in zip(tensors, apart.tolist(), strict=True) if is_apart]
 
 
-def _told(names: Sequence[str]) -> str:
+def _mismatch_warning(names: Sequence[str]) -> str:
     more = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return (
-        f"parameter {names[0]!r}{more} differ between processes, though nothing here lets them: either gradients were "
-        "clipped or unscaled before they were the mean, as in a process without a batch, which calls "
-        "average_gradients() first; or an optimizer trains them that the wrapper was not given"
+        f"parameter {names[0]!r}{more} differ between processes but should be identical: either gradients were "
+        "clipped or unscaled before being averaged (a process without a batch must call average_gradients() first), "
+        "or they are trained by an optimizer that the wrapper was not given"
     )
 
 
 def _like(p: Any, value: Tensor) -> Tensor:
-    """`value` as the part of a tensor that is spread over processes as `p` is."""
+    """`value` as the local shard of a DTensor laid out like `p`; unchanged if `p` is a plain tensor."""
     if not hasattr(p, "device_mesh"):
         return value
     from torch.distributed.tensor import DTensor

@@ -1,4 +1,4 @@
-"""Which of a loop's optimizers steps which of the model's parameters, and in which of its groups."""
+"""Maps the model's parameters to the loop's optimizers and parameter groups."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal.errors import UserError
 
 
 def places_of(module: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, tuple[int, int]]:
-    """Parameter → (which of the optimizers steps it, which of its groups it is in)."""
+    """Parameter name → (optimizer index, parameter group index)."""
     for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
         if is_lazy(tensor):
             hint = "run one forward pass of the model before wrapping it"
@@ -22,14 +22,14 @@ def places_of(module: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) ->
     names = {id(p): name for name, p in module.named_parameters()}
     found: dict[str, tuple[int, int]] = {}
     if not optimizers:
-        raise UserError("no optimizer", hint="give the one whose step() the loop calls")
+        raise UserError("no optimizer", hint="pass the optimizer whose step() the loop calls")
     for n, optimizer in enumerate(optimizers):
         for k, p in ((k, p) for k, group in enumerate(optimizer.param_groups) for p in group["params"]):
             name = names.get(id(p))
             if name is None:
                 raise UserError(
-                    f"{type(optimizer).__name__} holds a parameter of shape {tuple(p.shape)} that the model has not",
-                    hint="make the optimizer from this model's parameters, after model.to(...)",
+                    f"{type(optimizer).__name__} holds a parameter of shape {tuple(p.shape)} that is not in the model",
+                    hint="create the optimizer from this model's parameters, after model.to(...)",
                 )
             if name in found:
                 raise UserError(f"two optimizers hold parameter {name!r}", hint="give each parameter to one of them")
@@ -40,7 +40,7 @@ def places_of(module: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) ->
                 raise UserError(f"parameter {name!r} is complex", hint="train its real and imaginary parts")
             found[name] = (n, k)
     if not any(p.requires_grad for optimizer in optimizers for p in parameters_of(optimizer)):
-        raise UserError("no parameter to train: all that the optimizer holds are frozen", hint="unfreeze some first")
+        raise UserError("no parameter to train: all the optimizer's parameters are frozen", hint="unfreeze some first")
     refuse_shared(module, {name for name in found if module.get_parameter(name).requires_grad})
     return found
 

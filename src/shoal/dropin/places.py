@@ -1,4 +1,4 @@
-"""Which of the processes this one is, and where they meet: from an initialised process group or the environment."""
+"""Finds this process's rank and the rendezvous store, from an initialised process group or the environment."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 
-_kept = ExitStack()  # the store, if this process keeps it, until it ends
+_kept = ExitStack()  # keeps a store hosted by this process open until exit
 _keeping: set[tuple[str, int]] = set()
 
 
 def find(
     group: ProcessGroup | DeviceMesh | None = None, deadline: float = 300.0
 ) -> tuple[Peer, tuple[Peer, ...], Coordinator | None]:
-    """This process, all of them, and where they meet, if there are others.
+    """This process's peer name, all peer names, and the rendezvous (None for a single process).
 
     Args:
-        group: train with its members only; None: with all processes. Of a mesh of two dimensions the first one counts.
-        deadline: seconds to wait for the first peer, if it has to say where the others meet it.
+        group: the processes to train with; None for all. Of a 2-D mesh, the first dimension is used.
+        deadline: seconds to wait for the first peer to publish the rendezvous.
 
     Raises:
-        UserError: the environment cannot be used, or this process is not a member of `group`.
-        PeerLost: the first peer did not come.
+        UserError: the environment is invalid, or this process is not a member of `group`.
+        PeerLost: the first peer did not start.
     """
     rank, size = _here()
     ranks = tuple(range(size)) if group is None else _ranks(group)
@@ -51,7 +51,7 @@ def find(
     if len(peers) > 1:
         mine = ranks.index(rank)
         common = _of_group(peers, mine, deadline) if _initialised() else _of_environment()
-        # Wrappers are made in the same order everywhere: the members of a group are at the same one.
+        # All processes create their wrappers in the same order, so a group's members join the same rendezvous.
         start = join(common, mine, len(ranks), deadline=deadline, corner=f"dropin/{'-'.join(map(str, ranks))}")
         coordinator = replace(common, kept=True, attempt=start.token)
     return f"rank-{rank:0{width}d}", tuple(sorted(peers)), coordinator
@@ -75,14 +75,14 @@ def _ranks(group: Any) -> tuple[int, ...]:
             raise UserError(
                 f"a device mesh of {group.ndim} dimensions",
                 key="process_group",
-                hint='give the dimension along which models are mixed, mesh["replicate"], or it and the one inside',
+                hint='pass the dimension to synchronise along, mesh["replicate"], or a 2-D mesh (islands, inside)',
             )
         group = group.get_group(0)
     return tuple(sorted(distributed.get_process_group_ranks(group)))
 
 
 def _of_environment() -> Coordinator:
-    """The store of torchrun; else one of the processes keeps one until it ends."""
+    """The store of torchrun's agent; without one, a process hosts a store until it exits."""
     where, here = from_environment(os.environ), place()
     at = (where.host, where.port)
     if here is not None and here.keeps_store and not where.kept and at not in _keeping:
@@ -94,8 +94,8 @@ def _of_environment() -> Coordinator:
 def _of_group(peers: Sequence[Peer], mine: int, deadline: float) -> Coordinator:
     """The default process group's store, however it was initialised.
 
-    One without an address (``file://``) tells where the first peer keeps another, until it ends: on their way to that,
-    peers learn which address they have themselves.
+    If that store has no address (``file://``), the first peer hosts a TCP store until it exits and publishes its
+    address there. Peers learn their own addresses by connecting to it.
     """
     store: Any = distributed.distributed_c10d._get_default_store()
     while hasattr(store, "underlying_store"):  # a prefix
@@ -110,6 +110,6 @@ def _of_group(peers: Sequence[Peer], mine: int, deadline: float) -> Coordinator:
     try:
         store.wait([key], timedelta(seconds=deadline))
     except distributed.DistError:
-        raise PeerLost(peers[0], 0, f"did not say within {deadline:g} s where to meet") from None
+        raise PeerLost(peers[0], 0, f"did not publish its rendezvous address within {deadline:g} s") from None
     host, port, name = json.loads(store.get(key))
     return Coordinator(host=host, port=port, kept=True, attempt=name)

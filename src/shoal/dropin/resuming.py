@@ -1,4 +1,4 @@
-"""What a checkpoint of a loop holds beside parameters and optimizers, and what becomes of it among other processes."""
+"""The wrapper's checkpoint state beyond parameters and optimizers, and resuming it with different processes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from shoal.runtime.worker.consensus import mean_of
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resuming:
-    """`blocks` are all of the island; `mixing` says which one, with its topology and options."""
+    """Saves and loads that state. `blocks` are all buckets of the island; `mixing` is the `Choice` as a string."""
 
     background: Background
     island: Island
@@ -34,11 +34,11 @@ class Resuming:
     traits: Traits
 
     def _run(self) -> dict[str, Any]:
-        """Whose run it is."""
+        """The run's identity."""
         return {"peers": list(self.background.world.peers), "mixing": self.mixing}
 
     def state(self) -> dict[str, Any]:
-        """Whose run it is, the steps done and the mixing's vectors: numbers, names and tensors."""
+        """The run's identity, step counts and the algorithm's state, as numbers, strings and tensors."""
         for stepping in self.steppings:
             stepping.settle()
         memory = {
@@ -50,28 +50,28 @@ class Resuming:
         return {**self._run(), "steps": [stepping.t for stepping in self.steppings], "memory": memory}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Go on from `state`. If it is of other peers or another mixing for anybody, everybody starts from the mean.
+        """Resume from `state`. If any process's state has other peers or another algorithm, all start from the mean.
 
         Raises:
-            UserError: it is of another number of optimizers, or of another step than the others'.
+            UserError: the number of optimizers differs, or the processes loaded different steps.
         """
         if len(state["steps"]) != len(self.steppings):
             raise UserError(
-                f"this training state is of {len(state['steps'])} optimizers, here are {len(self.steppings)}",
+                f"this training state has {len(state['steps'])} optimizers, but the wrapper has {len(self.steppings)}",
                 hint="wrap the model with the optimizers that were saved",
             )
         for stepping in self.steppings:
             stepping.halt()
         memory = state["memory"]
-        if self._starts_anew(state):
+        if self._reset_if_other_run(state):
             memory = {}
         for block in self.blocks:
             block.load(memory)
         for stepping, t in zip(self.steppings, state["steps"], strict=True):
             stepping.restart(int(t))
 
-    def _starts_anew(self, state: Mapping[str, Any]) -> bool:
-        """Is it the state of another run for anybody? Then all start from the mean."""
+    def _reset_if_other_run(self, state: Mapping[str, Any]) -> bool:
+        """If any process loaded the state of a different run, reset all to the mean and return True."""
         moments = [moment for stepping in self.steppings for moment in stepping.moments()]
         world, device = self.background.world, self.blocks[0].x.device
         mine = {
@@ -87,8 +87,8 @@ class Resuming:
         found = self.background.call(settle(world, world.peers, Tag("resume"), mine, decide))
         if not found["steps"]:
             raise UserError(
-                f"processes would go on from different steps, this one from {max(state['steps'])}",
-                hint="load checkpoints of one step everywhere, or the mean model's",
+                f"processes would resume from different steps, this one from {max(state['steps'])}",
+                hint="load checkpoints of the same step everywhere, or load the mean model",
             )
         count = torch.tensor([float(found["others"])], device=device)
         self.island.add(count)
@@ -97,17 +97,16 @@ class Resuming:
         if self.island.leads and world.me == world.members.leader:
             was, now = (f"{len(run['peers'])} processes, {run['mixing'].strip()}" for run in (state, self._run()))
             warnings.warn(
-                f"this training state is of {was}; here are {now}: all start from the mean of the parameters that were "
-                "loaded, and the mixing remembers nothing",
-                stacklevel=4,  # who called the wrapper
+                f"this training state was saved with {was}, but this run has {now}: all processes start from the mean "
+                "of the loaded parameters, and the synchronisation algorithm's state is reset",
+                stacklevel=4,  # the wrapper's caller
             )
         if self.traits.agrees:
-            self._meet(moments if self.traits.replicas_equal and found["moments"] else ())
+            self._average_all(moments if self.traits.replicas_equal and found["moments"] else ())
         return True
 
-    def _meet(self, moments: Sequence[Tensor]) -> None:
-        """Every process's parameters become the mean of all; and so do `moments`, which optimizers remember, where
-        replicas are to stay equal."""
+    def _average_all(self, moments: Sequence[Tensor]) -> None:
+        """Average the parameters over all processes, and also `moments`, the optimizer state of identical replicas."""
         for n, moment in enumerate(moments):
             moment.copy_(self._mean_of(moment, "moment", n))
         for number, block in enumerate(self.blocks):

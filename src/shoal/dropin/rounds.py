@@ -1,8 +1,7 @@
-"""The steps of one optimizer's mixing, on the world's loop, while the optimizer itself is in the user's hands.
+"""Runs one optimizer's synchronisation algorithm on the world's loop, while the user's thread runs the optimizer.
 
-Every block's update runs as far as its local step and is *parked* there. When all are parked, the user's thread takes
-over what they were mixed to, and the user's optimizer steps all parameters at once; then they are *released*, and the
-mixing does what follows its local step.
+Each bucket's update runs up to its local step and is *parked* there. Once all are parked, the user's thread applies
+their results and the optimizer steps all parameters at once. The updates are then *released* and run to completion.
 """
 
 from __future__ import annotations
@@ -20,19 +19,19 @@ from shoal.mixing._protocol import LocalStep
 from shoal.utils.gpu import Event
 
 Parked = tuple[Block, Tensor | None]
-"""A block, and what its parameters are to be before the local step; None: as they are."""
+"""A bucket, and the parameter values that its local step starts from; None keeps the current ones."""
 
 Until = Literal["begun", "news", "parked", "finished"]
 
 
 class Rounds:
-    """Made by any thread; what is asynchronous, `start` and `release` are called on the loop. If an update fails, the
-    world ends, and whoever waits is cancelled.
+    """May be constructed in any thread; the coroutines, `start` and `release` must run on the loop.
 
-    Each `fence` is what the device is to come to first: on a GPU the user's thread has only asked for it.
+    A failed update ends the world and cancels all waiters. A `fence` argument is a GPU event, recorded by the user's
+    thread, that must complete before the work begins.
 
     Args:
-        make: builds the mixing, whose local step is `local_step`.
+        make: builds the algorithm around `local_step`.
     """
 
     def __init__(self, world: World, make: Callable[[LocalStep], Mixing]) -> None:
@@ -42,22 +41,22 @@ class Rounds:
         self._begun: Task[int] | None = None
         self._tasks: dict[Block, Task[None]] = {}
         self._parked: list[Parked] = []
-        self._told = 0  # of those who are parked
+        self._returned = 0  # parked buckets that `run` has returned
         self._news, self._released = asyncio.Event(), asyncio.Event()
-        self._rest: Task[None] | None = None  # of the step before, after its local step
+        self._rest: Task[None] | None = None  # the previous step's work after its local step
 
     def renew(self) -> None:
-        """After `stop`: go on with a mixing that knows nothing of what was."""
+        """After `stop`, replace the algorithm with a new instance."""
         self.mixing = self._make(self.local_step)
 
     async def local_step(self, block: Block, base: Tensor | None, scale: float) -> None:
-        """Returns when the user's optimizer has stepped, from `base`."""
+        """Park `block` until the user's optimizer has stepped from `base`."""
         self._parked.append((block, base))
         self._news.set()
         await self._released.wait()
 
     def start(self, block: Block, fence: Event | None) -> None:
-        """`block` is as the user's thread left it: let its update begin."""
+        """Start the update of `block`, which the user's thread has finished writing."""
         self._tasks[block] = self._world.spawn(self._update(block, self._begin(fence), fence), "update")
 
     async def _update(self, block: Block, begun: Task[int], fence: Event | None) -> None:
@@ -66,14 +65,14 @@ class Rounds:
         await self.mixing.update(block, t)
 
     def _begin(self, fence: Event | None) -> Task[int]:
-        """The mixing begins step `t`, once, when the last one has ended."""
+        """Begin step `t` of the algorithm, once, after the previous step has ended."""
 
         async def begin(t: int, last: Task[None] | None) -> int:
             await self._until(fence)
             if last is not None:
                 await last
             begun = await self.mixing.begin(t)
-            assert begun is not None  # who lends the local step never rests
+            assert begun is not None  # algorithms that accept an external local step never skip steps
             return begun
 
         if self._begun is None:
@@ -81,11 +80,11 @@ class Rounds:
         return self._begun
 
     async def run(self, blocks: Sequence[Block], fence: Event | None, until: Until) -> Sequence[Parked]:
-        """Start `blocks`. Returns when the step has begun; when another block is parked, or all that were started are;
-        or when all is done, with no local step to wait for.
+        """Start `blocks`, wait, and return the buckets that were parked since the last call.
 
-        Returns:
-            those that are parked and were not returned before.
+        Args:
+            until: "begun": the step has begun; "news": one more bucket is parked; "parked": all started buckets are;
+                "finished": the updates have been released and have ended.
         """
         for block in blocks:
             self.start(block, fence)
@@ -95,12 +94,12 @@ class Rounds:
             self.release(fence)
             await self.finished()
         else:
-            await self._until_parked(self._told + 1 if until == "news" else len(self._tasks))
-        news, self._told = self._parked[self._told :], len(self._parked)
+            await self._until_parked(self._returned + 1 if until == "news" else len(self._tasks))
+        news, self._returned = self._parked[self._returned :], len(self._parked)
         return news
 
     def release(self, fence: Event | None) -> None:
-        """The optimizer has stepped: let every block's update go on to its end. See `finished`."""
+        """After the optimizer's step, let every bucket's update run to its end. See `finished`."""
 
         async def finish(begun: Task[int], tasks: Sequence[Task[None]], released: asyncio.Event) -> None:
             await self._until(fence)
@@ -116,28 +115,28 @@ class Rounds:
             self._forget()
 
     async def finished(self) -> None:
-        """Returns when nothing of the last step is to be done any more but what travels until the next one."""
+        """Wait for the last step to end, except for messages that stay in flight until the next one."""
         if self._rest is not None:
             await self._rest
 
     async def abandon(self) -> None:
-        """Take all updates back, once they are parked: their gradients are not the last ones of this step."""
+        """Cancel all updates once they are parked, because their gradients are stale."""
         if self._tasks:
             await self._until_parked(len(self._tasks))
             for task in self._tasks.values():
                 task.cancel()
             await asyncio.wait([task for task in self._tasks.values() if isinstance(task, asyncio.Future)])
-        self._tasks, self._parked, self._told = {}, [], 0
+        self._tasks, self._parked, self._returned = {}, [], 0
 
     async def stop(self) -> None:
-        """Take back what was exchanged for a step that is not to come."""
+        """Discard the exchange for a step that will not be taken."""
         await self.finished()
         await self.abandon()
         self._forget()
 
     def _forget(self) -> None:
         self._begun, self._released = None, asyncio.Event()
-        self._tasks, self._parked, self._told = {}, [], 0
+        self._tasks, self._parked, self._returned = {}, [], 0
 
     async def _until_parked(self, count: int) -> None:
         while len(self._parked) < count:

@@ -1,4 +1,4 @@
-"""Before the first step: are all processes about to train the same, on which machines, and from which values?"""
+"""Start-up: check that all processes have the same model, find their machines, and broadcast the initial weights."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ from shoal.utils.tensors import held, pieces, to_bytes, write_bytes
 
 
 def refuse_graphs(model: nn.Module) -> None:
-    """Raises:
-    UserError: a module has captured graphs. Wrapping moves its parameters, and they would go on with the old ones.
-    """
+    """Raise `UserError` if a module has captured CUDA graphs, which would keep using parameters that wrapping moves."""
     for name, module in model.named_modules():
         if is_graphed(module):
             hint = "wrap the model first, and then call make_graphed_callables"
@@ -27,10 +25,10 @@ def refuse_graphs(model: nn.Module) -> None:
 
 
 async def compare(world: World, model: nn.Module, about: Sequence[tuple[str, str]]) -> None:
-    """Compare names, shapes and dtypes of all parameters and buffers, and what `about` says, with all peers.
+    """Compare `about` and the names, shapes and dtypes of all parameters and buffers with all peers.
 
     Raises:
-        UserError: names the first peer that differs, and in what.
+        UserError: names the first peer that differs, and the difference.
     """
     described = [(name, _described(name, t)) for name, t in [*model.named_parameters(), *model.named_buffers()]]
     hello = Hello(plan="", corpus="", engine=engine(), checkpoints=(), model=(*about, *described))
@@ -42,10 +40,10 @@ async def compare(world: World, model: nn.Module, about: Sequence[tuple[str, str
 
 
 async def islands(world: World, machine: str) -> Mapping[Peer, int]:
-    """Peer → number of its machine, counted in the order of peers.
+    """Peer → index of its machine, numbered in peer order.
 
     Args:
-        machine: equal for two peers if they are on one machine.
+        machine: an identifier shared by all peers on this machine.
     """
     peers = world.members.peers
 
@@ -58,9 +56,9 @@ async def islands(world: World, machine: str) -> Mapping[Peer, int]:
 
 
 async def spread(world: World, model: nn.Module) -> None:
-    """Give every peer the first one's parameters and buffers, frozen and integer ones included, down a binary tree.
+    """Broadcast the first peer's parameters and buffers, including frozen and integer ones, along a binary tree.
 
-    Of sharded parameters every peer holds the same part. Those that another wrapper trains already are left alone.
+    For sharded parameters, all peers hold the same shard. Parameters that another wrapper trains are skipped.
     """
     mine, last = world.peers.index(world.me), len(world.peers)
     children = [world.peers[k] for k in (2 * mine + 1, 2 * mine + 2) if k < last]

@@ -1,20 +1,18 @@
-"""One of the user's optimizers, hooked: when its gradients or parameters travel, and what its step waits for.
+"""Hooks that connect one of the user's optimizers to a synchronisation algorithm.
 
-All of it runs in the user's thread, inside ``backward()`` and ``optimizer.step()``.
+They run in the user's thread, inside ``backward()`` and ``optimizer.step()``. Only ``step()`` advances the step count.
 
-* A mixing of *parameters* (gossip) travels between steps. ``step()`` waits for the mix, writes it, lets the optimizer
-  step with the local gradients, and launches the next mix. One that averages what the step has led to (local SGD, in
-  some steps) is waited for at the end of ``step()``.
-* A mixing that is an optimizer itself (1-bit Adam) takes the whole step in ``step()``, with the options of the loop's
+* *Parameter* algorithms (gossip) communicate between steps. ``step()`` waits for the averaged parameters, writes them,
+  lets the optimizer apply the local gradients, and starts the next exchange. Algorithms that average after the update
+  (local SGD, in some steps) are waited for at the end of ``step()``.
+* *Optimizer* algorithms (1-bit Adam) perform the whole update in ``step()`` with the hyperparameters of the loop's
   AdamW, which then does nothing.
-* A mixing of *gradients* (all-reduce) starts with each block whose gradients are complete, while the backward pass goes
-  on; when ``backward()`` returns, ``p.grad`` is the mean. Gradients that come after that (a second backward pass, an
-  accumulation that ended inside ``no_sync``) make the exchange stale: it is taken back and done anew, on top of the
-  mean, at the end of that pass or in ``step()``. So a forgotten ``no_sync`` costs traffic, never a gradient. Where
-  backward passes run inside another one, as with re-entrant checkpointing, any of them may add to a gradient: then all
-  blocks start when the outermost is over.
-
-The step is counted by ``optimizer.step()`` alone, whatever was computed before it.
+* *Gradient* algorithms (all-reduce) start each bucket as soon as its gradients are complete, overlapping the backward
+  pass. When ``backward()`` returns, ``p.grad`` is the mean. Later gradients (a second backward pass, or accumulation
+  that ended inside ``no_sync``) make the exchange stale: it is cancelled and repeated, on top of the mean, at the end
+  of that pass or in ``step()``. A forgotten ``no_sync`` thus costs traffic but never a gradient. With nested backward
+  passes (re-entrant activation checkpointing) any of them may add to a gradient, so all buckets start after the
+  outermost one.
 """
 
 from __future__ import annotations
@@ -45,12 +43,14 @@ MakeMixing = Callable[[Sequence[Block], LocalStep], Mixing]
 
 
 class Stepping:
-    """Args:
-    numbered: blocks of the optimizer's parameters that require gradients, by their numbers in the model.
-    make_mixing: builds the mixing; called again when parameters were replaced, so nothing old is in flight.
-    island: which of the blocks this process mixes; the others' mix comes from those who do.
-    may_sync: false inside ``no_sync``.
-    weight: of this process's gradients in a mean of gradients.
+    """The hooks and exchange state of one optimizer.
+
+    Args:
+        numbered: (index in the model, bucket) for the optimizer's trainable parameters.
+        make_mixing: builds the algorithm; called again after parameters are replaced, to drop stale state.
+        island: decides which buckets this process exchanges; it receives the others from their carriers.
+        may_sync: false inside ``no_sync``.
+        weight: this process's weight in the gradient mean.
     """
 
     def __init__(
@@ -78,30 +78,30 @@ class Stepping:
         }
         lent.update(dict.fromkeys(self._lent, True))
         self._watch = Watch(self._carried)
-        self._gathered: set[Block] = set()  # their gradients travel, or have
+        self._gathered: set[Block] = set()  # buckets whose gradient exchange has started
         self._computed = False  # autograd has added to a gradient since the last step
-        self._agreed = False  # and what they agreed on is in the parameters or their gradients
-        self._passes: set[int] = set()  # autograd's numbers of those that go on, one inside another
-        self._early: bool | None = None  # may blocks start during a backward pass? None: the first one will show it
+        self._exchanged = False  # the result of the exchange is in the parameters or their gradients
+        self._passes: set[int] = set()  # autograd task ids of the running, nested backward passes
+        self._early: bool | None = None  # whether buckets may start during backward; None until the first pass ends
         self._withheld: list[tuple[Tensor, Tensor]] = []
-        self._written = self._begun = self._writes()  # when the last step ended, and when the optimizer's own began
+        self._written = self._begun = self._writes()  # after the last step, and just before the optimizer's update
         self._hooks = [optimizer.register_step_pre_hook(self._before), optimizer.register_step_post_hook(self._after)]
         if traits.gradients:
             for block in self.blocks:
                 for k, p in enumerate(block.params):
-                    self._hooks.append(p.register_post_accumulate_grad_hook(partial(self._hear, block, k)))
+                    self._hooks.append(p.register_post_accumulate_grad_hook(partial(self._on_gradient, block, k)))
         self._fused = bool(getattr(optimizer, "_step_supports_amp_scaling", False))
-        optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]  # GradScaler lets it step in any case
+        optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]  # GradScaler then always calls step()
         background.at_end.append(self._end)
-        background.until_done()  # the first mix may read parameters before this thread asks for anything else
+        background.until_done()  # the first exchange may read parameters before this thread synchronises again
 
     @property
     def t(self) -> int:
-        """How often the optimizer has stepped."""
+        """Number of optimizer steps taken."""
         return self._rounds.t
 
     def unhook(self) -> None:
-        """From now on the optimizer steps alone, and others may train its parameters."""
+        """Remove the hooks, and free the parameters for another wrapper."""
         for hook in self._hooks:
             hook.remove()
         self._hooks.clear()
@@ -110,7 +110,7 @@ class Stepping:
         self._optimizer._step_supports_amp_scaling = self._fused  # type: ignore[attr-defined]
 
     def moments(self) -> list[Tensor]:
-        """What the optimizer remembers of each parameter, element by element; of parameters in their order."""
+        """The optimizer's elementwise state tensors, in parameter order."""
         found: list[Tensor] = []
         for p in parameters_of(self._optimizer):
             state = self._optimizer.state.get(p, {})
@@ -118,13 +118,13 @@ class Stepping:
         return found
 
     def halt(self) -> None:
-        """Parameters will be replaced: forget what is in flight. All peers must do it at the same step."""
+        """Drop the exchange in flight before parameters are replaced. All peers must call this at the same step."""
         self._background.call(self._leave())
         self._gathered.clear()
-        self._agreed = False
+        self._exchanged = False
 
     def restart(self, t: int | None = None) -> None:
-        """They are, after `halt`: go on from what they are, as a new run does, with step `t`."""
+        """After `halt`, continue from the current parameters at step `t`, as a new run would."""
         if t is not None:
             self._rounds.t = t
         for block in self.blocks:
@@ -134,7 +134,7 @@ class Stepping:
         self._written = self._writes()
 
     def settle(self) -> None:
-        """Returns when nothing is read from the parameters any more, before the next step. All peers call it alike."""
+        """Wait until no exchange reads the parameters before the next step. All peers must call this."""
         self._background.call(self._settle())
 
     async def _settle(self) -> None:
@@ -146,40 +146,41 @@ class Stepping:
         await self._rounds.mixing.leave()
 
     async def _end(self) -> None:
-        """There is no further step; where workers may be steps apart, others have some to do."""
+        """Finish after the last step. Under an asynchronous algorithm, other workers may still have steps to do."""
         await (self._leave() if self._traits.asynchronous else self._rounds.stop())
 
     # ------------------------------------------------------------------------------------------ backward pass
 
-    def _hear(self, block: Block, k: int, p: Tensor) -> None:
-        """Autograd has added to the gradient of the block's parameter `k`."""
+    def _on_gradient(self, block: Block, k: int, p: Tensor) -> None:
+        """Hook: autograd has added to the gradient of the bucket's parameter `k`."""
         if torch._C._current_graph_task_id() not in self._passes:
-            self._attend()
+            self._watch_backward()
         if block in self._gathered:
-            self._take_back()
+            self._cancel_exchange()
         if self._early and self._may_sync():
             self._watch.hear(block, k)
 
-    def _attend(self) -> None:
-        """A backward pass that makes gradients goes on: be told when it is over."""
+    def _watch_backward(self) -> None:
+        """Register a callback for the end of the current backward pass, once."""
         number = torch._C._current_graph_task_id()
         if number not in self._passes:
             self._passes.add(number)
             self._computed = True
             self._watch.arm(self._start)
-            Variable._execution_engine.queue_callback(self._passed)  # type: ignore[attr-defined]
+            Variable._execution_engine.queue_callback(self._after_backward)  # type: ignore[attr-defined]
 
-    def _passed(self) -> None:
-        """A backward pass is over. If it was the outermost, let everything travel, and wait for it when the other
-        optimizers' does, too.
+    def _after_backward(self) -> None:
+        """Callback at the end of a backward pass. After the outermost one, start all buckets.
 
-        Somebody who used none of these parameters comes to them after those."""
-        around = torch._C._current_autograd_node()  # whose backward began this pass; the engine is still in it
+        The wait is queued behind other optimizers' callbacks: a process that used none of these parameters starts
+        their buckets after those optimizers'.
+        """
+        around = torch._C._current_autograd_node()  # the node whose backward started this pass, if it is nested
         if around is not None:
             self._early = False
-            for node, _ in around.next_functions:  # the pass around this one goes on there
+            for node, _ in around.next_functions:  # the enclosing pass continues at these nodes
                 if node is not None:
-                    _when_reached(node, self._attend)
+                    _when_reached(node, self._watch_backward)
             return
         self._passes.clear()
         self._early = self._early is not False
@@ -187,15 +188,15 @@ class Stepping:
             self.launch()
             Variable._execution_engine.queue_callback(self.exchange)  # type: ignore[attr-defined]
 
-    def _take_back(self) -> None:
-        """There are new gradients: what has been exchanged is not the last of this step."""
+    def _cancel_exchange(self) -> None:
+        """Cancel the exchange, which new gradients have made stale."""
         if self._gathered:
             self._background.call(self._rounds.abandon())
         self._gathered.clear()
-        self._agreed = False
+        self._exchanged = False
 
     def launch(self) -> None:
-        """Under a mixing of gradients: let all of them travel that do not yet, from a process that may have none."""
+        """Under a gradient algorithm, start all remaining buckets, even if this process has no gradients."""
         if self._traits.gradients:
             for block in self._carried:
                 if block not in self._gathered:
@@ -207,28 +208,28 @@ class Stepping:
         self._background.soon(partial(self._rounds.start, block, self._fence()))
 
     def exchange(self) -> None:
-        """What `launch` is waited for with: afterwards ``p.grad`` is the mean."""
+        """Wait for `launch`; afterwards ``p.grad`` is the mean."""
         if self._traits.gradients:
             self._exchange()
 
     def _exchange(self) -> None:
-        """Let all blocks' updates come to their local step, and take over what they agreed on; once."""
-        if self._agreed:
+        """Run all buckets' updates up to their local step and apply the results, once per step."""
+        if self._exchanged:
             return
         if self._traits.owns_optimizer:
-            self._step_for()
+            self._step_in_algorithm()
         elif self._traits.gradients:
             self.launch()
-            self._take_means()
+            self._scatter_means()
         else:
             for block, base in self._run(self._carried, "parked"):
                 if base is not None:
                     block.step(base)  # in this thread, whose stream has read the old parameters
             self._island.share([(number, block.x) for number, block in self._numbered])
-        self._agreed = True
+        self._exchanged = True
 
-    def _take_means(self) -> None:
-        """Hand out the mean gradients of every block as they come, while the others still travel."""
+    def _scatter_means(self) -> None:
+        """Write each bucket's mean gradients as they arrive, while other buckets are still in flight."""
         left, sparse = len(self._carried), isinstance(self._optimizer, torch.optim.SparseAdam)
         while left:
             news = self._run((), "news")
@@ -236,32 +237,32 @@ class Stepping:
                 scatter(block, sparse=sparse)
             left -= len(news)
 
-    def _step_for(self) -> None:
-        """The mixing takes the optimizer's step; the optimizer finds no gradient and does nothing."""
+    def _step_in_algorithm(self) -> None:
+        """Let the algorithm perform the update, and hide the gradients so that the optimizer does nothing."""
         for block in self.blocks:
             gather(block, 1.0)
         self._run(self._carried, "finished")
         self._withhold([p for p in self._lent if p.grad is not None])
 
     def _withhold(self, held: Sequence[Tensor]) -> None:
-        """Until `_after` these have no gradient."""
+        """Hide these parameters' gradients until `_after`."""
         self._withheld = [(p, p.grad) for p in held]  # type: ignore[misc]  # all have one
         for p in held:
             p.grad = None
 
     def _run(self, blocks: Sequence[Block], until: Until) -> Sequence[Parked]:
-        """`Rounds.run`, in one visit to the loop. What it hands out may be used here.
+        """Call `Rounds.run` on the loop.
 
-        A mixing of parameters reads none of what this step has computed, so before the optimizer's step it need not
-        wait for that."""
+        A parameter algorithm reads nothing that this step computed, so it needs no fence before the optimizer's step.
+        """
         reads = until != "parked" or self._traits.gradients or self._traits.owns_optimizer
         return self._background.call(self._rounds.run(blocks, self._fence() if reads else None, until), at_once=True)
 
     def _any_gradient(self) -> bool:
-        """Has this process any sample in this step? One without is left out of the mean.
+        """Whether this process had any samples in this step; otherwise it is left out of the mean.
 
-        It has one also if only parameters of another optimizer were used, or gradients were not made by ``backward()``;
-        but zeros that ``zero_grad`` has left are none."""
+        Gradients of another optimizer's parameters and manually set gradients count; zeros from ``zero_grad`` do not.
+        """
         if self._computed:
             return True
         return any(p.grad is not None and _any(p.grad) for p in chain(self._lent, self._island.model.parameters()))
@@ -275,9 +276,10 @@ class Stepping:
     def _before(
         self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Before the optimizer steps: everything that its step starts from has arrived.
+        """Step pre-hook: complete the exchange that the step depends on.
 
-        A closure is evaluated here, at the parameters that no mix has reached yet; the optimizer gets its loss."""
+        A closure is evaluated first, at the parameters before averaging, and the optimizer gets its loss.
+        """
         if self.paused:
             raise UserError("optimizer.step() while the model holds the mean", hint="leave averaged() first")
         if kwargs.get("closure") is not None:
@@ -285,16 +287,17 @@ class Stepping:
         args = tuple(self._evaluated(argument) if callable(argument) else argument for argument in args)
         self._check()
         if self._traits.owns_optimizer and getattr(optimizer, "grad_scale", None) is not None:
-            raise UserError("a mixing that is an AdamW itself and a GradScaler", hint="use bfloat16, which needs none")
+            raise UserError("GradScaler does not work with algorithms that replace AdamW", hint="use bfloat16 instead")
         self._exchange()
-        self._heed_scaler(optimizer)
+        self._apply_scaler(optimizer)
         self._begun = self._writes()
         return args, kwargs
 
     def _after(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """The optimizer has stepped: release the blocks, for what the mixing does then.
+        """Step post-hook: release the buckets' updates.
 
-        Where it only reads parameters, as gossip does, which sends them, nobody waits for that: the next step will."""
+        If they only read the parameters, as gossip does to send them, the wait is deferred to the next step.
+        """
         for p, gradient in self._withheld:
             p.grad = gradient
         self._withheld = []
@@ -306,15 +309,17 @@ class Stepping:
             self._run((), "finished")
             self._island.share([(number, block.x) for number, block in self._numbered])
         self._gathered.clear()
-        self._agreed = self._computed = False
+        self._exchanged = self._computed = False
         self._written = self._writes()
         self._rounds.t += 1
         if self._traits.asynchronous:
             self._run((), "begun")
 
-    def _heed_scaler(self, optimizer: torch.optim.Optimizer) -> None:
-        """What `GradScaler` leaves to an optimizer that says it supports scaling: to unscale, and to leave out
-        gradients that are not finite. The mix of the step is taken all the same, so nobody falls a step behind."""
+    def _apply_scaler(self, optimizer: torch.optim.Optimizer) -> None:
+        """Do what `GradScaler` delegates to optimizers that support scaling: unscale, and skip non-finite gradients.
+
+        The step's exchange is applied either way, so that no process falls a step behind.
+        """
         found: Tensor | None = getattr(optimizer, "found_inf", None)
         if found is None or self._fused:
             return
@@ -329,9 +334,7 @@ class Stepping:
                 p.grad.mul_(scale.double().reciprocal().float().to(p.grad.device))
 
     def _check(self) -> None:
-        """Raises:
-        UserError: the model or the optimizer is not what it was when it was wrapped.
-        """
+        """Raise `UserError` if the model or the optimizer has changed since wrapping."""
         for p in parameters_of(self._optimizer):
             if p.grad is not None and p not in self._lent:
                 raise UserError(
@@ -341,20 +344,18 @@ class Stepping:
         for p, (name, memory) in self._lent.items():
             if _memory(p) != memory:
                 raise UserError(
-                    f"parameter {name!r} has left its block: the model was moved or cast after it was wrapped",
+                    f"parameter {name!r} has left its bucket: the model was moved or cast after it was wrapped",
                     hint="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
                 )
         self.check_written()
 
     def check_written(self) -> None:
-        """Raises:
-        UserError: somebody has written parameters that travel.
-        """
+        """Raise `UserError` if parameters were modified while they were being sent."""
         if not self._traits.gradients and self._writes() != self._written:
             raise UserError(
-                f"parameters were changed between steps, while their mix of step {self.t} travelled",
-                hint="change them in a step post-hook that is registered before wrapping, or by load_state_dict of the "
-                "wrapper, on all processes",
+                f"parameters were changed between steps, while being exchanged for step {self.t}",
+                hint="change them in a step post-hook registered before wrapping, or call the wrapper's "
+                "load_state_dict on all processes",
             )
 
     def _writes(self) -> int:
@@ -362,7 +363,7 @@ class Stepping:
         return sum(p._version for p in self._lent)
 
     def _evaluated(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """A closure that gives the loss of `closure`, which is called now, once."""
+        """Call `closure` now, and return a single-use closure that gives its loss."""
         with torch.enable_grad():
             losses = [closure()]
 
@@ -378,7 +379,7 @@ class Stepping:
 
 
 def _when_reached(node: Node, then: Callable[[], None]) -> None:
-    """Call `then` when autograd comes to `node`, once."""
+    """Call `then` once, when autograd reaches `node`."""
 
     def reached(gradients: Any) -> None:
         handle.remove()
@@ -396,5 +397,5 @@ def _is_like(value: Any, p: Tensor) -> bool:
 
 
 def _any(gradient: Tensor) -> bool:
-    """Is any element not zero?"""
+    """Whether any element is non-zero."""
     return bool((gradient.coalesce().values() if gradient.is_sparse else gradient).any())

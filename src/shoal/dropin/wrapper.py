@@ -1,12 +1,12 @@
-"""The wrapper that a training loop puts around its model.
+"""The model wrapper for an existing training loop.
 
     model = shoal.DecentralizedDataParallel(model, optimizer, mixing="gossip", topology="one-peer-exponential")
-    for x, y in batches:                       # each process reads its own
+    for x, y in batches:                       # each process reads its own data
         optimizer.zero_grad()
         loss(model(x), y).backward()
         optimizer.step()
 
-started as ``torchrun --nproc-per-node 2 train.py``.
+Start it like a DDP script: ``torchrun --nproc-per-node 2 train.py``.
 """
 
 from __future__ import annotations
@@ -51,40 +51,46 @@ Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 
 
 class DecentralizedDataParallel(nn.Module):
-    """A model whose copies in several processes are trained together, in the loop that is there already.
+    """Data-parallel training like ``DistributedDataParallel`` (DDP), with a choice of synchronisation algorithm.
 
-    The first process's parameters and buffers are given to all. From then on ``optimizer.step()`` is a step of the
-    mixing; everything else of the loop stays as it is. `forward` never communicates, so any process may evaluate at any
-    time. All processes must call ``step()`` equally often; one without data calls it without a backward pass.
+    As with DDP, the constructor broadcasts the first rank's parameters and buffers, each process reads its own data,
+    and the rest of the training loop is unchanged. The differences from DDP are:
 
-    Names are those of the wrapped module: ``state_dict`` has no prefix, and attributes that the wrapper does not have
-    are the module's.
+    * The wrapper takes the optimizer and hooks into ``optimizer.step()``. All processes must call ``step()`` equally
+      often; one without data calls it without a backward pass.
+    * With gossip, the default, gradients stay local and each rank averages parameters with its neighbours, so replicas
+      differ slightly: evaluate and export `mean_model`. With ``mixing="all-reduce"``, ``p.grad`` is the mean over
+      ranks after ``backward()``, as in DDP.
+    * `forward` never communicates or broadcasts buffers, so any rank may evaluate at any time.
+    * ``state_dict`` keys have no ``module.`` prefix, and other attributes are forwarded to the module.
+    * ``init_process_group`` is optional.
 
     Args:
-        module: on its device, in its dtype, already compiled or frozen as it is to be. An island of several processes:
-            wrapped in torch's DistributedDataParallel or sharded by ``fully_shard``, over the mesh's second dimension.
-        optimizer: one, or several with disjoint parameters, each with its own count of steps. Any optimizer will do,
-            also one that is not elementwise.
-        mixing: a name of ``shoal list mixing``, except those that are optimizers themselves or let workers rest.
-        topology: a name of ``shoal list topology``, a table as in a job (``{"name": "base-k-plus-1", "k": 2}``), or an
-            object; "one-peer-exponential" where the mixing needs one, "complete" where it needs one that never changes.
-        options: of the mixing.
-        process_group: train with its members; a device mesh of one dimension will do. None: with all processes. A
-            device mesh of two dimensions: islands, and the processes of an island, which are one worker together.
-        bucket_bytes: size of a block, which is the unit of traffic.
-        collective: ``"ring"`` (the bits of the worker) or ``"engine"`` (Gloo; NCCL on GPUs).
-        transport: a name of ``shoal list transport``.
-        seed: of topologies that draw.
-        threads: of torch, for the mixing's own computations; as many as this process uses now.
-        peer_deadline: seconds after which a process from which nothing is heard is given up.
-        wait_deadline: seconds that any single wait for a process that is alive may take.
-        start_deadline: seconds in which all processes must have come.
-        drift_alarm: warn, once, if a mean finds processes further apart than this share of the parameters' norm.
+        module: the model, already moved, cast, compiled and frozen as needed. With a 2-D `process_group`, first apply
+            DDP or ``fully_shard`` over the mesh's second dimension.
+        optimizer: an optimizer, not necessarily elementwise, or several with disjoint parameters, each with its own
+            step count.
+        mixing: the synchronisation algorithm, from ``shoal list mixing``. Unsupported ones, such as those that let
+            workers skip steps, are refused with the reason.
+        topology: a name from ``shoal list topology``, a dict (``{"name": "base-k-plus-1", "k": 2}``) or a `Topology`.
+            The default is "one-peer-exponential", or "complete" if the algorithm needs a static graph.
+        options: the algorithm's options, as in a job's ``[mixing]`` table.
+        process_group: a process group or 1-D device mesh to train with; all processes by default. A 2-D mesh is
+            (islands, ranks per island), and each island acts as one worker.
+        bucket_bytes: size of a parameter bucket, the unit of communication; like DDP's ``bucket_cap_mb``.
+        collective: ``"ring"`` (bit-identical to ``shoal train``) or ``"engine"`` (Gloo; NCCL on GPUs).
+        transport: a name from ``shoal list transport``.
+        seed: the seed of random topologies.
+        threads: torch threads for the algorithm's computations; by default the process's current number.
+        peer_deadline: seconds of silence after which a process counts as failed.
+        wait_deadline: timeout in seconds of any single wait for a live process.
+        start_deadline: timeout in seconds of the rendezvous.
+        drift_alarm: warn once if `drift` exceeds this.
 
     Raises:
-        UserError: something does not fit, or the processes hold different models.
-        PeerLost: a process did not come. Afterwards, from ``backward()`` and ``step()``: it died, fell silent, failed
-            or finished; the error names it and the step.
+        UserError: the arguments are incompatible, or the processes hold different models.
+        PeerLost: a process did not join. ``backward()`` and ``step()`` also raise it, naming the process and the step,
+            when a process dies, falls silent, fails or finishes early.
     """
 
     def __init__(
@@ -102,7 +108,7 @@ class DecentralizedDataParallel(nn.Module):
     ) -> None:
         super().__init__()
         if isinstance(module, DecentralizedDataParallel):
-            hint = "give the plain model, which is its .module after close()"
+            hint = "pass the plain model, which is the wrapper's .module after close()"
             raise UserError("the model is already wrapped in DecentralizedDataParallel", hint=hint)
         self.module = module
         optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
@@ -146,12 +152,12 @@ class DecentralizedDataParallel(nn.Module):
         if choice.traits.owns_optimizer:
             for block in self._blocks:
                 n, k = place[block.spec.slices[0].name]
-                # Looked up every time: loading a state puts other groups in their places.
+                # Looked up on every use: the optimizer's load_state_dict replaces its groups.
                 block.group = lambda optimizer=optimizers[n], k=k: optimizer.param_groups[k]
         self._traits = choice.traits
 
         def make(blocks: Sequence[Block], local_step: LocalStep) -> Mixing:
-            gate = Gate(world, blocks, refuse_nonfinite=False)  # clipping and refusing are the loop's own
+            gate = Gate(world, blocks, refuse_nonfinite=False)  # the loop does its own clipping and checks
             return choice.make(
                 Context(
                     world=world,
@@ -204,17 +210,17 @@ class DecentralizedDataParallel(nn.Module):
         return self._island.model.named_buffers(*args, **kwargs)
 
     def state_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """The module's own, without a prefix; of a sharded model it has DTensors."""
+        """The module's state, without DDP's ``module.`` prefix. A sharded model's has DTensors."""
         return self._island.model.state_dict(*args, **kwargs)
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """As the module's own, on all processes at the same step: what is in flight is of the old parameters.
+        """Load the module's state and drop any exchange in flight. All processes must call this at the same step.
 
         Raises:
             UserError: `assign` is set.
         """
         if assign:
-            raise UserError("load_state_dict(assign=True)", hint="load into the module before wrapping it, or copy")
+            raise UserError("load_state_dict(assign=True) is not supported", hint="omit it, or load before wrapping")
         for stepping in self._steppings:
             stepping.halt()
         found = self._island.model.load_state_dict(state_dict, strict)
@@ -222,11 +228,11 @@ class DecentralizedDataParallel(nn.Module):
             stepping.restart()
         return found
 
-    # ------------------------------------------------------------------------------------------ the own part
+    # ---------------------------------------------------------------------------------------- synchronisation
 
     @property
     def peers(self) -> tuple[str, ...]:
-        """All processes of this training, this one included, in the order of ranks."""
+        """Names of all participating processes, including this one, in rank order."""
         return self._world.peers
 
     @property
@@ -235,49 +241,53 @@ class DecentralizedDataParallel(nn.Module):
 
     @property
     def own_checkpoint(self) -> bool:
-        """Must every process save a checkpoint of its own?
+        """Whether every process must save its own checkpoint, rather than only rank 0 as with DDP.
 
-        Yes where this mixing leaves each a model of its own, or where each remembers what its codec has left out.
+        True if replicas differ, or if the algorithm keeps per-process state such as error feedback.
         """
         return not self._traits.replicas_equal or any(block.mixing_state for block in self._blocks)
 
     @property
     def steps(self) -> tuple[int, ...]:
-        """How often each of the optimizers has stepped."""
+        """Number of steps taken by each optimizer."""
         return tuple(stepping.t for stepping in self._steppings)
 
     @property
     def batch_weight(self) -> float:
-        """Of this process's gradients in all-reduce's mean, until it is set anew; set it before ``backward()``.
+        """This process's weight in the gradient mean of all-reduce. Set it before ``backward()``; it persists.
 
-        Where the loss is a mean over fewer samples or tokens in one process than in another, their number: then
-        ``p.grad`` is that of the mean over all of them. Only ratios count. With 0 a process is left out.
+        By default all ranks weigh equally, as in DDP. With a mean loss and unequal batches, set it to the local number
+        of samples or tokens to get the gradient of the global mean. Only ratios matter; 0 excludes the process.
         """
         return self._batch_weight
 
     @batch_weight.setter
     def batch_weight(self, weight: float | Tensor) -> None:
         if not 0.0 <= float(weight) < math.inf:
-            raise UserError("not a weight", key="batch_weight", value=float(weight), hint="give a number from 0 on")
+            raise UserError("invalid weight", key="batch_weight", value=float(weight), hint="use a finite number >= 0")
         self._batch_weight = float(weight)
 
     @property
     def consensus_distance(self) -> float | None:
-        """Root mean square distance of the processes' parameters from their mean, when that was last made; and of
-        buffers that differ, unless they are a batch norm's statistics.
+        """RMS distance of the replicas from their mean, when the mean was last computed.
 
-        None before that, and if they are not meant to agree.
+        It covers parameters, and buffers other than batch norm statistics. None before the first mean, or if the
+        algorithm does not aim for consensus.
         """
         return None if self._mean is None else self._mean.distance
 
     @property
     def drift(self) -> float | None:
-        """The same as a share of the mean's norm; see `drift_alarm`."""
+        """`consensus_distance` divided by the mean's norm; see `drift_alarm`."""
         return None if self._mean is None else self._mean.drift
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Backward passes inside only accumulate: no gradient travels. Changes no result; see `Stepping`."""
+        """Accumulate gradients locally, like DDP's ``no_sync``. It saves traffic and changes no result.
+
+        Unlike in DDP, the last backward pass may be inside too: ``step()`` then synchronises the gradients, except
+        within an island.
+        """
         before, self._syncing = self._syncing, False
         try:
             with self._island.no_sync():
@@ -286,10 +296,10 @@ class DecentralizedDataParallel(nn.Module):
             self._syncing = before
 
     def average_gradients(self) -> None:
-        """Under a mixing of gradients (all-reduce): afterwards ``p.grad`` is their mean over processes.
+        """Under all-reduce and other gradient algorithms, set ``p.grad`` to the mean over processes.
 
-        ``backward()`` does that by itself. In a step in which this process has no batch, call this where the others
-        call that, so that clipping and unscaling find here what they find there. Under gossip it does nothing.
+        ``backward()`` does this itself. A process without a batch calls this instead, so that clipping and unscaling
+        see the same gradients on every rank. Under gossip it does nothing.
         """
         for stepping in self._steppings:
             stepping.launch()
@@ -297,39 +307,39 @@ class DecentralizedDataParallel(nn.Module):
             stepping.exchange()
 
     def mean_model(self) -> nn.Module:
-        """The mean of all processes' models, buffers included, in evaluation mode: what to evaluate and to hand out.
+        """The mean of all replicas, including buffers, in evaluation mode. Use it to evaluate and export.
 
-        All processes must call it at the same step. It is a model of its own: training reads none of it, and nothing
-        has to be reverted. The next call fills the same one anew.
+        All processes must call this at the same step. The result is a separate copy that does not affect training; the
+        next call overwrites it.
 
         Raises:
-            UserError: the model is sharded, and no second one can be made of it.
+            UserError: the model is sharded and cannot be copied.
         """
         mean = self._fresh_mean()
         if mean.model is None:
-            hint = "load mean_state_dict() into another model that is sharded alike"
+            hint = "load mean_state_dict() into another model with the same sharding"
             raise UserError("a sharded model cannot be copied", hint=hint)
         return mean.model
 
     def mean_state_dict(self) -> dict[str, Any]:
-        """The state of `mean_model`, sharded where `state_dict` is. All processes must call it at the same step.
+        """The state of `mean_model`, sharded like `state_dict`. All processes must call this at the same step.
 
-        Its tensors are filled anew by the next call.
+        The next call overwrites its tensors.
         """
         return self._fresh_mean().state_dict()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Inside, the model itself holds the mean of all, buffers included: to evaluate or save it in code that has
-        only the one model. Afterwards it has its own bits again. All processes enter it at the same step.
+        """Temporarily load the mean, including buffers, into the model itself, for code that cannot use `mean_model`.
 
-        It may be nested. ``optimizer.step()`` is refused inside.
+        All processes must enter at the same step. On exit the local values are restored exactly. The context may be
+        nested; ``optimizer.step()`` raises inside it.
         """
         if self._is_mean:
             yield
             return
         if self._traits.asynchronous:
-            problem = "others average with this process's parameters at any time"
+            problem = "under an asynchronous algorithm, peers may average with these parameters at any time"
             raise UserError(problem, key="averaged()", hint="use mean_model() or mean_state_dict()")
         mean = self._fresh_mean()
         for stepping in self._steppings:
@@ -340,7 +350,7 @@ class DecentralizedDataParallel(nn.Module):
             with mean.in_place():
                 yield
         finally:
-            self._background.until_done()  # the parameters are their own again before anybody sends them
+            self._background.until_done()  # the local parameters must be restored before they are sent
             self._is_mean = False
             for stepping in self._steppings:
                 stepping.paused = False
@@ -349,7 +359,7 @@ class DecentralizedDataParallel(nn.Module):
         for stepping in self._steppings:
             stepping.check_written()
         if self._mean is None:
-            with torch.inference_mode(False):  # it outlives the caller's mode, outside which its tensors are written
+            with torch.inference_mode(False):  # its tensors are later written outside the caller's inference mode
                 self._mean = Mean(
                     self._background,
                     self._island,
@@ -362,30 +372,29 @@ class DecentralizedDataParallel(nn.Module):
         return self._mean
 
     def training_state(self) -> dict[str, Any]:
-        """What a checkpoint needs beside ``state_dict()`` and the optimizers' own: the peers, the mixing and its
-        vectors, and the steps done.
+        """The third part of a checkpoint, with the model's and optimizers' state: peers, algorithm state, step counts.
 
-        For ``torch.save``, and to be read with ``weights_only=True``. With replicas that differ (gossip) every process
-        saves its own. Waits for what the others have told it of the last step.
+        Waits for the last step's messages. Save it with ``torch.save``, on every process if `own_checkpoint` is true;
+        it loads with ``weights_only=True``.
         """
         return self._resuming.state()
 
     def load_training_state(self, state: Mapping[str, Any]) -> None:
-        """Go on where `training_state` was taken; after ``load_state_dict``, on all processes.
+        """Resume from `training_state`. Call this on all processes, after ``load_state_dict``.
 
-        If it is of other peers or another mixing, that one's vectors are of no use: all start from the mean of the
-        parameters that they have loaded, and a warning says so.
+        If it was saved with other peers or another algorithm, the algorithm's state is discarded with a warning, and
+        all processes start from the mean of the parameters they loaded.
 
         Raises:
-            UserError: it is of another number of optimizers.
+            UserError: the number of optimizers differs, or the processes loaded different steps.
         """
         self._resuming.load(state)
 
     def close(self) -> None:
-        """Say goodbye to the others; model and optimizer are plain ones again. A program may end without it.
+        """Disconnect from the other processes and remove all hooks. Calling it before exit is optional.
 
         Raises:
-            PeerLost: somebody was lost before this process's last messages had left.
+            PeerLost: a peer failed before this process's last messages were sent.
         """
         for stepping in self._steppings:
             stepping.unhook()
@@ -403,10 +412,10 @@ class DecentralizedDataParallel(nn.Module):
             self._background.leave(error)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DecentralizedDataParallel:
-        raise UserError("DecentralizedDataParallel cannot be copied: it is a process's place among others", hint=_PLAIN)
+        raise UserError("DecentralizedDataParallel cannot be copied: it holds open connections", hint=_PLAIN)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        raise UserError("DecentralizedDataParallel cannot be saved: it is a process's place among others", hint=_PLAIN)
+        raise UserError("DecentralizedDataParallel cannot be saved: it holds open connections", hint=_PLAIN)
 
 
 _PLAIN = "copy or save the plain model, its .module, or state_dict()"

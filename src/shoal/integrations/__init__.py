@@ -1,9 +1,8 @@
-"""Shoal inside other people's training loops: thin layers over the drop-in (`shoal.dropin`), each an extra of its own.
+"""Thin integrations of the wrapper (`shoal.dropin`) with training frameworks, each installed as an extra.
 
-* `hugging_face`: `decentralized(Trainer, ...)`, and `prepare` for loops of one's own with Accelerate; extra ``hf``.
+* `hugging_face`: `decentralized(Trainer, ...)`, and `prepare` for Accelerate loops; extra ``hf``.
 * `lightning`: `ShoalStrategy`; extra ``lightning``.
 
-All do the same: keep the framework from wrapping the model itself, wrap it with `shoal.DecentralizedDataParallel` when
-its optimizers exist, show the mean of all workers to whatever evaluates or saves, and let every process save what it
-needs to go on with the same bits (`wrapping`).
+Each disables the framework's DDP, applies `shoal.DecentralizedDataParallel` once the optimizers exist, evaluates and
+saves the mean model, and writes the per-process state needed to resume bit-identically (`wrapping`).
 """

@@ -1,12 +1,11 @@
-"""Hugging Face's Trainer and Accelerate, decentralised. Started by torchrun or ``accelerate launch``, as before.
+"""Decentralised training with Hugging Face's Trainer and Accelerate. Start it with torchrun or ``accelerate launch``.
 
     from shoal.integrations.hugging_face import decentralized                                      # 1
 
     trainer = decentralized(Trainer, mixing="gossip")(model=model, args=args, train_dataset=data)  # 2, for Trainer(...)
     trainer.train()
 
-`decentralized` works on any subclass of Trainer. A loop of one's own with Accelerate calls `prepare` in place of
-``accelerator.prepare``.
+`decentralized` works on any subclass of Trainer. An Accelerate loop calls `prepare` instead of ``accelerator.prepare``.
 """
 
 from __future__ import annotations
@@ -37,19 +36,18 @@ T = TypeVar("T", bound=transformers.Trainer)
 
 
 def decentralized(trainer: type[T], **settings: Any) -> type[T]:
-    """A kind of `trainer` whose processes train together by a mixing instead of torch's DistributedDataParallel.
+    """A subclass of `trainer` that uses `shoal.DecentralizedDataParallel` instead of DDP.
 
-    Evaluation, prediction, checkpoints and ``save_model`` are of the mean model while training goes on, and when it has
-    ended every process holds the mean. Checkpoints are the Trainer's own; under gossip each process adds a file, with
-    which ``resume_from_checkpoint`` gives the same bits with as many processes. With another number all start from the
-    mean model and the first process's optimizer.
+    Evaluation, prediction, checkpoints and ``save_model`` use the mean model, and every process holds the mean after
+    training. Under gossip each process adds a file to the Trainer's checkpoint, so that ``resume_from_checkpoint`` is
+    bit-identical at the same world size. At another size, all start from the mean model and rank 0's optimizer state.
 
     Args:
-        settings: of `shoal.DecentralizedDataParallel`.
+        settings: keyword arguments of `shoal.DecentralizedDataParallel`.
 
     Raises:
-        UserError: an asynchronous mixing; when made: FSDP, DeepSpeed, several GPUs in one process, or
-            ``auto_find_batch_size``.
+        UserError: the algorithm is asynchronous. The subclass's constructor refuses FSDP, DeepSpeed, several GPUs in
+            one process, and ``auto_find_batch_size``.
     """
     wrapping.check(settings)
     made: Any = type(f"Decentralized{trainer.__name__}", (_Decentralized, trainer), {"shoal_settings": settings})
@@ -63,18 +61,18 @@ def prepare(
     *others: Any,
     **settings: Any,
 ) -> tuple[Any, ...]:
-    """In place of ``accelerator.prepare(model, optimizer, *others)``.
+    """A replacement for ``accelerator.prepare(model, optimizer, *others)``.
 
     ``accelerator.backward``, ``accumulate``, ``no_sync`` and ``clip_grad_norm_`` work as with DDP.
 
     Args:
         others: loaders and schedulers.
-        settings: of `shoal.DecentralizedDataParallel`.
+        settings: keyword arguments of `shoal.DecentralizedDataParallel`.
 
     Returns:
         the `DecentralizedDataParallel`, the prepared optimizer, and `others`, prepared.
     """
-    plain = accelerator.prepare_model(model, evaluation_mode=True)  # which leaves DDP out
+    plain = accelerator.prepare_model(model, evaluation_mode=True)  # skips DDP
     prepared: Any = accelerator.prepare_optimizer(optimizer)
     wrapped = DecentralizedDataParallel(plain, prepared.optimizer, **settings)
     rest = accelerator.prepare(*others) if others else ()
@@ -82,7 +80,7 @@ def prepare(
 
 
 class _Decentralized(_Base):
-    """What comes before a Trainer in the order of methods."""
+    """Mixin that precedes the Trainer in the method resolution order."""
 
     shoal_settings: dict[str, Any]
     shoal: DecentralizedDataParallel | None = None
@@ -100,7 +98,7 @@ class _Decentralized(_Base):
                 raise UserError("does not work with a decentralized Trainer", key=f"args.{option}", hint="leave it out")
         if self.args.n_gpu > 1:
             raise UserError(f"one process has {self.args.n_gpu} GPUs", hint="start one process per GPU with torchrun")
-        self.add_callback(_Moments(self))
+        self.add_callback(_ShoalCallback(self))
 
     def create_accelerator_and_postprocess(self) -> None:
         super().create_accelerator_and_postprocess()
@@ -110,7 +108,7 @@ class _Decentralized(_Base):
             return prepare_model(model, device_placement=device_placement, evaluation_mode=True)
 
         self.accelerator.prepare_model = without_ddp  # type: ignore[method-assign]
-        self.accelerator.no_sync = lambda model: _quiet(self.shoal)  # type: ignore[method-assign]
+        self.accelerator.no_sync = lambda model: _no_sync(self.shoal)  # type: ignore[method-assign]
 
     def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **kwargs: Any) -> Any:
         folder = resume_from_checkpoint
@@ -119,7 +117,7 @@ class _Decentralized(_Base):
         self._resumed = Path(folder) if folder else None
         try:
             return super().train(resume_from_checkpoint, *args, **kwargs)
-        except BaseException as error:  # the others are told, and this Trainer may train again
+        except BaseException as error:  # notify the peers, and allow this Trainer to train again
             wrapped, self.shoal = self.shoal, None
             if wrapped is not None:
                 wrapped.__exit__(type(error), error, error.__traceback__)
@@ -141,18 +139,18 @@ class _Decentralized(_Base):
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """All processes must call it while training goes on, as the Trainer itself does for its checkpoints."""
+        """During training all processes must call this, as the Trainer does for its checkpoints."""
         with _mean(self.shoal):
             super().save_model(*args, **kwargs)
 
-    # What `_Moments` calls.
+    # Called by `_ShoalCallback`.
 
     def shoal_begins(self) -> None:
         optimizer, model = self._own_optimizer(), self.model
         assert model is not None
         if hasattr(optimizer, "eval"):
             problem = "it changes the parameters whenever an evaluation begins or ends"
-            raise UserError(problem, key="args.optim", value=type(optimizer).__name__, hint="take another optimizer")
+            raise UserError(problem, key="args.optim", value=type(optimizer).__name__, hint="use another optimizer")
         self.shoal = wrapped = DecentralizedDataParallel(model, optimizer, **self.shoal_settings)
         if self._resumed is not None:
             step, everywhere = self.state.global_step, self._everywhere
@@ -182,7 +180,7 @@ class _Decentralized(_Base):
         return bool(self.accelerator.gather(found).min())  # type: ignore[union-attr]
 
 
-class _Moments(transformers.TrainerCallback):
+class _ShoalCallback(transformers.TrainerCallback):
     def __init__(self, trainer: _Decentralized) -> None:
         self._trainer = trainer
 
@@ -200,5 +198,5 @@ def _mean(wrapped: DecentralizedDataParallel | None) -> contextlib.AbstractConte
     return contextlib.nullcontext() if wrapped is None else wrapped.averaged()
 
 
-def _quiet(wrapped: DecentralizedDataParallel | None) -> contextlib.AbstractContextManager[None]:
+def _no_sync(wrapped: DecentralizedDataParallel | None) -> contextlib.AbstractContextManager[None]:
     return contextlib.nullcontext() if wrapped is None else wrapped.no_sync()

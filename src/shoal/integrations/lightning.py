@@ -1,4 +1,4 @@
-"""Lightning, decentralised. Started by torchrun or by Lightning's own launcher, as its DDP.
+"""Decentralised training with Lightning. Start it like its DDP strategy, with torchrun or Lightning's launcher.
 
 from shoal.integrations.lightning import ShoalStrategy                                      # 1
 
@@ -23,45 +23,45 @@ try:
 except ModuleNotFoundError as missing:
     raise UserError(f"{missing.name} is not installed", hint="pip install 'shoal[lightning]'") from None
 
-_OF_DDP = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
-_OF_LIGHTNING = ("accelerator", "parallel_devices", "cluster_environment", "checkpoint_io", "precision_plugin")
+_DDP_OPTIONS = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
+_LIGHTNING_OPTIONS = ("accelerator", "parallel_devices", "cluster_environment", "checkpoint_io", "precision_plugin")
 _SCALES = "_step_supports_amp_scaling"
-"""What a wrapped optimizer says, so that a GradScaler lets it step in any case. Lightning would take it for a fused one
-and refuse to clip, so here it only says so to the scaler."""
+"""The wrapper sets this on optimizers so that GradScaler always calls ``step()``. Lightning would mistake them for
+fused optimizers and refuse to clip, so here it is set only during the scaler's step."""
 
-_ITS_PROCESSES = ("process_group_backend", "timeout", "start_method")
+_LAUNCH_OPTIONS = ("process_group_backend", "timeout", "start_method")
 
 
 class ShoalStrategy(DDPStrategy):
-    """Lightning's DDP without DDP: the processes train together by a mixing.
+    """Lightning's DDP strategy with `shoal.DecentralizedDataParallel` instead of DDP.
 
-    Automatic and manual optimization, several optimizers, accumulation and clipping are Lightning's own. Validation,
-    tests within a fit and checkpoints are of the mean model, and after the fit every process holds the mean. Under
-    gossip each process writes a file beside the checkpoint, with which ``fit(ckpt_path=...)`` gives the same bits with
-    as many processes. With another number all start from the mean model and the first process's optimizers.
+    Automatic and manual optimization, several optimizers, accumulation and clipping work as usual. Validation, tests
+    within a fit and checkpoints use the mean model, and every process holds the mean after the fit. Under gossip each
+    process writes a file next to the checkpoint, so that ``fit(ckpt_path=...)`` is bit-identical at the same world
+    size. At another size, all start from the mean model and rank 0's optimizer state.
 
     Args:
-        settings: of `shoal.DecentralizedDataParallel`; also Lightning's `process_group_backend`, `timeout` and
-            `start_method`.
+        settings: keyword arguments of `shoal.DecentralizedDataParallel`, and Lightning's `process_group_backend`,
+            `timeout` and `start_method`.
     """
 
     strategy_name = "shoal"
 
     def __init__(self, **settings: Any) -> None:
-        for option in _OF_DDP:
+        for option in _DDP_OPTIONS:
             if option in settings:
                 raise UserError("is for torch's DDP", key=option, hint="leave it out")
         wrapping.check(settings)
-        own = {name: settings.pop(name) for name in (*_OF_LIGHTNING, *_ITS_PROCESSES) if name in settings}
+        own = {name: settings.pop(name) for name in (*_LIGHTNING_OPTIONS, *_LAUNCH_OPTIONS) if name in settings}
         super().__init__(**own)
         self._settings = settings
         self._wrapped: DecentralizedDataParallel | None = None
-        self._checkpoint: Path | None = None  # that this fit goes on from
-        self._looking: AbstractContextManager[None] | None = None
+        self._checkpoint: Path | None = None  # the checkpoint that this fit resumes from
+        self._averaged: AbstractContextManager[None] | None = None
         self._scaler: Any = None
 
     def configure_ddp(self) -> None:
-        """Nothing: the model stays what it is."""
+        """Leave the model unwrapped."""
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
@@ -73,7 +73,7 @@ class ShoalStrategy(DDPStrategy):
                 setattr(optimizer, _SCALES, was)
             self._scaler = getattr(self.precision_plugin, "scaler", None)
             if self._scaler is not None:
-                self._scaler.step = partial(_step_in_any_case, self._scaler.step)
+                self._scaler.step = partial(_always_step, self._scaler.step)
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
@@ -84,29 +84,29 @@ class ShoalStrategy(DDPStrategy):
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
-        self._look_at_mean()
+        self._load_mean()
         if self._wrapped is not None and self.lightning_module is not None:
-            # Equal in all processes; Lightning advises against logging what was not averaged.
+            # Already equal in all processes, but Lightning warns without sync_dist.
             self.lightning_module.log_dict(wrapping.apart(self._wrapped), batch_size=1, sync_dist=True)
 
     def on_validation_end(self) -> None:
-        self._look_at_own()
+        self._restore_local()
         super().on_validation_end()
 
-    def _look_at_mean(self) -> None:
+    def _load_mean(self) -> None:
         if self._wrapped is not None:
-            self._looking = self._wrapped.averaged()
-            self._looking.__enter__()
+            self._averaged = self._wrapped.averaged()
+            self._averaged.__enter__()
 
-    def _look_at_own(self) -> bool:
-        """The model is this worker's own again; was it the mean?"""
-        looking, self._looking = self._looking, None
-        if looking is not None:
-            looking.__exit__(None, None, None)
-        return looking is not None
+    def _restore_local(self) -> bool:
+        """Restore this worker's own parameters. Returns whether the model held the mean."""
+        averaged, self._averaged = self._averaged, None
+        if averaged is not None:
+            averaged.__exit__(None, None, None)
+        return averaged is not None
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """For checkpoints: all processes ask for it."""
+        """The mean model's state, for checkpoints. All processes must call this."""
         if self._wrapped is None:
             return super().lightning_module_state_dict()
         return wrapping.mean_state(self._wrapped)
@@ -114,7 +114,7 @@ class ShoalStrategy(DDPStrategy):
     def on_train_end(self) -> None:
         super().on_train_end()
         if self._scaler is not None:
-            del self._scaler.step  # the class's own is back
+            del self._scaler.step  # restores the class's method
         self._scaler = None
         wrapped, self._wrapped = self._wrapped, None
         if wrapped is not None:
@@ -127,12 +127,12 @@ class ShoalStrategy(DDPStrategy):
         own = self._wrapped if checkpoint.get("optimizer_states") else None
         if own is not None and not own.own_checkpoint:
             own = None
-        wrapping.forget(_beside(filepath), but=own)
+        wrapping.forget(_file_prefix(filepath), but=own)
         if own is not None:
-            was_mean = self._look_at_own()  # Lightning saves at the end of a validation, too
-            wrapping.save(_beside(filepath), own, self.optimizers)
+            was_mean = self._restore_local()  # Lightning saves at the end of a validation, too
+            wrapping.save(_file_prefix(filepath), own, self.optimizers)
             if was_mean:
-                self._look_at_mean()
+                self._load_mean()
 
     def remove_checkpoint(self, filepath: Any) -> None:
         super().remove_checkpoint(filepath)
@@ -145,13 +145,13 @@ class ShoalStrategy(DDPStrategy):
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         super().load_optimizer_state_dict(checkpoint)
         if self._wrapped is not None and self._checkpoint is not None:
-            place, everywhere = _beside(self._checkpoint), self.reduce_boolean_decision
+            place, everywhere = _file_prefix(self._checkpoint), self.reduce_boolean_decision
             step = int(checkpoint["global_step"]) // len(self.optimizers)
             wrapping.resume(place, self._wrapped, self.optimizers, everywhere=everywhere, step=step)
 
 
-def _step_in_any_case(step: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-    """A GradScaler's step that calls the optimizer's also after an overflow: its mix is taken all the same."""
+def _always_step(step: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+    """Make GradScaler call ``optimizer.step()`` even after an overflow, so that the exchange is still applied."""
     was = getattr(optimizer, _SCALES)
     setattr(optimizer, _SCALES, True)
     try:
@@ -160,5 +160,5 @@ def _step_in_any_case(step: Callable[..., Any], optimizer: Any, *args: Any, **kw
         setattr(optimizer, _SCALES, was)
 
 
-def _beside(checkpoint: Any) -> str:
+def _file_prefix(checkpoint: Any) -> str:
     return f"{Path(checkpoint).resolve()}."  # ``save_last="link"``

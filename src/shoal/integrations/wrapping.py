@@ -1,7 +1,7 @@
-"""What every framework does with the wrapper: it can have some mixings, logs figures, goes on from files, and ends.
+"""Shared by the integrations: validation, metrics, per-process checkpoints and shutdown.
 
-The framework's own checkpoint holds the mean model. Where replicas differ (gossip), a file per process beside it holds
-its parameters, its optimizers' states, and the steps done.
+The framework's checkpoint holds the mean model. If replicas differ (gossip), each process writes a file next to it with
+its parameters, optimizer states and step counts.
 """
 
 from __future__ import annotations
@@ -21,40 +21,37 @@ from shoal.utils.files import writing
 
 
 def check(settings: Mapping[str, Any]) -> None:
-    """Raises:
-    UserError: others would average with the model while it holds the mean for an evaluation.
-    """
+    """Raise `UserError` for an asynchronous algorithm, which would modify the model while it holds the mean."""
     mixing = settings.get("mixing", "gossip")
     if traits_of(mixing, None).asynchronous:
-        problem = "others average with this process at any time, also while the framework evaluates the mean"
-        raise UserError(problem, key="mixing", value=mixing, hint="use it in a loop of your own, or a synchronous one")
+        problem = "peers may average with this process at any time, even while the framework evaluates the mean"
+        raise UserError(problem, key="mixing", value=mixing, hint="use a synchronous algorithm, or your own loop")
 
 
 def apart(wrapped: DecentralizedDataParallel) -> dict[str, float]:
-    """How far apart the processes were when the mean was last made; empty if they are not meant to agree."""
+    """Consensus distance and drift at the last mean; empty if the algorithm does not aim for consensus."""
     distance, drift = wrapped.consensus_distance, wrapped.drift
     return {} if distance is None or drift is None else {"consensus_distance": distance, "drift": drift}
 
 
 def mean_state(wrapped: DecentralizedDataParallel) -> dict[str, Any]:
-    """The mean model's, to be kept. What is no tensor a module has added itself (``get_extra_state``)."""
+    """A copy of the mean model's state, including non-tensor entries from ``get_extra_state``."""
     return deepcopy(wrapped.mean_state_dict())
 
 
 def end(wrapped: DecentralizedDataParallel) -> None:
-    """Training is over, and every process holds the mean."""
+    """Close the wrapper and load the mean into every process's model."""
     mean = mean_state(wrapped)
     wrapped.close()
     wrapped.module.load_state_dict(mean)
 
 
 def forget(checkpoint: str, *, but: DecentralizedDataParallel | None = None) -> None:
-    """Delete the processes' files that an earlier one in the place of `checkpoint` has left, or they would be resumed
-    from.
+    """Delete stale per-process files at `checkpoint`, so that they are not resumed from.
 
     Args:
-        checkpoint: what all paths of its files begin with.
-        but: keep those of its processes, of which there are as many.
+        checkpoint: the path prefix of the files.
+        but: keep the files that this wrapper's processes write.
     """
     kept = set() if but is None else {_own(checkpoint, peer, but) for peer in but.peers}
     for path in map(Path, glob.glob(f"{glob.escape(checkpoint)}shoal-*-of-*.pt")):
@@ -63,7 +60,7 @@ def forget(checkpoint: str, *, but: DecentralizedDataParallel | None = None) -> 
 
 
 def save(checkpoint: str, wrapped: DecentralizedDataParallel, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-    """Write this process's file, whole or not at all."""
+    """Write this process's file atomically."""
     path = _own(checkpoint, wrapped.me, wrapped)
     path.parent.mkdir(parents=True, exist_ok=True)
     parts = {
@@ -83,10 +80,10 @@ def resume(
     everywhere: Callable[[bool], bool],
     step: int,
 ) -> None:
-    """Go on from what `save` wrote, if all processes have their files; else all start at `step` from the mean model.
+    """Resume from the files of `save` if every process has one; otherwise start at `step` from the mean model.
 
     Args:
-        everywhere: is it true in all processes?
+        everywhere: logical AND over all processes.
     """
     path = _own(checkpoint, wrapped.me, wrapped)
     if not everywhere(path.is_file()):
@@ -101,5 +98,5 @@ def resume(
 
 
 def _own(checkpoint: str, peer: str, wrapped: DecentralizedDataParallel) -> Path:
-    """The file of `peer`; another number of processes has other files."""
+    """The file of `peer`. Its name includes the world size."""
     return Path(f"{checkpoint}shoal-{peer}-of-{len(wrapped.peers)}.pt")
