@@ -141,12 +141,12 @@ def test_merging_what_is_there_already_changes_nothing() -> None:
 
 def test_strangers_that_never_met_are_refused() -> None:
     alone = 'device = [{ name = "x-0", speed = "1 GFLOP/s", memory = "1 GiB" }]'
-    with pytest.raises(UserError, match="nothing is known of the way"):
+    with pytest.raises(UserError, match="nothing is known about the link"):
         merge(clusters.parse(alone), made_survey({"y": 1}, {}))
 
 
 def test_what_was_not_measured_of_a_device_is_kept() -> None:
-    """Its price, and what is below it where nobody may write; where that is measured, it counts."""
+    """The price is kept, and so is the offload tier unless it was measured."""
     old = clusters.parse(
         'host = [{ name = "a" }]\n'
         'device = [{ name = "a-0", host = "a", speed = "1 TFLOP/s", memory = "4 GiB",'
@@ -158,4 +158,4 @@ def test_what_was_not_measured_of_a_device_is_kept() -> None:
     facts = replace(survey.devices["a-0"], below_bytes=2.0**40, below_bandwidth=Figure(value=2e9, spread=0.1))
     cluster, _ = merge(old, replace(survey, devices={"a-0": facts}))
     assert (cluster.devices[0].below_bytes, cluster.devices[0].below_bandwidth_bytes_per_s) == (2.0**40, 2e9)
-    assert "what is below it ±10.0%" in as_text(cluster, replace(survey, devices={"a-0": facts}), when="now")
+    assert "offload bandwidth ±10.0%" in as_text(cluster, replace(survey, devices={"a-0": facts}), when="now")

@@ -1,4 +1,4 @@
-"""Timing layers: whose clock, which runs, on what values; and the file that it ends in."""
+"""Layer timing: the clock, the runs that count, their inputs, and the profile file."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def job(folder: Path) -> Job:
 
 
 class MadeWorld:
-    """A world whose clock goes on when somebody says so. Its device computes at FLOPS and BYTES when it is probed."""
+    """A world with a manually advanced clock. Its device is probed at FLOPS and BYTES."""
 
     me, device, at = "me", torch.device("cpu"), 0.0
 

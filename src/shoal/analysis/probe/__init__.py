@@ -1,4 +1,4 @@
-"""Measures what there is, devices, links and clocks, and writes it down as a cluster file."""
+"""Measures devices, links and clock offsets (a *survey*), and writes the result as a cluster file."""
 
 from shoal.analysis.probe.describe import as_text, to_cluster
 from shoal.analysis.probe.figures import About, Figure, HostFacts, Settings, Survey, Way

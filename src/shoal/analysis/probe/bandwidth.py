@@ -1,11 +1,9 @@
-"""Bandwidth of one direction: the sender pours chunks, the receiver watches, steers their size and says when to stop.
+"""One-way bandwidth: the sender streams chunks, and the receiver times them, sets their size and stops the stream.
 
-The receiver alone sees what arrives, so it decides. Chunks begin small, for a link of some kilobytes per second, and
-grow with the rate until one takes a sixtieth of the window: enough points for a slope, few enough that handling them
-costs nothing. Several are always under way, so that the sender never waits for its own hand-over.
+Chunks start small enough for a link of a few kB/s and grow with the rate until one takes a sixtieth of the window. That
+gives enough points for a slope at negligible overhead. Several chunks are always in flight, so the sender never idles.
 
-What is measured is the rate of *payload*, which is what training gets: some 3 to 6 % below the rate of the wire, whose
-packets carry headers too.
+The result is the *payload* rate, which is what training gets. Packet headers put it 3 to 6 % below the wire rate.
 """
 
 from __future__ import annotations
@@ -26,15 +24,14 @@ FIRST_BYTES, LARGEST_BYTES = 4 * 1024, 8 * 1024**2
 IN_FLIGHT = 4
 CHUNKS_PER_WINDOW, JUDGEMENTS_PER_WINDOW = 60, 20
 ROUND_TRIPS_PER_WINDOW, ROUND_TRIPS = 10.0, 25.0
-"""For how many round trips a rate must be steady, and how many may be spent on it."""
+"""Round trips for which a rate must be steady, and the maximum to spend on measuring it."""
 RECENT_SECONDS, RECENT_POINTS = 0.05, 100
-"""What the receiver takes the current rate from, whichever is shorter: less would take the emptying of a buffer for a
-rate."""
+"""The current rate is taken over the shorter of these spans. Over less, a draining buffer would distort it."""
 GRACE = 60.0
 
 
-async def pour(world: World, to: Peer, number: int, round_trip: float, settings: Settings) -> dict[str, Any]:
-    """Send chunks to `to`, which runs `catch` with the same number, until it has seen enough."""
+async def send_chunks(world: World, to: Peer, number: int, round_trip: float, settings: Settings) -> dict[str, Any]:
+    """Send chunks to `to`, which runs `receive_chunks` with the same number, until it says stop."""
     size, stopped = FIRST_BYTES, False
     within = _bound(round_trip, settings) + GRACE
 
@@ -45,24 +42,25 @@ async def pour(world: World, to: Peer, number: int, round_trip: float, settings:
             size, stopped = told["size"], told["stop"]
 
     listening = world.spawn(listen(), "probe steering")
-    under_way: deque[Task[None]] = deque()
+    in_flight: deque[Task[None]] = deque()
     chunks = 0
     while not stopped:
-        while len(under_way) < IN_FLIGHT:
+        while len(in_flight) < IN_FLIGHT:
             send = world.send(to, Tag(CHUNK, number), _body(world, size))
-            under_way.append(world.spawn(send, "probe chunk"))
+            in_flight.append(world.spawn(send, "probe chunk"))
             chunks += 1
-        await under_way.popleft()
-    for send in under_way:
+        await in_flight.popleft()
+    for send in in_flight:
         await send
     await listening
     await tell(world, to, END, number, {"chunks": chunks})
     return {}
 
 
-async def catch(world: World, source: Peer, number: int, round_trip: float, settings: Settings) -> dict[str, Any]:
-    """Take the chunks of `source` until their rate is settled or a bound is reached; then take what is still on its
-    way, so that whoever comes next finds the link empty."""
+async def receive_chunks(
+    world: World, source: Peer, number: int, round_trip: float, settings: Settings
+) -> dict[str, Any]:
+    """Receive chunks until the rate converges or a limit is reached, then drain the link for the next measurement."""
     window = max(settings.window, ROUND_TRIPS_PER_WINDOW * round_trip)
     until = _bound(round_trip, settings)
     arrivals, chunks, asked, judged = Arrivals(), 0, FIRST_BYTES, 0.0
@@ -98,7 +96,7 @@ def _bound(round_trip: float, settings: Settings) -> float:
 
 
 def _wanted(arrivals: Arrivals, window: float) -> int | None:
-    """The power of two that a chunk should have at the current rate."""
+    """The chunk size for the current rate, a power of two."""
     rate = arrivals.recent(RECENT_SECONDS, RECENT_POINTS)
     if rate is None:
         return None

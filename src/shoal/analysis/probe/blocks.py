@@ -1,7 +1,7 @@
-"""What each layer of a published model takes on a device, from timing a copy with only a block or two.
+"""Estimates each layer's time in a pretrained model by timing a copy with only one or two transformer blocks.
 
 The copy keeps the embedding, the head and the first blocks of each shape. Only their weights are read; if the folder
-has none, they are random. It runs the job's own loss on real samples, so fused kernels and skipped positions count.
+has none, they are random. It runs the job's loss on real samples, so fused kernels and skipped positions are reflected.
 """
 
 from __future__ import annotations
@@ -32,17 +32,19 @@ from shoal.runtime.worlds.process import run_process
 from shoal.utils import placeholders
 
 KEPT = 2
-"""Blocks of each shape. The first one may need no gradient for its input, so the second stands for the others."""
+"""Blocks kept per shape. The first may need no gradient for its input, so the second represents the others."""
 SECONDS = 3.0
 """After a warm-up, passes are repeated for about this long; one is always timed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timed:
-    """Args:
-    layers: path → seconds per sample, from its call until that of the next layer, and of the way back.
-    blocks: paths of the repeated ones.
-    repeats: passes that the medians are of.
+    """Measured layer times.
+
+    Args:
+        layers: path → seconds per sample, forward (from its call to the next layer's) and backward.
+        blocks: paths of the repeated blocks.
+        repeats: number of passes behind the medians.
     """
 
     layers: Mapping[str, Took]
@@ -50,7 +52,7 @@ class Timed:
     repeats: int
 
     def of(self, paths: Iterable[str]) -> Took:
-        """Of these layers together."""
+        """The total time of these layers."""
         found = [self.layers[path] for path in sorted(paths) if path in self.layers]
         return Took(sum(each.forward_s for each in found), sum(each.backward_s for each in found))
 
@@ -83,7 +85,7 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
             passes = _passes(world, job, loaded, watch, repeats, seconds)
         except torch.OutOfMemoryError:
             problem = f"a block and the head do not fit into this device with {micro} samples"
-            raise job.error("batch.micro", problem, hint="write less", shown=False) from None
+            raise job.error("batch.micro", problem, hint="reduce it", shown=False) from None
         except (IndexError, KeyError, AttributeError, ValueError) as error:
             problem = f"the model does not run with fewer blocks ({type(error).__name__}: {error})"
             raise UserError(problem, key="model.pretrained", hint="use `shoal probe --from-run` instead") from error
@@ -97,7 +99,7 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
 def _passes(
     world: World, job: Job, loaded: LoadedJob, watch: _Stopwatch, repeats: int, seconds: float
 ) -> list[Mapping[str, Took]]:
-    """Those after the warm-up, on samples from all over the corpus."""
+    """Layer times of each pass after the warm-up, on samples spread over the corpus."""
     count, passes, until = len(loaded.corpus.train), list[Mapping[str, Took]](), 0.0
     while len(passes) < 2 or (len(passes) <= repeats and world.now() < until):
         samples = [(len(passes) * count // (1 + repeats) + k) % count for k in range(job.batch.micro)]
@@ -152,7 +154,7 @@ class _Stopwatch:
         return {path: Took(*seconds) for path, seconds in self._seconds.items()}
 
     def _called(self, path: str, module: nn.Module, args: Any, kwargs: Any) -> None:
-        if self._backward:  # the model checkpoints it
+        if self._backward:  # recomputation under activation checkpointing
             return
         before = self._layer
         self._switch(path)

@@ -1,17 +1,18 @@
-"""The process of one peer of a survey: ``python -m shoal.analysis.probe.child SPEC PEER``, started by
-`shoal.analysis.probe.measure`.
+"""Entry point of one survey peer, started by `shoal.analysis.probe.measure`.
 
-It speaks the launcher's language on its standard output: a ``step`` report for every measurement, and a ``done`` report
-with the survey, both from the leader; an outcome at the end, or the failure. TERM ends it at once, as nothing is lost
-by that; when the launcher is gone, so is the peer.
+    python -m shoal.analysis.probe.child SPEC PEER
+
+It reports to the launcher on standard output: the leader sends a ``step`` report per measurement and a ``done`` report
+with the survey, and every peer sends its outcome or failure. It has no state to save, so it exits immediately on
+SIGTERM or when the launcher is gone.
 """
 
 from __future__ import annotations
 
-import signal  # before all else: importing torch takes seconds, in which a signal may come
+import signal  # first: a signal may arrive during the seconds that importing torch takes
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the launcher's to pass on
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher forwards Ctrl-C
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
 import sys
@@ -23,7 +24,7 @@ from shoal.runtime.worker import Outcome, Report
 
 
 def measure(spec_file: str, peer: str, say: Say) -> Outcome:
-    """Be `peer` in a survey, which trains nothing: its outcome says that it has done its part, and no more."""
+    """Run the survey as `peer`. Nothing is trained, so the outcome only signals completion."""
     from shoal.analysis.probe.measure import Spec
     from shoal.analysis.probe.one_peer import take_part
 

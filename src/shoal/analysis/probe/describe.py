@@ -1,8 +1,7 @@
-"""From measurements to a `Cluster`, and to the text of a cluster file that says how sure each number is.
+"""Converts a survey to a `Cluster`, and to a cluster file with comments on each number's uncertainty.
 
-The file stays readable: an island has one rule, a pair of islands one in each direction, and a pair of hosts gets a
-line of its own only where it clearly differs. Numbers are rounded to three digits, which is more than a measurement
-on a shared network is good for.
+To keep the file readable, each island has one rule and each pair of islands one per direction. A pair of hosts gets its
+own rule only if it clearly differs. Numbers are rounded to three digits, more than a shared network justifies.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from shoal.utils.units import show_bandwidth, show_bytes, show_flops, show_secon
 CLEARLY = 0.1
 """A pair of hosts that differs by more than this share (and by more than its own spread) gets a rule of its own."""
 SMALL_LATENCY_S, SMALL_JITTER_S = 2e-4, 5e-4
-"""Less than this is the processes' own scheduling, not the network."""
+"""Smaller differences are attributed to process scheduling, not the network."""
 ASSUMED_WITHIN_HOST = Rule(latency_s=10e-6, bandwidth_bytes_per_s=10e9)
 
 
@@ -33,9 +32,9 @@ def to_cluster(survey: Survey, *, name: str = "measured", precision: str = "floa
     """The cluster that was measured, with islands called ``island-0``, ``island-1``, …
 
     Args:
-        precision: whose speed is a device's; the one that was measured, if only one was.
+        precision: the dtype whose speed is recorded for each device; if it was not measured, the first that was.
     """
-    ways = {pair: way_rule(way) for pair, way in survey.ways.items() if pair[0] != pair[1]}
+    ways = {pair: link_rule(way) for pair, way in survey.ways.items() if pair[0] != pair[1]}
     found = find_islands(list(survey.hosts), {pair: rule.bandwidth_bytes_per_s for pair, rule in ways.items()})
     return assemble(
         survey,
@@ -58,13 +57,13 @@ def assemble(
     ways: Mapping[Pair, Rule],
     within: Rule,
 ) -> Cluster:
-    """The cluster with as few rules as say the same.
+    """Build the cluster with as few link rules as possible.
 
     Args:
-        memory: of each host.
-        islands: their names → their hosts.
-        ways: every ordered pair of different hosts, measured in `survey` or not.
-        within: between two devices of a host, if `survey` does not say.
+        memory: host → bytes.
+        islands: name → hosts.
+        ways: the link of every ordered pair of different hosts, measured or not.
+        within: the link between two devices of a host, if `survey` has none.
     """
     island = {host: name for name, hosts in islands.items() for host in hosts}
     within_island, rules = {}, {}
@@ -102,10 +101,10 @@ def assemble(
     )
 
 
-def way_rule(way: Way, old: Rule | None = None) -> Rule:
-    """What the file says of a measured way; price, loss and sharing, which were not measured, are `old`'s.
+def link_rule(way: Way, old: Rule | None = None) -> Rule:
+    """The rule for a measured link. Price, packet loss and sharing are not measured and come from `old`.
 
-    Jitter is said only where it stands out from what the processes' own scheduling does.
+    Jitter is recorded only if it exceeds scheduling noise.
     """
     latency = rounded(way.latency_s)
     noticed = way.pings >= 10 and way.jitter_s > max(CLEARLY * way.latency_s, SMALL_JITTER_S)
@@ -119,15 +118,15 @@ def way_rule(way: Way, old: Rule | None = None) -> Rule:
 
 
 def _within_host(survey: Survey) -> Rule | None:
-    """Between two devices of one host, as measured on all hosts that have two; None if none has."""
-    found = [way_rule(way) for (a, b), way in survey.ways.items() if a == b]
+    """The rule between two devices of a host, over all hosts that have two; None if none has."""
+    found = [link_rule(way) for (a, b), way in survey.ways.items() if a == b]
     return replace(_common(found), jitter_s=0.0) if found else None
 
 
 def device_of(name: str, facts: DeviceFacts, precision: str, old: Device | None = None) -> Device:
-    """What the file says of a measured device. Its price, and what is below it if that wasn't measured, are `old`'s."""
+    """The entry for a measured device. The price, and the offload tier if it was not measured, come from `old`."""
     speed = facts.flops.get(precision) or next(iter(facts.flops.values()))
-    below, way = 0.0, 0.0  # what is usual
+    below, way = 0.0, 0.0  # use the defaults
     if facts.below_bandwidth is not None:
         below, way = _whole_mebibytes(facts.below_bytes), rounded(facts.below_bandwidth.value)
     elif old is not None and old.kind == facts.kind:
@@ -151,7 +150,7 @@ def rounded(value: float) -> float:
 
 
 def _rounded_bits(bytes_per_s: float) -> float:
-    """The same in bits/s, as networks are written."""
+    """Round a bandwidth to three digits in bits/s, the unit of the file."""
     return rounded(8.0 * bytes_per_s) / 8.0
 
 
@@ -160,7 +159,7 @@ def _whole_mebibytes(nbytes: float) -> float:
 
 
 def _common(rules: Sequence[Rule]) -> Rule:
-    """The rule for all these: medians of what is measured, and what most of them have of what a person wrote."""
+    """One rule for all of `rules`: the median of measured fields and the mode of user-written ones."""
     return Rule(
         latency_s=rounded(median(rule.latency_s for rule in rules)),
         bandwidth_bytes_per_s=_rounded_bits(median(rule.bandwidth_bytes_per_s for rule in rules)),
@@ -187,10 +186,10 @@ def _differs(rule: Rule, common: Rule, spread: float) -> bool:
 
 
 def as_text(cluster: Cluster, survey: Survey, *, when: str) -> str:
-    """`cluster` as a cluster file in which every measured number has a comment that says how sure it is.
+    """`cluster` as a cluster file, with a comment on the uncertainty of every measured number.
 
     Args:
-        survey: the newest one; what it says nothing about was known before.
+        survey: the latest survey; anything that it does not cover comes from an older file.
         when: the date and time, for the first line.
     """
     blocks = clusters.dump(cluster).split("\n", 1)[1].split("\n\n")
@@ -204,20 +203,20 @@ def _head(cluster: Cluster, survey: Survey, when: str) -> str:
         f"Measured by shoal probe on {when}: {_count(len(survey.devices), 'device')} on"
         f" {_count(len(survey.hosts), 'host')}, in {show_seconds(rounded(survey.seconds))},"
         f" with {show_bytes(survey.nbytes)} of traffic.",
-        "Latencies are half the median round trip. Bandwidths are of payload, some 5 % below the wire's rate, each"
-        " measured alone: what several pairs get at once, and packet loss, were not measured.",
+        "Latencies are half the median round trip. Bandwidths are payload rates, about 5 % below the wire rate, each"
+        " measured alone: contention between pairs and packet loss were not measured.",
         "Speeds are those of large matrix products; a model attains less, often a third to a half.",
         "± is the half-width of a 95 % interval for bandwidths, and of the middle half of the runs for devices.",
     ]
     if clocks := _clocks(survey):
-        lines.append(f"Clocks against {survey.leader}'s, in milliseconds: {clocks}.")
+        lines.append(f"Clock offsets from {survey.leader}, in milliseconds: {clocks}.")
     if kept:
         lines.append(f"Kept from an older file, not measured now: {', '.join(kept)}.")
     return "\n".join(lines)
 
 
 def _clocks(survey: Survey) -> str:
-    """Offset and its largest error, of each host but the leader's."""
+    """The clock offset and maximum error of each host but the leader."""
     told = []
     for host, facts in survey.hosts.items():
         if host != survey.leader and facts.clock_offset_s is not None and facts.clock_error_s is not None:
@@ -235,9 +234,9 @@ def _commented(block: str, cluster: Cluster, survey: Survey) -> str:
         case {"device": [{"name": name}]} if name in survey.devices:
             text = _of_device(survey.devices[name])
         case {"island": [{"name": name, "latency": _}]}:
-            text = _of_ways(name, name, cluster, survey)
+            text = _of_links(name, name, cluster, survey)
         case {"link": [{"from": src, "to": dst}]}:
-            text = _of_ways(src, dst, cluster, survey)
+            text = _of_links(src, dst, cluster, survey)
         case {"defaults": {"within_host": _}}:
             inside = sum(a == b for a, b in survey.ways)
             text = f"Measured on {inside} of {len(survey.hosts)} hosts." if inside else "Assumed."
@@ -249,17 +248,17 @@ def _commented(block: str, cluster: Cluster, survey: Survey) -> str:
 def _of_device(facts: DeviceFacts) -> str:
     speeds = [f"{precision} {show_flops(rounded(f.value))} ±{f.spread:.1%}" for precision, f in facts.flops.items()]
     way = "assumed" if facts.below_bandwidth is None else f"±{facts.below_bandwidth.spread:.1%}"
-    return f"{', '.join(speeds)}; memory ±{facts.memory_bandwidth.spread:.1%}; what is below it {way}"
+    return f"{', '.join(speeds)}; memory ±{facts.memory_bandwidth.spread:.1%}; offload bandwidth {way}"
 
 
-def _of_ways(src: str, dst: str, cluster: Cluster, survey: Survey) -> str:
-    """How sure the rule between two places is. One that holds both ways is judged by both."""
+def _of_links(src: str, dst: str, cluster: Cluster, survey: Survey) -> str:
+    """The comment on the rule between two hosts or islands, covering both directions."""
     sides = {place: [h.name for h in cluster.hosts.values() if place in (h.name, h.island)] for place in (src, dst)}
     pairs = [(a, b) for a in sides[src] for b in sides[dst] if a != b]
     pairs += [(b, a) for a, b in pairs if (b, a) not in pairs]
     ways = [survey.ways[pair] for pair in pairs if pair in survey.ways]
     if not ways:
-        return "Not measured now: as it was, or taken from the slowest links of both."
+        return "Not measured now: kept from the older file, or estimated from the slower end's links."
     rates, trips = [way.bandwidth.value for way in ways], [way.latency_s for way in ways]
     unsure = sum(not way.settled for way in ways)
     parts = [
@@ -269,5 +268,5 @@ def _of_ways(src: str, dst: str, cluster: Cluster, survey: Survey) -> str:
         f"{len(ways)} of {len(pairs)} directions measured",
     ]
     if unsure:
-        parts.append(f"{unsure} not settled within the bound")
+        parts.append(f"{unsure} did not converge within the limit")
     return ", ".join(parts)

@@ -14,19 +14,19 @@ from shoal.analysis.probe.figures import PRECISIONS, Figure, Settings
 from shoal.core.world import Work, World
 
 TARGET_SECONDS = 0.03
-"""One run takes about so long: far more than starting it, far less than anybody's patience."""
+"""Target duration of one run: far above the launch overhead, yet short."""
 SMALLEST, LARGEST, STEP = 128, 16384, 64
 COPY_BYTES = 256 * 1024**2
-"""More than the caches of a processor hold."""
+"""Larger than a processor's caches."""
 
 
 async def measure_device(
     world: World, memory_bytes: float, settings: Settings, precisions: Sequence[str] = PRECISIONS
 ) -> dict[str, Any]:
-    """FLOP/s by precision, and bytes/s of memory, of this peer's device.
+    """FLOP/s by precision and memory bandwidth in bytes/s of this peer's device.
 
     Args:
-        memory_bytes: what it has; the operands take a quarter of it at most.
+        memory_bytes: the device's memory; the operands use at most a quarter.
         precisions: names of torch dtypes.
     """
     flops = {}
@@ -39,7 +39,7 @@ async def measure_device(
 
 
 async def _products(world: World, dtype: torch.dtype, room: float, settings: Settings) -> Figure | None:
-    """FLOP/s of square matrix products of this dtype; None where the device has none."""
+    """FLOP/s of square matrix products in `dtype`; None if the device does not support it."""
     n, largest = SMALLEST, min(LARGEST, int((room / (3 * dtype.itemsize)) ** 0.5))
     try:
         while True:
@@ -48,7 +48,7 @@ async def _products(world: World, dtype: torch.dtype, room: float, settings: Set
             work = Work("probe product", flops=2.0 * n**3)
             await timed(world, run, work)  # warms up
             seconds = await timed(world, run, work)
-            if seconds >= TARGET_SECONDS / 2:  # long enough, unless something else came between
+            if seconds >= TARGET_SECONDS / 2:  # repeat, in case it was interrupted
                 seconds = min(seconds, await timed(world, run, work))
             grown = _larger(n, seconds, largest)
             if seconds >= TARGET_SECONDS / 2 or grown <= n:
@@ -70,14 +70,14 @@ async def _copies(world: World, size: int, settings: Settings) -> Figure:
 
 
 async def timed(world: World, run: Callable[[], object] | None, work: Work) -> float:
-    """Seconds that `run` takes; None: there are no tensors."""
+    """Seconds that `run` takes. `run` is None in a timing-only simulation."""
     began = world.now()
     await world.run(run or (lambda: None), work)
     return world.now() - began
 
 
 def figure(amount: float, seconds: list[float]) -> Figure:
-    """`amount` per median time; its spread is that of the middle half of the runs."""
+    """`amount` divided by the median time, with half the relative interquartile range as its spread."""
     times = sorted(seconds)
     middle = median(times)
     if middle <= 0.0:
@@ -87,7 +87,7 @@ def figure(amount: float, seconds: list[float]) -> Figure:
 
 
 def _larger(n: int, seconds: float, largest: int) -> int:
-    """The size that would take the target time, at most four times as large: small products run below speed."""
+    """The size that would take the target time, capped at 4·n because small products run below peak speed."""
     factor = min(4.0, (TARGET_SECONDS / seconds) ** (1 / 3)) if seconds > 0 else 4.0
     return min(largest, max(n, round(n * factor / STEP) * STEP))
 

@@ -1,7 +1,6 @@
-"""What a survey is asked for, and what it finds, as plain data that survives JSON.
+"""A survey's settings and results, as JSON-serialisable data.
 
-Every measured number is a `Figure` or stands beside its spread: a number without its uncertainty cannot be compared
-with the next measurement of the same thing.
+Every measured number comes with its uncertainty, so that it can be compared with a later measurement.
 """
 
 from __future__ import annotations
@@ -19,16 +18,16 @@ PRECISIONS = ("float32", "bfloat16")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """How long and how exactly to measure.
+    """The duration and precision of measurements.
 
     Args:
-        seconds: for the bandwidth of one direction, counted from the first arrival; 25 round trips if those are longer.
-        nbytes: for the bandwidth of one direction.
-        tolerance: a rate is settled when its 95 % interval is within this share of it.
-        window: seconds over which a rate must be settled; 10 round trips if those are longer.
-        pings, ping_seconds: round trips of one pair of hosts: so many, or so long (and then 8 at least).
-        repeats: runs of each computation of which the median counts.
-        patience: seconds that a peer waits for its next order.
+        seconds: time limit per link direction, from the first arrival; at least 25 round trips.
+        nbytes: traffic limit per link direction.
+        tolerance: a rate has converged when its 95 % interval is within this fraction of it.
+        window: seconds for which a rate must be steady; at least 10 round trips.
+        pings, ping_seconds: limits on the round trips per pair of hosts; the time limit applies only after 8.
+        repeats: runs of each computation; the median is used.
+        patience: seconds that a peer waits for the leader's next command.
     """
 
     seconds: float = 4.0
@@ -43,15 +42,15 @@ class Settings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class About:
-    """Who a peer is.
+    """A peer's description of itself.
 
     Args:
         host: the host's name.
-        machine: the same for two peers if and only if they are on one host and share its links.
-        physical: the same for two peers if their hosts share processors (containers, network namespaces).
-        named: the host's name was given by a person; otherwise it may be changed to be unique.
-        memory_bytes: of the device; None for a share of the host's.
-        below_bytes: one level below it, where it shares them with the others of its host; 0: unknown.
+        machine: equal for two peers if and only if they are on one host and share its links.
+        physical: equal for two peers if their hosts share processors (containers, network namespaces).
+        named: the user chose the host's name; otherwise it may be changed to make it unique.
+        memory_bytes: the device's memory; None if it shares the host's.
+        below_bytes: capacity of the offload tier, shared by the host's devices; 0 if unknown.
     """
 
     host: str
@@ -74,8 +73,10 @@ class Figure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceFacts:
-    """A device. `flops` is by precision (``"float32"``), in FLOP/s of a large matrix product. Of the level below it
-    there are `below_bytes`, and the way there in bytes/s, if it could be used."""
+    """A measured device. `flops` maps a precision (``"float32"``) to the FLOP/s of a large matrix product.
+
+    `below_bytes` and `below_bandwidth` (bytes/s; None if unusable) describe its offload tier.
+    """
 
     host: str
     kind: str
@@ -97,15 +98,15 @@ class HostFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Way:
-    """From one host to another, or between two devices of one.
+    """A measured link, from one host to another or between two devices of a host.
 
     Args:
-        latency_s: half of the median round trip, in which the ways there and back cannot be told apart.
-        least_latency_s: half of the least.
-        jitter_s: standard deviation of one way, from the quartiles of the round trips, if both ways vary alike.
-        bandwidth: of payload, in bytes/s.
-        settled: whether the rate had become constant before the bound on time or bytes was reached.
-        nbytes, seconds: what the bandwidth was measured with.
+        latency_s: half the median round trip; the two directions cannot be separated.
+        least_latency_s: half the shortest round trip.
+        jitter_s: one-way standard deviation, from the round trips' quartiles, assuming both directions vary equally.
+        bandwidth: payload bytes/s.
+        settled: whether the rate converged before the time or traffic limit.
+        nbytes, seconds: traffic and duration of the bandwidth measurement.
     """
 
     latency_s: float
@@ -120,8 +121,8 @@ class Way:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Survey:
-    """All that was measured. `ways` has every ordered pair of different hosts, and (host, host) where two devices
-    of one host were measured; `leader` is the host whose clock is the reference."""
+    """All measurements. `ways` has the link of every ordered pair of different hosts, and (host, host) for links
+    within a host. `leader` is the host with the reference clock."""
 
     leader: str
     devices: Mapping[str, DeviceFacts]
@@ -131,14 +132,14 @@ class Survey:
     nbytes: int = 0
 
     def to_json(self) -> dict[str, Any]:
-        """As plain data; pairs become lists of two."""
+        """As plain data; links become a list of objects with ``from`` and ``to``."""
         raw = asdict(self)
         raw["ways"] = [{"from": src, "to": dst, **asdict(way)} for (src, dst), way in self.ways.items()]
         return raw
 
     @classmethod
     def from_json(cls, raw: Mapping[str, Any]) -> Survey:
-        """What `to_json` was given, among whatever else `raw` holds."""
+        """The inverse of `to_json`. Extra keys are ignored."""
         ways = {(way.pop("from"), way.pop("to")): rebuilt(Way, way) for way in map(dict, raw["ways"])}
         own = {each.name: raw[each.name] for each in fields(cls) if each.name != "ways"}
         return replace(rebuilt(cls, own), ways=ways)

@@ -1,4 +1,4 @@
-"""What this process knows of itself without measuring: which host it is on, how much memory there is, which device."""
+"""Facts about this process that need no measurement: its host, memory and device."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from shoal.runtime.worlds.process_addresses import machine_name
 from shoal.utils.cgroups import memory_bytes
 
 LAB_HOST = "SHOAL_LAB_HOST"
-"""Set where one machine plays several: the name of the host that this process is on."""
+"""Environment variable with this process's host name, set when one machine emulates several."""
 
 
 def gpus() -> int:
-    """How many torch can use."""
+    """The number of GPUs that torch can use."""
     return torch.cuda.device_count() if torch.cuda.is_available() else 0
 
 
 def find_device(kind: str | None, number: int) -> torch.device:
-    """The device of this kind with this number; of no kind in particular: a GPU if there are any.
+    """The device of this kind and index. With `kind` None, a GPU if there is one.
 
     Raises:
         UserError: this machine has no such device.
@@ -44,7 +44,7 @@ def find_device(kind: str | None, number: int) -> torch.device:
 
 
 def about_me(device: torch.device, environment: Mapping[str, str] = os.environ) -> About:
-    """Who this process is."""
+    """Describe this process."""
     lab = environment.get(LAB_HOST)
     memory = float(torch.cuda.get_device_properties(device).total_memory) if device.type == "cuda" else None
     return About(
@@ -60,12 +60,12 @@ def about_me(device: torch.device, environment: Mapping[str, str] = os.environ) 
 
 
 def host_name() -> str:
-    """What `shoal probe` calls this machine."""
+    """This machine's name in `shoal probe`."""
     return allowed_name(platform.node())
 
 
 def _boot() -> str:
-    """Equal for all that share one kernel, and so its processors."""
+    """The kernel's boot id, equal for all processes that share a kernel and therefore its processors."""
     with suppress(OSError):
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     return ""

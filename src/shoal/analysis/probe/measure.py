@@ -1,4 +1,4 @@
-"""A survey in child processes of this one: on this machine, or wherever a command wrapper puts them."""
+"""Runs a survey in child processes, on this machine or wherever a command prefix starts them."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.deserialize import rebuilt
 
 STOP_GRACE = 2.0
-"""Seconds that the processes have after Ctrl-C; they end at once unless they are stuck in a call."""
+"""Grace period in seconds after Ctrl-C. Peers exit immediately unless they are stuck in a call."""
 
 __all__ = ["Progress", "Spec", "measure"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spec:
-    """What every peer of a survey must know.
+    """The configuration shared by all peers of a survey.
 
     Args:
-        kinds, numbers: peer → its device's kind (absent: a GPU if there is one), and which of those it is.
-        names: peer → (device, host), as a person calls them.
-        paces: peer → FLOP/s and bytes/s of a device that is not here: computations are stretched to them.
+        kinds, numbers: peer → its device's kind (default: a GPU if there is one) and index.
+        names: peer → (device, host) names chosen by the user.
+        paces: peer → (FLOP/s, bytes/s) of an emulated device; computations are slowed to match.
     """
 
     peers: Sequence[Peer]
@@ -67,16 +67,16 @@ def measure(
     """Run a survey of `peers`, each in a child process, and return it. Leaves no process behind, whatever happens.
 
     Args:
-        wrap: peer → what to put before its command (``["ip", "netns", "exec", "oslo"]``).
-        environment: peer → variables of its process. ``MASTER_ADDR`` and ``MASTER_PORT`` say where the peers meet if
-            that cannot be a port of this machine's loopback; then the first peer keeps the store there.
+        wrap: peer → a command prefix (``["ip", "netns", "exec", "oslo"]``).
+        environment: peer → environment variables. ``MASTER_ADDR`` and ``MASTER_PORT`` set the rendezvous if loopback
+            cannot be used; the first peer then hosts the store.
         progress: called after every measurement.
         threads: CPU threads of each peer.
         kinds, numbers, names, paces: as in `Spec`.
-        server: forks the processes, where it can.
+        server: forks the processes where possible.
 
     Raises:
-        ShoalError: a peer failed, or a signal stopped it all; `exit_status` is what a command should end with.
+        ShoalError: a peer failed, or a signal stopped the survey; `exit_status` is the command's exit status.
     """
     spec = Spec(
         peers=sorted(peers),
@@ -121,7 +121,7 @@ def _with(variables: Mapping[str, str]) -> list[str]:
 
 
 def _error(ending: Ending) -> ShoalError:
-    """Why there is no survey."""
+    """The error for a survey that ended without a result."""
     if ending.signal is not None:
         error = ShoalError("stopped before everything was measured; nothing was written")
     elif ending.failures:

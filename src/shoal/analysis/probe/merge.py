@@ -1,4 +1,4 @@
-"""A new survey on top of an older cluster file: what was measured is replaced, what was not is kept."""
+"""Updates a cluster file with a new survey: measured values are replaced, and the rest is kept."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
-from shoal.analysis.probe.describe import assemble, device_of, way_rule
+from shoal.analysis.probe.describe import assemble, device_of, link_rule
 from shoal.analysis.probe.figures import Pair, Survey
 from shoal.cluster import Cluster, Device, Host, Links, Rule
 from shoal.cluster.islands import find_islands
@@ -15,14 +15,14 @@ from shoal.errors import UserError
 from shoal.utils.units import show_bandwidth, show_flops, show_seconds
 
 NOTICED = 0.05
-"""Changes by less than this share, or less than the measurement's own spread, are not worth a line."""
+"""Relative changes below this, or below the measurement's spread, are not reported."""
 NOTICED_S = 2e-4
-"""Nor are changes of latency by less than this."""
+"""Latency changes below this are not reported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """One thing that is not as it was. `before` is None for what is new, `after` for what was not measured now."""
+    """A difference from the old file. `before` is None for a new item, `after` for one that was not measured."""
 
     what: str
     before: str | None
@@ -39,14 +39,14 @@ class Change:
 
 
 def merge(old: Cluster, survey: Survey, *, precision: str = "float32") -> tuple[Cluster, list[Change]]:
-    """`old` with what `survey` measured in place of what it said, and what has changed by how much.
+    """`old` updated with the measurements in `survey`, and the list of changes.
 
-    Hosts and devices that were not there keep their numbers. Prices, losses, shared pipes and limits of hosts are not
-    measured, so they are kept. Islands are found anew, and called as the old island with which they share most hosts.
-    The way between a new host and one that was not there is taken to be as bad as their worse one usually is.
+    Absent hosts and devices keep their values, as do prices, packet loss, shared links and host limits, which are not
+    measured. Islands are recomputed and take the name of the old island that they overlap most. A link between a new
+    and an absent host gets the worse of the two hosts' median latencies and bandwidths.
 
     Raises:
-        UserError: nothing at all is known of the way between two hosts.
+        UserError: a link cannot be estimated.
     """
     known = {device.name: device for device in old.devices}
     measured = [device_of(name, facts, precision, known.get(name)) for name, facts in survey.devices.items()]
@@ -65,21 +65,21 @@ def merge(old: Cluster, survey: Survey, *, precision: str = "float32") -> tuple[
         within=_links(old).within_host,
     )
     limited = {name: _limits(old, host) if name in old.hosts else host for name, host in merged.hosts.items()}
-    changes = [*_of_hosts(old, survey, kept), *_of_devices(old, measured, survey), *_of_ways(old, survey)]
+    changes = [*_of_hosts(old, survey, kept), *_of_devices(old, measured, survey), *_of_links(old, survey)]
     return replace(merged, hosts=limited), changes
 
 
 def _ways(old: Cluster, survey: Survey, hosts: Sequence[str]) -> dict[Pair, Rule]:
-    """What is known of every ordered pair of hosts: measured, else as it was, else guessed."""
+    """The link of every ordered pair of hosts: measured, else from the old file, else estimated."""
     known: dict[Pair, Rule] = {}
     pairs = [(a, b) for a in hosts for b in hosts if a != b]
     for a, b in pairs:
         before = _before(old, a, b)
         if (a, b) in survey.ways:
-            known[a, b] = way_rule(survey.ways[a, b], before)
+            known[a, b] = link_rule(survey.ways[a, b], before)
         elif before is not None:
             known[a, b] = before
-    usual: dict[str, tuple[float, float]] = {}  # (latency, bandwidth) in the middle of a host's ways
+    usual: dict[str, tuple[float, float]] = {}  # median (latency, bandwidth) of each host's links
     for host in hosts:
         if rules := [rule for pair, rule in known.items() if host in pair]:
             usual[host] = median(r.latency_s for r in rules), median(r.bandwidth_bytes_per_s for r in rules)
@@ -98,7 +98,7 @@ def _worse(usual: Mapping[str, tuple[float, float]], a: str, b: str) -> Rule:
     some = [usual[host] for host in (a, b) if host in usual]
     if not some:
         hint = "measure them together, or write a new file with --out"
-        raise UserError(f"nothing is known of the way from {a!r} to {b!r}", key="--update", hint=hint)
+        raise UserError(f"nothing is known about the link from {a!r} to {b!r}", key="--update", hint=hint)
     return Rule(
         latency_s=max(latency for latency, _ in some), bandwidth_bytes_per_s=min(bandwidth for _, bandwidth in some)
     )
@@ -122,7 +122,7 @@ def _names(old: Cluster, parts: Sequence[Sequence[str]], hosts: Sequence[str]) -
 
 
 def _limits(old: Cluster, new: Host) -> Host:
-    """`new` with the price and the limits that a person wrote: those that are not just the fastest link's."""
+    """`new` with the old price and any user-written limits, meaning those that differ from the fastest link's rate."""
     was = old.hosts[new.name]
     up, down = fastest(_links(old))[new.name]
     return replace(
@@ -169,12 +169,12 @@ def _of_devices(old: Cluster, measured: Sequence[Device], survey: Survey) -> Ite
             )
 
 
-def _of_ways(old: Cluster, survey: Survey) -> Iterator[Change]:
+def _of_links(old: Cluster, survey: Survey) -> Iterator[Change]:
     for (a, b), way in survey.ways.items():
         was = _before(old, a, b)
         if was is None or a == b:
             continue
-        now = way_rule(way)
+        now = link_rule(way)
         rate = now.bandwidth_bytes_per_s / was.bandwidth_bytes_per_s - 1.0
         if abs(rate) > max(NOTICED, way.bandwidth.spread):
             shown = [show_bandwidth(rule.bandwidth_bytes_per_s) for rule in (was, now)]

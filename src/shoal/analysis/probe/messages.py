@@ -1,7 +1,7 @@
-"""What surveyors write to one another: a small JSON object inside the tag of an empty message.
+"""Control messages of a survey: a small JSON object in the tag of an empty message.
 
-The tag crosses in every world; a tensor would have no values in timing mode, in which a survey of a thousand devices
-takes seconds.
+Tags are delivered in every world. Tensors have no values in a timing-only simulation, which surveys a thousand devices
+in seconds.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ _EMPTY = Payload((), 0)
 
 
 async def tell(world: World, to: Peer, kind: str, number: int, what: Mapping[str, Any]) -> None:
-    """Write `what` to a peer, under a kind and a number."""
+    """Send the object `what` to a peer, tagged with `kind` and `number`."""
     await world.send(to, Tag(kind, number, (json.dumps(what),)), _EMPTY)
 
 
 async def hear(world: World, source: Peer, kind: str, number: int, *, within: float) -> dict[str, Any]:
-    """Read what `source` has told under this kind and number.
+    """Receive the object that `source` sent with this kind and number.
 
     Raises:
-        Late: nothing came within so many seconds.
-        BadMessage: something else came.
+        Late: nothing arrived within `within` seconds.
+        BadMessage: the message is not a JSON object.
     """
 
     def meant(message: Message) -> bool:

@@ -1,4 +1,4 @@
-"""The way between a device and the level below it: the memory of the host below a GPU, a disk below a CPU."""
+"""Bandwidth between a device and its offload tier: host memory for a GPU, a disk for a CPU."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from shoal.core.world import Work, World
 from shoal.memory import Move
 
 SMALLEST, LARGEST, STEP = 1 << 24, 1 << 28, 4
-"""Bytes."""
+"""Range and growth factor of the transfer size, in bytes."""
 TARGET_SECONDS = 0.05
 REPEATS = 3
-"""Of what is written to disks."""
+"""Few, to limit disk writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,24 +31,26 @@ class OffloadLink:
 
 
 async def measure_below(world: World, room: float, settings: Settings) -> Figure | None:
-    """Bytes/s of the slower direction; None where nothing can be kept there.
+    """Bytes/s of the slower direction; None if the tier is unusable.
 
     Args:
-        room: bytes that there are; a sixteenth of them is used at most.
+        room: the tier's capacity in bytes; at most a sixteenth is used.
     """
     size = SMALLEST
     while size <= room / 16:
         try:
-            way = await world.run(partial(_way, size, world.device), Work("probe prepare", touched_bytes=float(size)))
-        except OSError:  # nobody may write there, or the disk is full
+            link = await world.run(
+                partial(_open_link, size, world.device), Work("probe prepare", touched_bytes=float(size))
+            )
+        except OSError:  # the folder is read-only, or the disk is full
             return None
         try:
             store = Work("probe store", moves=(Move("to_host", size, 0.0, 1.0),))
             load = Work("probe load", moves=(Move("to_device", size, 0.0, 1.0),))
             there, back = list[float](), list[float]()
             for _ in range(min(REPEATS, settings.repeats)):
-                there.append(await timed(world, way and way.store, store))
-                back.append(await timed(world, way and way.load, load))
+                there.append(await timed(world, link and link.store, store))
+                back.append(await timed(world, link and link.load, load))
                 if size < LARGEST and max(there[0], back[0]) < TARGET_SECONDS:
                     break
             else:
@@ -56,13 +58,13 @@ async def measure_below(world: World, room: float, settings: Settings) -> Figure
         except OSError:
             return None
         finally:
-            if way is not None:
-                way.close()
+            if link is not None:
+                link.close()
         size *= STEP
     return None
 
 
-def _way(size: int, device: torch.device) -> OffloadLink:
+def _open_link(size: int, device: torch.device) -> OffloadLink:
     if device.type == "cpu":
         return _disk(size, Path.cwd())
     here, below = torch.ones(size, dtype=torch.uint8, device=device), torch.ones(size, dtype=torch.uint8).pin_memory()
@@ -70,10 +72,10 @@ def _way(size: int, device: torch.device) -> OffloadLink:
 
 
 def _disk(size: int, folder: Path) -> OffloadLink:
-    """Through a file without a name, past what the system keeps of it in memory."""
+    """Transfers through an unlinked temporary file, bypassing the page cache."""
     number, name = tempfile.mkstemp(prefix=".shoal-", dir=folder)
     os.unlink(name)
-    piece = os.urandom(1 << 20)  # some disks are quick with zeros
+    piece = os.urandom(1 << 20)  # some disks write zeros faster
     places = range(0, size, len(piece))
 
     def store() -> None:

@@ -1,4 +1,4 @@
-"""One peer's share of a survey, in a process of its own: it finds the others and measures."""
+"""Runs one peer of a survey in the current process."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from shoal.runtime.worlds.rendezvous import Coordinator
 def take_part(
     me: Peer, spec: Spec, tell_progress: Callable[[Progress], None], *, coordinator: Coordinator | None = None
 ) -> Survey | None:
-    """Be `me` in a survey of all peers of `spec`; gives the survey at the first of them, None elsewhere.
+    """Run the survey as peer `me`. Returns the result on the first peer, and None on the others.
 
     Args:
-        coordinator: where they meet; by default the environment says so.
+        coordinator: the rendezvous; by default taken from the environment.
     """
     device, pace = find_device(spec.kinds.get(me), spec.numbers.get(me, 0)), spec.paces.get(me)
 

@@ -1,7 +1,7 @@
-"""A short profile of a device: every known operator at sizes of all kinds, forward and backward.
+"""A short device profile: times every known operator over a range of sizes, forward and backward.
 
-Each call is made several times in a row on tensors of its own, as in a model, where a device is never idle between two
-operators; and the backward passes of all of them run in one go, as there.
+As in a model, several calls run back to back on separate tensors, so the device never idles between them, and one
+backward pass covers them all.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from shoal.core.world import Work, World
 from shoal.runtime.worlds.process import run_process
 
 POINTS = 40
-"""Sizes of each operator."""
+"""Sizes timed per operator."""
 FEWEST = 16
-"""Of them, that are timed however long it takes."""
+"""Sizes timed even if the time budget is exceeded."""
 SECONDS = 90.0
-"""For all of them. Larger calls take more, and those that would take more than their part are left out."""
+"""Time budget for all operators. Calls too large for their share of it are skipped."""
 TOGETHER = 4
 """Calls in a row."""
 LONGEST = 6.0
-"""The longest call, as a multiple of the mean one: sizes are spread by ratio."""
+"""Ratio of the longest call to the mean one; sizes are spaced geometrically."""
 TRIES = 2000
-"""Sizes that are looked at, to find enough that are neither too large nor too small."""
+"""Candidate sizes examined to find enough within the time and memory limits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Asked:
-    """What is to be profiled. `memory_bytes` are the device's, of which a quarter is used at most."""
+    """The settings of a profile. At most a quarter of the device's `memory_bytes` is used."""
 
     dtype: str
     memory_bytes: float
@@ -62,13 +62,13 @@ def profile_operators(
     operators: Sequence[str] = tuple(KNOWN),
     tell: Tell = lambda progress: None,
 ) -> tuple[Curve, ...]:
-    """Time operators on `device`, and learn how long they take.
+    """Time operators on `device`, and fit a duration curve to each.
 
     Args:
-        dtype: as ``run.precision``; in bfloat16 operators run as autocast runs them.
-        repeats: of each call, of which the quickest counts.
-        seconds: for all operators together, about.
-        points: sizes of each operator.
+        dtype: as ``run.precision``; bfloat16 uses autocast.
+        repeats: runs per call; the fastest is used.
+        seconds: approximate time budget for all operators.
+        points: sizes per operator.
     """
     about = about_me(device)
     asked = Asked(
@@ -114,8 +114,8 @@ async def time_operators(world: World, asked: Asked, tell: Tell) -> tuple[Curve,
 
 
 def _sizes(operator: str, asked: Asked, *, flops_per_s: float, bytes_per_s: float) -> list[Sizes]:
-    """Spread over what the device computes in time and has room for, the quickest first."""
-    known, room = KNOWN[operator], asked.memory_bytes / 4 / TOGETHER / 24  # values, gradients and what is between
+    """Sizes within the device's time and memory limits, fastest first."""
+    known, room = KNOWN[operator], asked.memory_bytes / 4 / TOGETHER / 24  # activations, gradients and temporaries
     longest_s = LONGEST * asked.seconds / len(asked.operators) / asked.points / (3 * TOGETHER * (asked.repeats + 1))
 
     def seconds(at: Sizes) -> float:
@@ -129,8 +129,7 @@ def _sizes(operator: str, asked: Asked, *, flops_per_s: float, bytes_per_s: floa
 
 
 def _time(world: World, operator: str, at: Sizes, asked: Asked, seconds: float) -> Point:
-    """The quickest of several runs after a first one: whatever else the machine does only adds. Of two at least, and of
-    no more than there are `seconds` for."""
+    """The fastest run after a warm-up, since interference only adds time. Runs twice, then while `seconds` allow."""
     device, until = world.device, world.now() + seconds
     examples = [KNOWN[operator].make(at, device) for _ in range(TOGETHER)]
     clock = _stopwatch(world)
@@ -150,7 +149,7 @@ def _run(
 ) -> tuple[float, float]:
     for example in examples:
         for value in example.values:
-            value.grad = None  # each micro-batch has values of its own
+            value.grad = None  # activation gradients do not accumulate across micro-batches
     made = list[Tensor]()
 
     def forward() -> None:
@@ -169,7 +168,7 @@ def _precision(device: torch.device, dtype: str) -> AbstractContextManager[objec
 
 
 def _stopwatch(world: World) -> Callable[[Callable[[], object]], float]:
-    """Seconds that the device takes for what a function asks of it; on a GPU by its own events."""
+    """A function that times a call's device work; on a GPU with CUDA events."""
     if world.device.type != "cuda":
 
         def by_clock(go: Callable[[], object]) -> float:

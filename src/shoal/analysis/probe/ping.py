@@ -13,9 +13,9 @@ from shoal.core.world import Peer, World
 
 PING, PONG = "probe-ping", "probe-pong"
 LEAST = 8
-"""Round trips in any case, however long they take."""
+"""Minimum number of round trips, regardless of the time limit."""
 WITHIN = 60.0
-_IQR = 1.349  # quartiles of a normal distribution are so many standard deviations apart
+_IQR = 1.349  # interquartile range of a standard normal distribution
 
 Clock = Callable[[], float]
 
@@ -40,7 +40,7 @@ async def ping(world: World, to: Peer, number: int, settings: Settings, wall: Cl
 
 
 async def pong(world: World, to: Peer, number: int, wall: Clock | None) -> dict[str, Any]:
-    """Answer the pings of `to`, and say how long each answer took and what the clock showed."""
+    """Answer the pings of `to` with the processing time and the wall clock."""
     while True:
         told = await hear(world, to, PING, number, within=WITHIN)
         if told["last"]:
@@ -50,9 +50,11 @@ async def pong(world: World, to: Peer, number: int, wall: Clock | None) -> dict[
 
 
 def _summary(trips: Sequence[tuple[float, float | None]]) -> dict[str, Any]:
-    """What (round trip, clock offset) pairs say, in seconds. The offset, the other's clock minus mine, is that of the
-    quickest round trip: its two ways have the least queueing in them, and it is wrong by at most half of it (RFC 5905,
-    section 10)."""
+    """Summarise (round trip, clock offset) pairs, in seconds.
+
+    The offset, remote minus local, comes from the fastest round trip. That has the least queueing, and the error is at
+    most half its duration (RFC 5905, section 10).
+    """
     seconds = [trip for trip, _ in trips]
     least, offset = min(trips, key=lambda trip: trip[0])
     low, _, high = quantiles(seconds, n=4) if len(seconds) > 1 else (0.0, 0.0, 0.0)

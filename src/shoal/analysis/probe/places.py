@@ -1,4 +1,4 @@
-"""Which peer is on which host, and how both are called, from what the peers say of themselves."""
+"""Groups the peers of a survey into hosts, and names hosts and devices."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal.errors import UserError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Places:
-    """All peers in their places. `hosts` has each host's peers, in order; the first one measures its links."""
+    """The layout of peers on hosts. `hosts` lists each host's peers in order; the first measures its links."""
 
     hosts: Mapping[str, Sequence[Peer]]
     host: Mapping[Peer, str]
@@ -46,10 +46,10 @@ def arrange(abouts: Mapping[Peer, About], names: Mapping[Peer, tuple[str, str]])
     """Group the peers by machine and name the hosts.
 
     Args:
-        names: peer → (device, host) as a person calls them; the others keep the peer's name and their machine's.
+        names: peer → (device, host) names chosen by the user; the defaults are the peer's and the machine's names.
 
     Raises:
-        UserError: a name that a person gave to one host belongs to two machines.
+        UserError: the user gave two machines the same host name.
     """
     host = _names(abouts, names)
     hosts: dict[str, list[Peer]] = {}
@@ -74,10 +74,10 @@ def arrange(abouts: Mapping[Peer, About], names: Mapping[Peer, tuple[str, str]])
 
 
 def _names(abouts: Mapping[Peer, About], names: Mapping[Peer, tuple[str, str]]) -> dict[Peer, str]:
-    """Peer → its host's name. Two machines that call themselves alike get different ones, unless a person insists."""
+    """Peer → host name. Machines with equal names get a suffix, unless the user chose the name."""
     found: dict[Peer, str] = {}
     machine_of: dict[str, str] = {}  # host → its machine
-    host_of: dict[str, str] = {}  # machine → the name that it has got
+    host_of: dict[str, str] = {}  # machine → its host name
     for peer in sorted(abouts):
         about = abouts[peer]
         if peer in names:
@@ -101,7 +101,7 @@ def _names(abouts: Mapping[Peer, About], names: Mapping[Peer, tuple[str, str]]) 
 def _two_machines(host: str, found: Mapping[Peer, str], peer: Peer) -> UserError:
     first = next(other for other, name in found.items() if name == host)
     return UserError(
-        f"{first!r} and {peer!r} run on two machines, and both are to be on host {host!r}",
+        f"{first!r} and {peer!r} run on two machines, but both are assigned to host {host!r}",
         key="host",
         value=host,
         hint="give every machine a host of its own, and start the processes in the order of the devices' names",

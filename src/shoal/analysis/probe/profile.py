@@ -1,8 +1,8 @@
-"""How long each layer of a job's model takes on a device, beside what the device's speed promises.
+"""Times each layer of a job's model on a device, for comparison with the roofline estimate.
 
-Layers run one after another on a real micro-batch, each from detached values of those before, forward and backward, as
-a stage of a pipeline does. A layer's parameters are on the device only while it is measured, so the model need not fit.
-Of a published model only a block and the head are timed: see `shoal.analysis.probe.blocks`.
+Layers run in order on a real micro-batch, forward and backward, each from detached activations like a pipeline stage.
+A layer's parameters are on the device only while it is timed, so the model need not fit. For a pretrained model only a
+block and the head are timed: see `shoal.analysis.probe.blocks`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from shoal.utils.files import write_whole
 from shoal.utils.placeholders import values as values_of
 
 SECONDS = 120.0
-"""For all layers together. One that is slower than its part of it is still run twice: to warm up, and to be timed."""
+"""Time budget for all layers. Every layer runs at least twice: a warm-up and a timed run."""
 
 
 def profile(
@@ -52,7 +52,7 @@ def profile(
     """Time every layer of the job's model on `device`, with a micro-batch of the job's size, precision and threads.
 
     Args:
-        repeats: runs of each layer of which the median counts; fewer if time is up.
+        repeats: runs per layer, fewer if time is up; the median is used.
         seconds: after which layers are no longer repeated.
         tell: called after each layer.
 
@@ -95,13 +95,10 @@ def _of_modules(job: Job, modules: Graph, device: Device, timed: Timed) -> tuple
 
 
 def save(measured: Profile, path: Path) -> Profile:
-    """Write what was measured to `path`, whole or not at all; what is there stays unless it was measured again.
-
-    Returns:
-        What is in the file now.
+    """Merge `measured` into the profile at `path`, atomically, and return the merged profile.
 
     Raises:
-        UserError: what is there is no profile, or nothing can be written.
+        UserError: the existing file is not a profile, or the path is not writable.
     """
     whole = (read(path) if path.exists() else Profile.of()).merged(measured)
     try:
@@ -113,7 +110,7 @@ def save(measured: Profile, path: Path) -> Profile:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Asked:
-    """What is to be timed. `memory_bytes` are the device's; see `profile` for the rest."""
+    """The arguments of `profile`, with the loaded model and the device's `memory_bytes`."""
 
     job: Job
     loaded: loading.LoadedJob
@@ -140,7 +137,7 @@ async def time_layers(world: World, asked: Asked, tell: Tell) -> tuple[Timing, .
 
 
 async def _speed(world: World, job: Job, memory_bytes: float, repeats: int) -> Device:
-    """This device as a cluster file would say it, at the job's precision."""
+    """Measure this device at the job's precision."""
     settings, dtype = Settings(repeats=repeats), job.run.precision
     found = await measure_device(world, memory_bytes, settings, precisions=(dtype,))
     if dtype not in found["flops"]:
@@ -174,7 +171,7 @@ def _timing(job: Job, captured: Graph, layer: Layer, device: Device, runs: Seque
 
 
 class _Chain:
-    """The layers in their order, and the values that those still to come read."""
+    """Runs the layers in order, keeping the activations that later layers read."""
 
     def __init__(self, world: World, asked: Asked) -> None:
         self._world, self._asked, self._captured = world, asked, asked.captured
@@ -184,13 +181,13 @@ class _Chain:
         self._batch: tuple[Tensor, ...] = ()
 
     def begin(self) -> None:
-        """Fetch the batch; a corpus of fewer samples is read again from its beginning."""
+        """Fetch the batch, repeating samples if the corpus is too small."""
         asked, corpus = self._asked, self._asked.loaded.corpus.train
         samples = [k % len(corpus) for k in range(asked.job.batch.micro)]
         self._batch = fetch(asked.loaded, asked.job, self._world.device, samples, train=True)
 
     def time(self, k: int, until: float) -> list[tuple[float, float]]:
-        """Seconds of layer `k`, (forward, backward) of each run after the first; one run at least.
+        """(forward, backward) seconds of each run of layer `k` after the warm-up; at least one run.
 
         Raises:
             UserError: it does not fit into the device's memory.
@@ -210,13 +207,13 @@ class _Chain:
         except torch.OutOfMemoryError:
             micro = self._asked.job.batch.micro
             problem = f"layer {layer.name!r} does not fit into this device with {micro} samples"
-            raise self._asked.job.error("batch.micro", problem, hint="write less", shown=False) from None
+            raise self._asked.job.error("batch.micro", problem, hint="reduce it", shown=False) from None
         values = self._values | {name: value.detach() for name, value in warm.items() if name in made}
         self._values = {name: value for name, value in values.items() if name in later}
         return runs
 
     def _taken(self, program: Program) -> dict[str, Any]:
-        """All that `program` is called with, each tensor that needs a gradient a leaf of its own."""
+        """The arguments of `program`. Tensors that need gradients are new leaves."""
         by_name, device = self._captured.graph.by_name, self._world.device
         values = {}
         for name in program.inputs:
@@ -232,11 +229,10 @@ class _Chain:
         }
 
     def _run(self, program: Program, taken: dict[str, Any]) -> tuple[dict[str, Tensor], tuple[float, float]]:
-        """What a layer makes, and the seconds of its forward and of its backward pass. Gradients of parameters add up
-        from run to run, as over the micro-batches of a step."""
+        """A layer's outputs and its (forward, backward) seconds. Parameter gradients accumulate, as in a step."""
         job = self._asked.job
         for value in taken["values"].values():
-            value.grad = None  # each micro-batch has values of its own
+            value.grad = None  # activation gradients do not accumulate across micro-batches
         start = self._clock()
         with precision(job, self._world.device):
             made = program(Pass(samples=job.batch.micro, seed=self._seed), **taken)
@@ -249,13 +245,13 @@ class _Chain:
         return made, (middle - start, self._clock() - ready)
 
     def _seed(self, op: str) -> None:
-        """As long as a run takes to seed a random operator, though always with the same number."""
+        """Seed the generators with a constant, to include the cost that training pays for random operators."""
         torch.default_generator.manual_seed(0)
         if self._world.device.type != "cpu":
             torch.get_device_module(self._world.device).manual_seed(0)
 
     def _clock(self) -> float:
-        """Now, when the device has done all that it was told."""
+        """The time after synchronising the device."""
         if self._world.device.type != "cpu":
             torch.get_device_module(self._world.device).synchronize(self._world.device)
         return self._world.now()

@@ -1,9 +1,9 @@
-"""The survey: the leader gives orders, one after the other to each peer, and collects what they find.
+"""The survey protocol: the leader sends commands to each peer in turn and collects the results.
 
-It touches nothing but its `World`, so the same survey runs on real machines and in virtual time, where it must find
-what the cluster file says. First everybody says who he is; then the devices are measured, one at a time per physical
-machine, because those share processors; then latencies; then bandwidths, one direction after the other. One device of
-a host measures its links, since the others share them; two devices of one host measure what is between them.
+It uses only its `World`, so it also runs in simulation, where it must recover the cluster file's values. The peers
+first describe themselves. Devices are then measured, one at a time per physical machine because they share processors,
+followed by latencies and by bandwidths, one direction at a time. One device per host measures the host's links, and two
+measure the link within the host.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
-from shoal.analysis.probe.bandwidth import catch, pour
+from shoal.analysis.probe.bandwidth import receive_chunks, send_chunks
 from shoal.analysis.probe.device import measure_device
 from shoal.analysis.probe.figures import About, DeviceFacts, HostFacts, Pair, Settings, Survey, Way
 from shoal.analysis.probe.messages import hear, tell
@@ -30,7 +30,7 @@ HELLO, ORDER, RESULT = "probe-hello", "probe-order", "probe-result"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """How far the survey is: `done` of `total` measurements, and the one that has just ended, for a person."""
+    """`done` of `total` measurements are complete; `text` describes the latest."""
 
     done: int
     total: int
@@ -52,18 +52,18 @@ async def survey(
     """Measure together with all other peers of `world`.
 
     Args:
-        about: this peer.
-        settings: the leader's count.
-        names: peer → (device, host) as they should be called; the leader's count.
-        wall: a clock that other hosts have too, in seconds; without one no offsets are measured.
-        tell_progress: called at the leader.
+        about: this peer's description.
+        settings: only the leader's are used.
+        names: peer → (device, host) names; only the leader's are used.
+        wall: a wall clock in seconds; without one, no clock offsets are measured.
+        tell_progress: called on the leader.
 
     Returns:
-        The survey at the leader, which is the first peer; None elsewhere.
+        The survey on the leader, which is the first peer; None on the others.
 
     Raises:
-        UserError: the names do not fit the machines.
-        PeerLost: a peer was lost; whoever is left cannot go on.
+        UserError: the names do not match the machines.
+        PeerLost: a peer failed, which ends the survey.
     """
     settings = settings or Settings()
     leader = world.peers[0]
@@ -74,10 +74,10 @@ async def survey(
         order = await hear(world, leader, ORDER, 0, within=settings.patience)
         if order["do"] == "leave":
             return None
-        await tell(world, leader, RESULT, order["number"], await _obey(world, order, wall))
+        await tell(world, leader, RESULT, order["number"], await _execute(world, order, wall))
 
 
-async def _obey(world: World, order: Mapping[str, Any], wall: Clock | None) -> dict[str, Any]:
+async def _execute(world: World, order: Mapping[str, Any], wall: Clock | None) -> dict[str, Any]:
     settings = Settings(**order["settings"])
     match order:
         case {"do": "device", "memory_bytes": memory, "below_bytes": below}:
@@ -88,15 +88,15 @@ async def _obey(world: World, order: Mapping[str, Any], wall: Clock | None) -> d
         case {"do": "pong", "peer": peer, "number": number}:
             return await pong(world, peer, number, wall)
         case {"do": "pour", "peer": peer, "number": number, "round_trip": round_trip}:
-            return await pour(world, peer, number, round_trip, settings)
+            return await send_chunks(world, peer, number, round_trip, settings)
         case {"do": "catch", "peer": peer, "number": number, "round_trip": round_trip}:
-            return await catch(world, peer, number, round_trip, settings)
+            return await receive_chunks(world, peer, number, round_trip, settings)
         case _:
-            raise ShoalError(f"no such order: {order}")
+            raise ShoalError(f"unknown probe command: {order}")
 
 
 class _Leader:
-    """Gives the orders. One object leads one survey."""
+    """Coordinates one survey."""
 
     def __init__(self, world: World, settings: Settings, wall: Clock | None, tell_progress: Tell) -> None:
         self._world, self._settings, self._wall, self._tell = world, settings, wall, tell_progress
@@ -136,7 +136,7 @@ class _Leader:
             number = self._next()
             there = self._order(a, number, do="ping", peer=b)
             self._echoes[pair], _ = await self._all([there, self._order(b, number, do="pong", peer=a)])
-            self._note(f"{_spoken(pair)}: latency")
+            self._note(f"{_link_name(pair)}: latency")
 
         keep_apart = partial(apart, physical=places.physical, uplinks=set())
         for pairs in rounds:
@@ -149,11 +149,11 @@ class _Leader:
             trip = 2.0 * self._echoes[pair]["latency_s"]
             for (src, dst), way in (((a, b), pair), ((b, a), (pair[1], pair[0]))):
                 number = self._next()
-                pouring = self._order(src, number, do="pour", peer=dst, round_trip=trip)
-                catching = self._order(dst, number, do="catch", peer=src, round_trip=trip)
-                _, found = await self._all([pouring, catching])
+                sending = self._order(src, number, do="pour", peer=dst, round_trip=trip)
+                receiving = self._order(dst, number, do="catch", peer=src, round_trip=trip)
+                _, found = await self._all([sending, receiving])
                 self._rates.setdefault(way, found)
-                self._note(f"{_spoken(way)}: bandwidth")
+                self._note(f"{_link_name(way)}: bandwidth")
 
         between = {pair: echo["latency_s"] for pair, echo in self._echoes.items() if pair[0] != pair[1]}
         keep_apart = partial(apart, physical=places.physical, uplinks=groups(between))
@@ -161,16 +161,16 @@ class _Leader:
             for batch in batches(pairs, keep_apart):
                 await self._all([one_pair(pair) for pair in batch])
 
-    async def _order(self, whom: Peer, number: int, **what: Any) -> dict[str, Any]:
+    async def _order(self, to: Peer, number: int, **what: Any) -> dict[str, Any]:
         order = {**what, "number": number, "settings": asdict(self._settings)}
-        if whom == self._world.me:
-            return await _obey(self._world, order, self._wall)
-        await tell(self._world, whom, ORDER, 0, order)
-        return await hear(self._world, whom, RESULT, number, within=self._settings.patience)
+        if to == self._world.me:
+            return await _execute(self._world, order, self._wall)
+        await tell(self._world, to, ORDER, 0, order)
+        return await hear(self._world, to, RESULT, number, within=self._settings.patience)
 
-    async def _all(self, doings: Sequence[Any]) -> list[Any]:
-        """Do these at the same time; results in their order."""
-        tasks = [self._world.spawn(doing, "probe order") for doing in doings]
+    async def _all(self, coroutines: Sequence[Any]) -> list[Any]:
+        """Run the coroutines concurrently, and return their results in order."""
+        tasks = [self._world.spawn(coroutine, "probe order") for coroutine in coroutines]
         return [await task for task in tasks]
 
     def _next(self) -> int:
@@ -200,7 +200,7 @@ class _Leader:
         return rebuilt(DeviceFacts, {**known, **self._devices[peer]})
 
     def _host(self, host: str, places: Places) -> HostFacts:
-        """Its clock is the leader's host's own, or was seen in the pings between the two."""
+        """The host's memory, and its clock offset from the pings between it and the leader."""
         leader, memory = places.host[self._world.me], places.host_memory_bytes[host]
         if host == leader:
             known = self._wall is not None
@@ -218,5 +218,5 @@ class _Leader:
         return rebuilt(Way, {**known, **self._rates[src, dst]})
 
 
-def _spoken(way: Pair) -> str:
+def _link_name(way: Pair) -> str:
     return f"{way[0]} → {way[1]}" if way[0] != way[1] else f"inside {way[0]}"

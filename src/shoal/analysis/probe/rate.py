@@ -1,8 +1,7 @@
-"""The steady rate of a stream of arrivals, and how sure it is.
+"""Estimates the steady rate of a stream of arrivals, and its uncertainty.
 
-Byte counts over time are a line once the stream has settled; before that TCP doubles its rate every round trip. So the
-rate is the slope of the last stretch of the curve that is straight: the stretch is cut into blocks, and their rates
-must agree and must not rise or fall.
+Cumulative bytes grow linearly once TCP has left slow start. The rate is the slope of the last linear stretch of that
+curve. A stretch counts as linear if the rates of its equal parts agree and show no trend.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from shoal.analysis.probe.figures import Figure
 
 BLOCKS = 5
 LEAST_POINTS = 10
-"""Stamps without which a stretch is never called straight."""
+"""Minimum number of points in a linear stretch."""
 STRETCHES = (1.0, 2.0, 4.0)
-"""Lengths that are tried, in windows: noise that one window cannot average may be gone after four."""
+"""Stretch lengths to try, in windows; longer ones average out more noise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +31,14 @@ class Rate:
 
 
 class Arrivals:
-    """The curve of bytes that have arrived: one point per moment, whatever arrived at it."""
+    """Cumulative received bytes, with one point per timestamp."""
 
     def __init__(self) -> None:
         self.times: list[float] = []
         self.totals: list[int] = []
 
     def add(self, at: float, nbytes: int) -> bool:
-        """Note an arrival; True if it is the first at its moment (so the points before are complete)."""
+        """Record an arrival. True if its timestamp is new, so that the earlier points are complete."""
         total = nbytes + (self.totals[-1] if self.totals else 0)
         if self.times and at <= self.times[-1]:
             self.totals[-1] = total
@@ -49,7 +48,7 @@ class Arrivals:
         return True
 
     def recent(self, seconds: float, points: int) -> float | None:
-        """Bytes/s over the last complete points that span so many seconds, or so many points; None if too few yet."""
+        """Bytes/s over the last `seconds` or `points` of complete points; None if there are too few."""
         stop = len(self.times) - 2
         start = bisect_right(self.times, self.times[stop] - seconds) - 1 if stop >= 1 else -1
         start = max(start, stop - points)
@@ -58,7 +57,7 @@ class Arrivals:
         return (self.totals[stop] - self.totals[start]) / (self.times[stop] - self.times[start])
 
     def rate(self, window: float, tolerance: float) -> Rate | None:
-        """The steady rate as the complete points have it, None with fewer than three of them.
+        """The steady rate over the complete points; None if there are fewer than three.
 
         Args:
             window: seconds for which it must have been steady.
@@ -94,7 +93,7 @@ def _stretch(times: Sequence[float], totals: Sequence[float], first: int, tolera
     """Slope, spread and verdict of the curve from point `first` on."""
     at, total = np.array(times[first:]), np.array(totals[first:], dtype=np.float64)
     late = at - at.mean()
-    # Of the least-squares line: the two ends alone would carry the noise of two single arrivals.
+    # Least squares: a line through the two ends would carry the noise of two single arrivals.
     slope = float(late @ (total - total.mean()) / (late @ late))
     edges = np.linspace(at[0], at[-1], BLOCKS + 1)
     blocks = np.diff(np.interp(edges, at, total)) / np.diff(edges)  # mean rates of equal parts

@@ -1,6 +1,6 @@
-"""A published model's plan with the speed that its blocks really have on this machine.
+"""Refines a pretrained model's plan with block times measured on this machine.
 
-The plan itself stays the one that a run would make; only its prediction changes.
+Only the prediction changes; the plan stays the one that a run would use.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from shoal.runtime.launch.prepare import with_threads
 from shoal.runtime.launch.slots import on_this_machine
 
 SHORTEST_S, LONGEST_S = 0.02, 60.0
-"""A plan is timed if one micro-batch through the whole model is expected to take between these. Less is not worth the
-wait, and of more even two blocks take too long."""
+"""A plan is timed if one micro-batch through the whole model is expected to take between these. Below, the measurement
+is not worth the wait; above, even two blocks take too long."""
 
 
 def devices_to_time(job: Job, cluster: Cluster, plan: Plan) -> list[Device]:
@@ -38,7 +38,7 @@ def devices_to_time(job: Job, cluster: Cluster, plan: Plan) -> list[Device]:
 
 
 def retimed(job: Job, plan: Plan, devices: list[Device]) -> Plan | None:
-    """`plan` with measured work on `devices`, and a prediction that is out of date; None if they cannot be timed."""
+    """`plan` with measured work on `devices`, its prediction not yet updated; None if they cannot be timed."""
     with suppress(UserError):
         timed = time_modules(with_threads(job, on_this_machine(len(devices))), find_device(devices[0].kind, 0))
         speed = {device.name: device.flops for device in devices}

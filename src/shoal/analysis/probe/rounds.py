@@ -1,15 +1,14 @@
-"""Who is measured at the same time as whom.
+"""Decides which pairs of hosts are measured concurrently.
 
-Pairs of hosts come in rounds that are matchings (the circle method), so that no host is in two pairs at once. Within a
-round two pairs are still kept apart if they may share something between them, because then each would be measured at
-half its rate:
+Pairs are arranged in rounds of matchings (the circle method), so no host is in two pairs at once. Two pairs of a round
+still run one after the other if they may share a resource, which would halve both rates:
 
-* processors: hosts on one physical machine (containers, network namespaces), which move each other's bytes;
-* an uplink: any group of hosts that are nearer to one another than to the others, at whatever scale, may hang on one
-  wire. Two pairs that both leave the same such group are measured one after the other. Pairs inside groups, and pairs
-  of quite different groups, go at once: a switch serves all its ports.
+* processors: hosts on one physical machine (containers, network namespaces) share its CPUs;
+* an uplink: any group of hosts closer to each other than to the rest, at any scale, may share one. Two pairs that both
+  leave the same group are serialised. Pairs within groups or between unrelated groups run concurrently, since a switch
+  serves all its ports at once.
 
-What the groups are is read off the latencies, which are measured before and which tiny messages do not disturb.
+Groups are inferred from latencies, which are measured first, with messages too small to interfere.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ import networkx as nx
 from shoal.analysis.probe.figures import Pair
 
 NEAR = 1e-3
-"""Hosts within so many seconds, one way, are one group whatever else there is: a building, not a city."""
+"""Hosts within this one-way latency, in seconds, always form one group: about the scale of a building."""
 
 
 def circle(hosts: Sequence[str]) -> list[list[Pair]]:
-    """Rounds of pairs: each two hosts meet exactly once, and nobody is in two pairs of a round.
+    """Rounds of pairs in which every two hosts meet exactly once, and no host appears twice in a round.
 
     Source: the circle method of round-robin tournaments (one-factorisation of the complete graph).
     """
@@ -40,7 +39,7 @@ def circle(hosts: Sequence[str]) -> list[list[Pair]]:
 
 
 def groups(latency: Mapping[Pair, float]) -> set[frozenset[str]]:
-    """Groups of hosts that are connected by ways within 1 ms, 2 ms, 4 ms, ...; neither single hosts nor all of them.
+    """Groups of hosts connected by links within 1 ms, 2 ms, 4 ms, ..., except single hosts and the set of all.
 
     Args:
         latency: seconds, of each pair of hosts in one of its two orders.
@@ -59,11 +58,11 @@ def groups(latency: Mapping[Pair, float]) -> set[frozenset[str]]:
 
 
 def apart(pair: Pair, other: Pair, physical: Mapping[str, str], uplinks: set[frozenset[str]]) -> bool:
-    """Must these two pairs of hosts be measured one after the other?
+    """Whether two pairs of hosts must be measured one after the other.
 
     Args:
         physical: host → the machine whose processors it uses.
-        uplinks: groups of hosts that may share one.
+        uplinks: groups of hosts that may share an uplink.
     """
     mine, theirs = {physical[host] for host in pair}, {physical[host] for host in other}
     if mine & theirs:
@@ -72,7 +71,7 @@ def apart(pair: Pair, other: Pair, physical: Mapping[str, str], uplinks: set[fro
 
 
 def batches(pairs: Sequence[Pair], keep_apart: Callable[[Pair, Pair], bool]) -> list[list[Pair]]:
-    """`pairs` in batches that may go at once: each joins the first batch in which it disturbs nobody."""
+    """Group `pairs` into concurrent batches; each pair joins the first batch without a conflict."""
     made: list[list[Pair]] = []
     for pair in pairs:
         batch = next((batch for batch in made if not any(keep_apart(pair, other) for other in batch)), None)
