@@ -142,10 +142,14 @@ def test_not_a_number_is_written() -> None:
 
 
 def test_what_toml_cannot_say_is_refused() -> None:
-    with pytest.raises(TypeError, match="TOML cannot say None"):
+    with pytest.raises(TypeError, match="'NoneType' is not TOML serializable"):
         dumps({"x": None})
     with pytest.raises(TypeError):
         inline({1, 2})
+
+
+def test_nested_values_are_written_on_one_line() -> None:
+    assert inline({"a b": [0.9, 1], "c": {"d": "x\ny"}}) == '{ "a b" = [0.9, 1], c = { d = "x\\ny" } }'
 
 
 def test_indices_stand_in_brackets() -> None:

@@ -1,4 +1,8 @@
-"""Dataclasses from what JSON leaves of them: `dataclasses.asdict` and ``json`` there, `rebuilt` back."""
+"""Rebuild dataclasses from JSON: the inverse of `dataclasses.asdict` followed by ``json.dumps``.
+
+Pydantic's ``TypeAdapter`` is not used because it converts values, even in strict mode: an integer in a ``float`` field
+comes back as ``1.0``. Loading such a plan would change its JSON, and so the digest that peers compare.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,10 @@ T = TypeVar("T")
 
 
 def rebuilt(kind: type[T], raw: Mapping[str, Any]) -> T:
-    """The `kind` that `raw` was: dataclasses and tuples at any depth, as the fields' types say; all else as it is.
+    """Build a `kind` from `raw`. Nested dataclasses and tuples follow the type hints; other values are unchanged.
 
     Raises:
-        TypeError: a field is missing, or there is none of a name.
+        TypeError: a field is missing or unknown.
     """
     read = _reader(kind)
     assert read is not None, f"{kind} is no dataclass"
@@ -24,7 +28,7 @@ def rebuilt(kind: type[T], raw: Mapping[str, Any]) -> T:
 
 @cache
 def _reader(kind: Any) -> Callable[[Any], Any] | None:
-    """Makes a `kind` of what is left of one; None where nothing is to be done."""
+    """A function that converts a JSON value to `kind`; None if no conversion is needed."""
     origin, inner = get_origin(kind), get_args(kind)
     read = next((found for each in inner[origin is Mapping :] if (found := _reader(each))), None)
     if isinstance(kind, type) and is_dataclass(kind):

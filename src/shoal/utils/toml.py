@@ -1,20 +1,24 @@
-"""What ``tomllib`` lacks: the line on which each key of a TOML file stands, and writing.
+"""TOML beyond ``tomllib``: the line number of each key, and writing.
 
-`positions` scans text that ``tomllib`` has already accepted, so it skips over values without judging them.
-`dumps` writes plain data (dicts, lists, strings, numbers, booleans, dates) that loads back to equal data.
+`positions` scans text that ``tomllib`` has accepted, so it skips values without validating them.
+
+``tomli_w`` formats scalars and escapes strings. The layout of arrays and tables is done here, because ``tomli_w`` has
+no option for it: it spreads every array over several lines, whereas messages and ``--set`` need one, and it writes
+short arrays of tables as ``link = [{…}]``, which cannot be combined with a cluster file's ``[[link]]`` tables.
 """
 
 from __future__ import annotations
 
-import datetime
 import re
 import tomllib
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
+import tomli_w
+
 KeyPath = tuple[str | int, ...]
-"""Where a value is: table keys, and the index in arrays: ``("host", 0, "up")``."""
+"""The location of a value, as table keys and array indices: ``("host", 0, "up")``."""
 
 _BLANK = re.compile(r"(?:[ \t\r\n]|#[^\n]*)*")
 _SPACE = re.compile(r"[ \t]*")
@@ -27,7 +31,7 @@ _SCALAR = re.compile(r"[^,\]}#\n]*")
 
 
 def positions(text: str) -> dict[KeyPath, int]:
-    """KeyPath of every table, key and array entry in `text` → number of the line where it first stands, from 1.
+    """The path of every table, key and array entry in `text` → the line where it first appears, counted from 1.
 
     Args:
         text: valid TOML with ``\\n`` line ends.
@@ -49,7 +53,7 @@ def key_path(text: str) -> tuple[str, ...]:
 
 
 def dotted(path: KeyPath) -> str:
-    """`path` as people write it: ``run.steps``, ``host[0].up``."""
+    """`path` as a dotted key: ``run.steps``, ``host[0].up``."""
     parts = [f"[{part}]" if isinstance(part, int) else f".{_key(part)}" for part in path]
     return "".join(parts).removeprefix(".")
 
@@ -58,33 +62,23 @@ def dumps(table: Mapping[str, Any]) -> str:
     """`table` as TOML text, in its own order: plain keys before sub-tables. Lists of dicts become arrays of tables.
 
     Raises:
-        TypeError: a value that TOML cannot say.
+        TypeError: a value has no TOML representation.
     """
     return "\n".join(_table(table, ())).lstrip("\n") + "\n"
 
 
 def inline(value: Any) -> str:
-    """`value` on one line, as it stands after ``key =``.
+    """`value` on one line, as written after ``key =``.
 
     Raises:
-        TypeError: a value that TOML cannot say.
+        TypeError: a value has no TOML representation.
     """
-    match value:
-        case bool():
-            return "true" if value else "false"
-        case int() | float():
-            return repr(value)
-        case str():
-            return _string(value)
-        case datetime.date() | datetime.time():
-            return value.isoformat()
-        case Mapping():
-            pairs = ", ".join(f"{_key(key)} = {inline(item)}" for key, item in value.items())
-            return f"{{ {pairs} }}" if pairs else "{}"
-        case Sequence():
-            return f"[{', '.join(inline(item) for item in value)}]"
-        case _:
-            raise TypeError(f"TOML cannot say {value!r}")
+    if isinstance(value, Mapping):
+        pairs = ", ".join(f"{_key(key)} = {inline(item)}" for key, item in value.items())
+        return f"{{ {pairs} }}" if pairs else "{}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(inline(item) for item in value)}]"
+    return tomli_w.dumps({"key": value}).removeprefix("key = ").removesuffix("\n")
 
 
 def _table(table: Mapping[str, Any], path: tuple[str, ...]) -> list[str]:
@@ -108,12 +102,7 @@ def is_table(value: Any) -> bool:
 
 
 def _key(name: str) -> str:
-    return name if _BARE.fullmatch(name) else _string(name)
-
-
-def _string(text: str) -> str:
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-    return '"' + "".join(c if c >= " " and c != "\x7f" else f"\\u{ord(c):04x}" for c in escaped) + '"'
+    return name if _BARE.fullmatch(name) else inline(name)
 
 
 class _Scanner:
@@ -147,7 +136,7 @@ class _Scanner:
                 return tuple(names)
 
     def _header(self, *, array: bool) -> KeyPath:
-        """The path of a table header; names of arrays of tables on the way mean their last entry."""
+        """The path of a table header. An array of tables in its prefix refers to that array's last entry."""
         at = self.at
         path: KeyPath = ()
         *above, last = self.key()
