@@ -96,7 +96,7 @@ def test_a_good_file_is_read(tmp_path: Path) -> None:
     ],
 )
 def test_unknown_keys(tmp_path: Path, text: str, said: str) -> None:
-    """Case B2: a misspelt key, a wrong capital, the right key at the wrong level."""
+    """A misspelt key, a wrong capital, the right key at the wrong level."""
     assert refused(tmp_path, text) == [said]
 
 
@@ -122,7 +122,7 @@ def test_unknown_keys(tmp_path: Path, text: str, said: str) -> None:
         ("[[link]]\n[[link]]\nto = 'b'", 'f.toml:1: link[0].to: the key is missing; write e.g. to = "b"'),
         (
             "[[link]]\nto = 'B'",
-            "f.toml:2: link[0].to: not of the right form, got 'B'; write e.g. to = \"b\" (Lower-case letters.)",
+            "f.toml:2: link[0].to: invalid format, got 'B'; write e.g. to = \"b\" (Lower-case letters.)",
         ),
         (
             "[[link]]\nto = 'b'\nlatency_ms = inf",
@@ -157,7 +157,7 @@ def test_all_mistakes_are_told_at_once_in_the_order_of_the_file(tmp_path: Path) 
     ],
 )
 def test_syntax_errors_quote_the_line(tmp_path: Path, text: str, line: int, quoted: str, hint: str) -> None:
-    """Case B3: a file with a bad second line."""
+    """A file with a bad second line."""
     [said] = refused(tmp_path, text)
     assert said.startswith(f"f.toml:{line}: not TOML: ")
     assert quoted in said and hint in said.rpartition(";")[2]
@@ -165,13 +165,13 @@ def test_syntax_errors_quote_the_line(tmp_path: Path, text: str, line: int, quot
 
 @pytest.mark.parametrize("text", ["", "\n\n", "# only a comment\n"])
 def test_an_empty_file_is_refused(tmp_path: Path, text: str) -> None:
-    """Case B3: an empty file must not mean a run with defaults."""
+    """An empty file must not mean a run with defaults."""
     assert refused(tmp_path, text) == ["f.toml: the file is empty; `shoal init` writes an example with every key"]
     refused(tmp_path, text, "run.steps=3")
 
 
 def test_a_missing_file_is_one_clear_line(tmp_path: Path) -> None:
-    """Case B3: a typo in the path."""
+    """A typo in the path."""
     (tmp_path / "cluster.toml").write_text("a = 1")
     with pytest.raises(UserError, match=r"clutser\.toml: no such file; did you mean '.*/cluster\.toml'\?") as caught:
         read_toml(tmp_path / "clutser.toml", File)
@@ -181,7 +181,7 @@ def test_a_missing_file_is_one_clear_line(tmp_path: Path) -> None:
 
 
 def test_what_is_not_a_readable_file_is_one_clear_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case B3: a folder, bytes that are no text, a file without permission."""
+    """A folder, bytes that are no text, a file without permission."""
     with pytest.raises(UserError, match="this is a folder"):
         read_toml(tmp_path, File)
     (tmp_path / "f.toml").write_bytes(b"title = '\xff'")

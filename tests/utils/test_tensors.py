@@ -43,7 +43,7 @@ def test_values_travel_as_bytes(kind: str) -> None:
 
 
 def test_what_cannot_be_looked_into_is_named() -> None:
-    with pytest.raises(UserError, match=r"'table' is nested, which cannot be given .* plain attribute"):
+    with pytest.raises(UserError, match=r"'table' is nested, which cannot be sent .* plain attribute"):
         pieces(torch.nested.nested_tensor([ONES, ONES[:2]]), "'table'")
 
 

@@ -35,7 +35,7 @@ def names(trace: dict[str, Any], kind: str) -> list[str]:
 @settings(deadline=None)
 @given(st.lists(spans, max_size=30))
 def test_spans_of_a_track_never_overlap(some: list[Span]) -> None:
-    """Case I2: overlapping complete events on one track vanish from the screen."""
+    """Overlapping complete events on one track vanish from the screen."""
     tracks: dict[tuple[int, int], list[tuple[int, int]]] = {}
     events = complete(timeline(some))
     assert len(events) == len(some)
@@ -48,7 +48,7 @@ def test_spans_of_a_track_never_overlap(some: list[Span]) -> None:
 
 
 def test_touching_spans_share_a_track_however_they_are_rounded() -> None:
-    """Case I2: a duration rounded by itself would reach into the next span."""
+    """A duration rounded by itself would reach into the next span."""
     cuts = [0.6e-9, 1.2006e-6, 2.4002e-6, 3.5998e-6]
     some = [Span("a", "compute", "x", start, stop) for start, stop in pairwise(cuts)]
     events = complete(timeline(some))
@@ -72,7 +72,7 @@ def test_each_peer_is_a_process_and_each_lane_a_thread() -> None:
 
 
 def test_any_text_and_any_number_gives_valid_json() -> None:
-    """Case I3: quotes, backslashes, control characters, NaN and numbers in exponent notation."""
+    """Quotes, backslashes, control characters, NaN and numbers in exponent notation."""
     name = 'C:\\models\\"x"\n\x01é'
     odd = {"loss": math.nan, "most": math.inf, "tag": ("x", 1), "peer": {1: {2}}, "none": None}
     start = 1.7e9  # seconds since 1970

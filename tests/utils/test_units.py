@@ -32,18 +32,18 @@ EXACT = [BANDWIDTH, MEMORY_BANDWIDTH, SECONDS, FLOPS, units.PRICE_PER_HOUR, PRIC
     [("100Mbps", 8.0), ("100MB/s", 1.0), ("100Mbit", 8.0), ("12.5MBps", 8.0), ("0.1Gbps", 8.0), ("100 Mbit/s", 8.0)],
 )
 def test_bits_and_bytes_differ_by_eight(text: str, seconds: float) -> None:
-    """Case B1: moving 100 MB (10^8 bytes)."""
+    """Moving 100 MB (10^8 bytes)."""
     assert units.byte_count("100 MB") / units.bandwidth(text) == seconds
 
 
 def test_mebibytes_over_megabits() -> None:
-    """Case B1: 100 MiB over 100 Mbps take 8.389 s."""
+    """100 MiB over 100 Mbps take 8.389 s."""
     assert units.byte_count("100 MiB") / units.bandwidth("100 Mbps") == pytest.approx(8.388608, abs=1e-12)
 
 
 @pytest.mark.parametrize("bare", [100, 100.0, "100", " 100 "])
 def test_a_bare_number_is_refused_with_both_spellings(bare: object) -> None:
-    """Case B1: a bandwidth of 100 says neither bits nor bytes."""
+    """A bandwidth of 100 says neither bits nor bytes."""
     with pytest.raises(WrongValueError, match="needs a unit") as caught:
         units.bandwidth(bare)
     assert "Mbps" in caught.value.hint and "megabits" in caught.value.hint
@@ -60,7 +60,7 @@ def test_a_bare_number_is_refused_with_both_spellings(bare: object) -> None:
     ],
 )
 def test_wrong_case_is_never_guessed(text: str, spellings: list[str]) -> None:
-    """Case B1: only case tells bits from bytes, so both proper spellings are offered."""
+    """Only case tells bits from bytes, so both proper spellings are offered."""
     with pytest.raises(WrongValueError, match="ambiguous") as caught:
         units.bandwidth(text)
     assert all(spelling in caught.value.hint for spelling in spellings)

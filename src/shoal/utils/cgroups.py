@@ -1,4 +1,4 @@
-"""What control groups grant to this process: a container, or a service, has less than its machine."""
+"""The CPU and memory limits that control groups (cgroups) put on this process, as in a container or a service."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ Read = Callable[[str], str | None]
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """`processors` is the worth of time, `memory_bytes` the limit; None without one."""
+    """The CPU quota in cores and the memory limit; None where there is no limit."""
 
     processors: float | None = None
     memory_bytes: float | None = None
 
 
 def grant(read: Read | None = None) -> Grant:
-    """The least that any of the groups around this process grants, of either version of control groups.
+    """The tightest limits among this process's cgroup and its ancestors, for cgroups v1 and v2.
 
     Args:
-        read: the text of a file, None if there is none.
+        read: returns a file's text, or None if it is missing.
     """
     read = read or read_file
     quotas: list[float] = []
@@ -50,7 +50,7 @@ def processors() -> tuple[int, ...]:
 
 
 def memory_bytes() -> float:
-    """Main memory, or what the groups around this process leave of it; infinite where nobody says."""
+    """Main memory, capped by the cgroup limit; infinite if unknown."""
     whole = float("inf")
     with suppress(AttributeError, ValueError, OSError):
         whole = float(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
@@ -64,8 +64,8 @@ def read_file(path: str) -> str | None:
 
 
 def _folders(own: str) -> Iterator[tuple[list[str], str]]:
-    """Controllers (none: version 2), and each folder from the process's own one up to the root. In a container the
-    path may be one of the host, which is not there; the root is."""
+    """Yield the controllers (none for v2) with each folder from the process's own up to the root. In a container the
+    path may be the host's and not exist, but the root does."""
     for line in own.splitlines():
         _, controllers, path = (*line.split(":", 2), "", "")[:3]
         here = PurePosixPath(path or "/")

@@ -1,4 +1,4 @@
-"""A second copy of a model, or the same model afterwards as it was before, whatever the object holds."""
+"""Copy a model, or restore it after a trial pass, even if it holds objects that cannot be copied."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _OF_MODULES = frozenset(vars(nn.Module()))
 
 
 def deep_copy(model: M, memo: Mapping[int, Any] | None = None) -> M:
-    """``copy.deepcopy(model, memo)``, in which what has no copy (a lock, an open file, a generator) is shared."""
+    """``copy.deepcopy(model, memo)`` that shares uncopyable attributes (a lock, an open file, a generator)."""
     memo = memo or {}
     try:
         return copy.deepcopy(model, dict(memo))
@@ -43,7 +43,7 @@ def _has_copy(value: Any) -> bool:
 
 @contextmanager
 def unchanged(model: nn.Module) -> Iterator[None]:
-    """Afterwards `model` is as it was: values, gradients, attributes, what is trained. It is never copied."""
+    """On exit, restore the values, gradients, attributes and ``requires_grad`` flags of `model`, in place."""
     tensors = [*model.parameters(), *model.buffers()]
     tensors += [v for module in model.modules() for v in vars(module).values() if isinstance(v, Tensor) and v.is_leaf]
     values = [(t, t.detach().clone(), t.requires_grad, t.grad) for t in tensors]
@@ -67,7 +67,7 @@ def unchanged(model: nn.Module) -> Iterator[None]:
 
 
 def _is_writable(x: Tensor) -> bool:
-    """Has it memory for each of its elements?"""
+    """Whether each element has memory of its own."""
     return x.layout == torch.strided and not any(
         size > 1 and not step for size, step in zip(x.shape, x.stride(), strict=True)
     )

@@ -1,12 +1,10 @@
-"""Reading the TOML files that people write, saying precisely what is wrong with one, and writing files of any kind
-whole or not at all.
+"""Read users' TOML files with precise error messages, and write files atomically.
 
-`read_toml` gives a validated pydantic model, or a `UserError` with file, line, key, value and mend for every problem.
-`Source` is the same in two steps, for those who check more than a schema can: it remembers where each key stands, so
-that any later complaint (`Source.error`) can point at it. Keys set on the command line (``--set run.steps=20``) are
-overlaid before validation, and complaints about them name the flag.
+`read_toml` returns a validated pydantic model, or raises a `UserError` with file, line, key, value and hint for every
+problem. `Source` does the same in two steps and remembers each key's line, so that checks beyond the schema can point
+at it (`Source.error`). Overrides (``--set run.steps=20``) are applied before validation; their errors name the flag.
 
-`write_whole` and `writing` write aside and rename, so that a file's name never stands for half of it.
+`write_whole` and `writing` write a temporary file and rename it, so readers never see a partial file.
 """
 
 from __future__ import annotations
@@ -60,7 +58,7 @@ def read_toml(path: str | Path, model: type[M], *, overrides: Sequence[str] = ()
         overrides: ``"dotted.key=TOML value"`` texts, as given to ``--set``; quotes around plain text may be left out.
 
     Raises:
-        UserError: names the file, the line, the key, the value and the mend, for all problems at once.
+        UserError: lists all problems, each with file, line, key, value and hint.
     """
     return Source.read(path, overrides=overrides).validate(model)
 
@@ -70,7 +68,7 @@ class Source:
     """A TOML file as it was read.
 
     Args:
-        file: its path as the person gave it; empty for tables that come from no file.
+        file: the path as the user gave it; empty if the tables come from no file.
         raw: its content, overrides included.
         lines: path of every key → line.
         flags: path of every key that was set on the command line → the flag, as typed.
@@ -92,7 +90,7 @@ class Source:
 
     @classmethod
     def parse(cls, text: str, *, file: str, overrides: Sequence[str] = ()) -> Source:
-        """The same from `text`, which `file` is only a name for."""
+        """As `read`, from `text`; `file` is only used in messages."""
         text = text.replace("\r\n", "\n")
         try:
             raw = tomllib.loads(text)
@@ -115,7 +113,7 @@ class Source:
             raise several(self.problems(failed, model), file=self.file) from None
 
     def error(self, key: str | KeyPath, problem: str, *, hint: str = "", shown: bool = True) -> UserError:
-        """A complaint about the value at `key` (``"run.steps"``, or its parts), with its file and line (or flag).
+        """An error about the value at `key` (``"run.steps"``, or its parts), with its file and line, or its flag.
 
         Args:
             shown: whether the message quotes the value.
@@ -130,11 +128,11 @@ class Source:
         return UserError(problem, hint=hint, file=file, key=dotted(path), value=value, line=line)
 
     def line(self, path: KeyPath) -> int | None:
-        """The line of `path`, or of the nearest table around it that stands in the file."""
+        """The line of `path`, or of the nearest enclosing table that the file has."""
         return next((self.lines[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.lines), None)
 
     def value(self, path: KeyPath) -> Any:
-        """What the file says at `path`; None if nothing."""
+        """The value at `path`; None if there is none."""
         value: Any = self.raw
         for part in path:
             try:
@@ -151,19 +149,19 @@ class Source:
         at: KeyPath = (),
         options: type[BaseModel] | None = None,
     ) -> list[UserError]:
-        """Each problem that pydantic found, worded for the person who wrote the file, in the order of the file.
+        """Pydantic's errors as `UserError`s, in the order of the file.
 
         Args:
             model: the schema of the whole file.
             at: path of the table that was validated, if not the whole file.
-            options: the schema that the table at `at` has besides its own, if it is a strategy's.
+            options: a strategy's option schema, which the table at `at` has besides its own.
         """
-        # A default that could not be made is only the consequence of another problem, which is told.
+        # A default factory is skipped only because of another error, which is reported.
         told = [each for each in failed.errors(include_url=False) if each["type"] != "default_factory_not_called"]
-        found = [(str(each["type"]), self._word(dict(each), model, at, options)) for each in told]
-        return sorted(_told_once(found), key=lambda problem: problem.line or 0)
+        found = [(str(each["type"]), self._to_error(dict(each), model, at, options)) for each in told]
+        return sorted(_without_duplicates(found), key=lambda problem: problem.line or 0)
 
-    def _word(
+    def _to_error(
         self, detail: dict[str, Any], model: type[BaseModel], at: KeyPath, options: type[BaseModel] | None
     ) -> UserError:
         path, kind, ctx = (*at, *detail["loc"]), detail["type"], detail.get("ctx", {})
@@ -187,14 +185,14 @@ class Source:
             return self.error(path, "no such choice", hint=schema.nearest(self.value(path), schema.choices(known)))
         if kind == "string_pattern_mismatch":
             meaning = f" ({known.description})" if known and known.description else ""
-            return self.error(path, "not of the right form", hint=f"{example}{meaning}")
+            return self.error(path, "invalid format", hint=f"{example}{meaning}")
         if kind in _RANGES:
             return self.error(path, _RANGES[kind].format(**ctx))
         return self.error(path, _TYPES.get(kind) or str(detail["msg"]).removeprefix("Value error, "), hint=example)
 
 
-def _told_once(found: Sequence[tuple[str, UserError]]) -> Iterator[UserError]:
-    """A value that is none of several kinds, a number or ``"auto"``, is one problem: that of its own kind."""
+def _without_duplicates(found: Sequence[tuple[str, UserError]]) -> Iterator[UserError]:
+    """Report one error for a value that fits no member of a union (a number or ``"auto"``): that of its own type."""
     for kind, problem in found:
         others = [other for other, same in found if same.key == problem.key and same is not problem]
         of_no_kind = kind.endswith(("_parsing", "_type"))
@@ -219,31 +217,31 @@ def check(problems: Iterable[UserError], *, file: str = "") -> None:
 
 
 def write_whole(path: Path, content: str | bytes, *, durable: bool = False) -> None:
-    """Write a file that is either whole or the one it was before; `durable` as of `writing`."""
-    with writing(path, durable=durable) as aside:
+    """Write a file atomically; see `writing` for `durable`."""
+    with writing(path, durable=durable) as temporary:
         if isinstance(content, str):
-            aside.write_text(content, encoding="utf-8")
+            temporary.write_text(content, encoding="utf-8")
         else:
-            aside.write_bytes(content)
+            temporary.write_bytes(content)
 
 
 @contextmanager
 def writing(path: Path, *, durable: bool = False) -> Iterator[Path]:
-    """Where to write what shall stand at `path`: it gets that name when the block ends, and is gone if the block fails.
+    """Yield a temporary path, which is renamed to `path` on success and deleted on failure.
 
-    Several processes may write the same file at once; who has read an older one keeps it.
+    Several processes may write the same file at once. A reader that has opened the old file keeps it.
 
     Args:
-        durable: it is on the disk when the block is left, and survives a power loss.
+        durable: flush it to disk on exit, so that it survives a power loss.
     """
-    aside = path.with_name(f".{secrets.token_hex(4)}.{path.name}.part")
+    temporary = path.with_name(f".{secrets.token_hex(4)}.{path.name}.part")
     try:
-        yield aside
+        yield temporary
         if durable:
-            sync(aside)
-        aside.replace(path)
+            sync(temporary)
+        temporary.replace(path)
     except BaseException:
-        aside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
     if durable:
         sync(path.parent)
@@ -251,8 +249,8 @@ def writing(path: Path, *, durable: bool = False) -> Iterator[Path]:
 
 @contextmanager
 def locked(folder: Path) -> Iterator[bool]:
-    """Whether this process has `folder` for itself while this is entered. A killed one has left it. Where the system
-    or the disk knows no such locks, anybody has it."""
+    """Try to lock `folder` exclusively, and yield whether that succeeded. The lock ends with the process. Always
+    succeeds if the platform or file system has no such locks."""
     try:
         import fcntl  # does not exist on every platform
     except ImportError:
@@ -273,12 +271,11 @@ def locked(folder: Path) -> Iterator[bool]:
 
 
 class Notes:
-    """A text file that is written as long as the disk takes it: a run does not end for want of a log. After a failure
-    nothing more is written, so it has no gap.
+    """A best-effort log file: a write error does not end the run. After one, nothing more is written, so the log has
+    no gaps.
 
     Args:
-        mode: as of `open`.
-        buffering: likewise; 1 hands each line to the operating system at once.
+        mode, buffering: as for `open`; 1 flushes each line.
     """
 
     def __init__(self, path: Path, mode: str = "a", *, buffering: int = 1) -> None:
@@ -304,7 +301,7 @@ class Notes:
 
 
 def sync(path: Path) -> None:
-    """Return when what is written at `path` is on the disk: a file's bytes, or the names in a folder."""
+    """``fsync`` a file's content, or a folder's entries."""
     if os.name != "posix" and path.is_dir():
         return
     descriptor = os.open(path, os.O_RDONLY)
@@ -315,7 +312,7 @@ def sync(path: Path) -> None:
 
 
 def _path(key: str) -> KeyPath:
-    """The parts of a dotted key; a text that is none is one part."""
+    """The parts of a dotted key; any other text is a single part."""
     try:
         return key_path(key)
     except ValueError:
@@ -323,7 +320,7 @@ def _path(key: str) -> KeyPath:
 
 
 def _text(path: Path) -> str:
-    """The text of the file at `path`, or one clear line on why there is none."""
+    """The text of the file at `path`; a `UserError` says why it cannot be read."""
     try:
         return path.read_text(encoding="utf-8-sig")
     except FileNotFoundError:
@@ -342,14 +339,14 @@ def _text(path: Path) -> str:
 
 
 def _syntax_error(message: str, text: str, file: str) -> UserError:
-    """tomllib's complaint with the text of the line."""
+    """tomllib's error, with the text of the line and a hint."""
     lines = text.split("\n")
     found = _AT_LINE.search(message)
     line = int(found[1]) if found and found[1] else max(1, len(text.rstrip().split("\n")))
     reason = _AT_LINE.sub("", message)
     hint = "look for an open bracket or quote here or above"
     if "after a statement" in reason or "Invalid value" in reason:
-        hint = 'text and quantities stand in quotes, as in key = "20 ms"'
+        hint = 'put text and quantities in quotes, as in key = "20 ms"'
     elif "overwrite" in reason or "twice" in reason:
         hint = "it is written a second time here; delete one of the two"
     return UserError(f"not TOML: {reason} in `{lines[line - 1].strip()}`", file=file, line=line, hint=hint)
@@ -375,7 +372,7 @@ def _override(raw: dict[str, Any], text: str) -> KeyPath:
 
 
 def _override_value(said: str, flag: str) -> Any:
-    """The TOML value in `said`; text whose quotes the shell has eaten (``20 ms``, ``gossip``) is taken as text."""
+    """Parse `said` as a TOML value. Text whose quotes the shell removed (``20 ms``, ``gossip``) is a string."""
     try:
         parsed = tomllib.loads(f"value = {said}")
     except tomllib.TOMLDecodeError as error:

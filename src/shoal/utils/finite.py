@@ -1,4 +1,4 @@
-"""One question about tensors that everybody asks before a value is sent, added or stored."""
+"""A fast check for NaN and infinity, made before a tensor is sent, added or stored."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ from torch import Tensor
 
 
 def finite(x: Tensor) -> bool:
-    """Are all elements finite? A finite sum proves it and takes a tenth of the time of looking at each; a sum that is
-    not may have overflowed."""
+    """Whether all elements are finite. A finite sum proves it ten times faster than an element-wise check, which is
+    still needed if the sum has overflowed."""
     return bool(x.sum().isfinite()) or bool(x.isfinite().all())

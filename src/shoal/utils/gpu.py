@@ -1,13 +1,12 @@
-"""All that Shoal asks of a GPU beside tensors: streams, events and page-locked memory.
+"""CUDA streams, events and pinned (page-locked) memory.
 
-A GPU does things later than it is asked to, each stream in its own order and none in step with another or with the
-host; and memory that is let go may be handed out again before another stream has read it. So whoever hands a tensor on
-says when it is there, with an `Event`: a thread waits for it, or another stream follows it. In Shoal:
+Streams run asynchronously to each other and to the host, and the allocator may reuse freed memory before another stream
+has read it. A tensor is therefore handed over with an `Event`, on which a thread or another stream waits. The rules:
 
-* Every thread that computes has a stream of its own (`Gpu.enter`). What a computation returns is there: its thread has
-  waited for the device. So what comes from `World.run` may be used by anybody.
-* What the loop's thread asks for by itself is followed by the computations and copies that it begins afterwards.
-* Threads wait asleep; a stream that follows keeps no thread waiting.
+* Every compute thread has its own stream (`Gpu.enter`) and synchronises before it returns, so any thread may use the
+  result of `World.run`.
+* Computations and copies wait for the GPU work that the event loop's thread queued before starting them.
+* Threads wait without spinning, and a stream that waits blocks no thread.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ import torch
 from torch import Tensor, nn
 
 THREADS = 8
-"""Streams for threads that compute: the loop's, those of the lanes of a world, and one for collectives."""
+"""Streams for compute threads: one for the event loop, one for each lane of a world, and one for collectives."""
 
 
 class Event(Protocol):
-    """A place in what one stream has been asked to do."""
+    """A point in a stream's queue of work."""
 
     def query(self) -> bool:
-        """Has the device come to it?"""
+        """Whether the device has reached it."""
         ...
 
     def synchronize(self) -> None:
-        """Wait until it has."""
+        """Block until the device has reached it."""
         ...
 
 
 class Gpu:
-    """One CUDA device. "Here" is the calling thread's current stream on it.
+    """One CUDA device. "The current stream" is the calling thread's.
 
     Args:
-        device: without a number, the calling thread's current one.
+        device: without an index, the calling thread's current device.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -54,26 +53,26 @@ class Gpu:
 
     @property
     def card(self) -> str:
-        """Names the device among those of all machines."""
+        """An identifier of this GPU that is unique across machines."""
         found = torch.cuda.get_device_properties(self.device)
         return str(getattr(found, "uuid", "")) or f"{platform.node()} {self.device}"
 
     def holds(self, tensor: Tensor) -> bool:
-        """Is it in a device's memory?"""
+        """Whether `tensor` is in GPU memory."""
         return tensor.is_cuda
 
     def select(self) -> None:
-        """The calling thread has to do with this device from now on, and with no other."""
+        """Make this the calling thread's current device."""
         torch.cuda.set_device(self.device)
 
     def enter(self) -> None:
-        """The same, and it computes, in a stream of its own."""
+        """As `select`, and give the thread a stream of its own."""
         self.select()
         torch.cuda.set_stream(next(self._next))
 
     @contextmanager
     def inside(self) -> Iterator[None]:
-        """As `enter`, while this is entered."""
+        """As `enter`, until the context ends."""
         device, stream = torch.cuda.current_device(), torch.cuda.current_stream(self.device)
         self.enter()
         try:
@@ -83,37 +82,37 @@ class Gpu:
             torch.cuda.set_device(device)
 
     def event(self) -> Event:
-        """The end of all that has been asked for here until now."""
-        event = torch.cuda.Event(blocking=True)  # else a thread that waits keeps a core busy
+        """Record an event after all work queued on the current stream."""
+        event = torch.cuda.Event(blocking=True)  # otherwise a waiting thread spins
         event.record(torch.cuda.current_stream(self.device))
         return event
 
     def follow(self, event: Event) -> None:
-        """What is asked for here from now on comes after `event`. Nobody waits."""
+        """Make later work on the current stream wait for `event`. Does not block."""
         torch.cuda.current_stream(self.device).wait_event(event)  # type: ignore[arg-type]
 
     def take(self, tensors: Iterable[Tensor]) -> None:
-        """`tensors` were made in another stream and are used here: if they are let go, their memory is not handed out
-        again before the device has come to what has been asked for here by then."""
+        """Mark `tensors` from another stream as used by the current one, so that their memory is not reused before the
+        work queued here is done."""
         for tensor in tensors:
             tensor.record_stream(torch.cuda.current_stream(self.device))
 
     def share(self, tensors: Iterable[Tensor]) -> None:
-        """The same for all threads that have entered or will."""
+        """As `take`, for the streams of all compute threads."""
         for tensor in tensors:
             for stream in self._streams:
                 tensor.record_stream(stream)
 
     def stream(self) -> Any:
-        """A stream for `copy`, beside those of threads."""
+        """A new stream for `copy`."""
         return torch.cuda.Stream(self.device)
 
     def copy(self, pairs: Sequence[tuple[Tensor, Tensor]], stream: Any) -> Event:
-        """Copy the first of each pair to the second, in `stream`, after what has been asked for here. Returns at once.
+        """Copy each (source, target) pair asynchronously on `stream`, after the work queued on the current stream.
 
         Args:
-            pairs: from this device to page-locked memory or back, which must stay until the copy is done; or within the
-                host's memory, which is done at once.
+            pairs: between this device and pinned memory, which must stay allocated until the copy is done; or within
+                host memory, which is copied at once.
         """
         asked = self.event()
         with torch.cuda.stream(stream):
@@ -124,32 +123,31 @@ class Gpu:
             return self.event()
 
     def locked(self, nbytes: int) -> Tensor:
-        """A vector of bytes in page-locked host memory, which the device reads and writes by itself; slow to make."""
+        """Allocate a byte vector in pinned host memory, which is slow."""
         return torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
 
     def lock(self, tensor: Tensor) -> None:
-        """Page-lock the memory of `tensor`, which is on the host and stays until `unlock`. It takes what there is;
-        `locked` rounds up to a power of two."""
+        """Pin the memory of a host `tensor`, which must stay allocated until `unlock`. Unlike `locked`, this does not
+        round the size up to a power of two."""
         self.select()
         runtime: Any = torch.cuda.cudart()
         torch.cuda.check_error(int(runtime.cudaHostRegister(tensor.data_ptr(), tensor.nbytes, 0)))
 
     def unlock(self, tensors: list[Tensor]) -> None:
-        """Undo `lock` for all `tensors`, and let go of them."""
+        """Undo `lock` for all `tensors`, and empty the list."""
         runtime: Any = torch.cuda.cudart()
         while tensors:
             runtime.cudaHostUnregister(tensors.pop().data_ptr())
 
 
 def is_graphed(module: nn.Module) -> bool:
-    """Has `torch.cuda.make_graphed_callables` put captured graphs in the place of its forward pass? They read its
-    parameters where these were then."""
+    """Whether `torch.cuda.make_graphed_callables` has replaced its forward pass. CUDA graphs read parameters at the
+    addresses that they had during capture."""
     return getattr(vars(module).get("forward"), "__qualname__", "").startswith("make_graphed_callables.")
 
 
 class Number:
-    """A tensor's only value on its way to the host: from a GPU it is asked for now, and waited for when somebody wants
-    it. That does not wait for what the device was asked since."""
+    """A scalar that is copied from the GPU asynchronously. ``float`` waits for that copy only, not for later work."""
 
     def __init__(self, value: Tensor | float) -> None:
         self._arrived: Event | None = None
@@ -169,10 +167,10 @@ class Number:
 
 
 def total(numbers: Iterable[Number]) -> float:
-    """Their sum, added in their order: `sum` rounds in other ways, as its version of Python does."""
+    """Their sum, added in order. The rounding of the built-in `sum` depends on the Python version."""
     return reduce(add, map(float, numbers), 0.0)
 
 
 def gpu_of(device: torch.device) -> Gpu | None:
-    """None of a CPU, which has done what it was asked to when a call returns."""
+    """None for a CPU, whose operations are synchronous."""
     return Gpu(device) if device.type == "cuda" else None

@@ -82,13 +82,13 @@ def _shards(listed: Path) -> list[str]:
 
 
 def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
-    """The cache folder of a repository, with what is wanted in it. The folder's name is the commit.
+    """The cache folder of a repository, holding the files for `want`. The folder's name is the commit.
 
     A cached commit needs no network, and neither does a cached tokenizer. A branch is resolved once per process.
 
     Args:
         revision: a branch, tag or commit; None: the default branch.
-        key: of the job, for errors.
+        key: the job's key, for errors.
 
     Raises:
         UserError: the repository is gated, unknown, unreachable or lacks the files.
@@ -104,7 +104,7 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
                 raise asked.explain(error) from error
             if not _library().constants.HF_HUB_OFFLINE:
                 warnings.warn(
-                    f"the Hub does not say whether {name} has changed: using the cached one", Notice, stacklevel=2
+                    f"cannot check the Hub for changes to {name}: using the cached copy", Notice, stacklevel=2
                 )
     if want != "tokenizer":
         _resolved[where] = cached.name
@@ -215,7 +215,7 @@ class _Repository:
         elif hub.constants.HF_HUB_OFFLINE:
             problem, hint = "it is not in the cache, and offline mode is on", "unset HF_HUB_OFFLINE to download it"
         elif isinstance(error, OSError) and error.errno is not None and not isinstance(error, ConnectionError):
-            problem, hint = f"it cannot be stored ({said})", "set HF_HOME to a writable folder with enough room"
+            problem, hint = f"it cannot be stored ({said})", "set HF_HOME to a writable folder with enough space"
         elif type(error) is ValueError:
             problem, hint = f"this repository cannot be used ({said})", "name one in the format of transformers"
         else:
@@ -225,7 +225,7 @@ class _Repository:
 
 
 class _Transfer:
-    """A request that is given up when it makes no progress, whatever timeouts the library has been set to."""
+    """A request that is abandoned when it makes no progress, whatever the library's own timeouts are."""
 
     def __init__(self, label: str) -> None:
         self._label, self._done, self._total, self._active = label, 0.0, 0.0, time.monotonic()
@@ -246,9 +246,7 @@ class _Transfer:
         return Bar
 
     def run(self, request: Callable[[], T], deadline_s: float) -> T:
-        """Raises:
-        TimeoutError: no progress for `deadline_s`.
-        """
+        """Run `request` in a thread. Raises `TimeoutError` after `deadline_s` without progress."""
         result = Future[T]()
 
         def work() -> None:

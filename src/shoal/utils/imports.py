@@ -1,7 +1,7 @@
-"""Code that somebody names: ``package.module:name`` in a job, found, called, and explained if it fails; and
-``python -m module``, run without starting Python anew.
+"""Import and call the ``package.module:name`` callables that a job names, with errors that point at the job's key; and
+run ``python -m module`` in the current process.
 
-A job's module is looked for in the job's folder first, then where Python always looks.
+A job's module is searched for in the job's folder first, then on ``sys.path``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _INSTALLED = (
     Path(__file__).parents[1],
     *(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
 )
-"""Where the code of Shoal, of Python and of libraries is."""
+"""The folders of Shoal, the standard library and installed packages."""
 
 
 def resolve(name: str, *, key: str, base: Path | None = None) -> Callable[..., Any]:
@@ -87,11 +87,7 @@ def call(function: Callable[..., Any], args: Mapping[str, Any], *, key: str, con
 
 @contextmanager
 def explained(name: str, *, key: str) -> Iterator[None]:
-    """Run what calls a person's own code.
-
-    Raises:
-        UserError: something went wrong in there; whoever shows it has `own_lines` to say where.
-    """
+    """Turn an exception from the user's code into a `UserError`; `own_lines` gives its traceback."""
     try:
         yield
     except ShoalError:
@@ -103,7 +99,7 @@ def explained(name: str, *, key: str) -> Iterator[None]:
 
 
 def own_lines(error: BaseException) -> list[str]:
-    """Where in a person's own code the first cause of `error` was raised, as a traceback shows it; empty if nowhere."""
+    """The traceback of the root cause of `error`, reduced to frames in the user's code; empty if there are none."""
     while error.__cause__ is not None:
         error = error.__cause__
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if _is_own(frame.filename)]
@@ -117,12 +113,12 @@ def _is_own(file: str) -> bool:
 
 
 def is_module(program: Sequence[str]) -> bool:
-    """Whether this argument vector is ``python -m module argument…`` for the Python that runs."""
+    """Whether `program` is ``python -m module argument…`` for the running interpreter."""
     return len(program) > 2 and program[0] == sys.executable and program[1] == "-m"
 
 
 def run_module(program: Sequence[str]) -> None:
-    """Be `program`, for which `is_module` holds, in this process, with all that is imported already."""
+    """Run `program`, for which `is_module` holds, in this process, which saves importing everything again."""
     sys.argv = list(program[2:])
     runpy.run_module(program[2], run_name="__main__", alter_sys=True)
 
@@ -138,7 +134,7 @@ def _module(module_name: str, name: str, key: str, base: Path | None) -> ModuleT
             if base is not None and (notebook := base / f"{module_name}.ipynb").is_file():
                 hint = f"{notebook.name} is a notebook: write %%writefile {module_name}.py above its cell, and run it"
             raise UserError(f"no module named {absent!r}", key=key, value=name, hint=hint) from error
-        hint = f"install {absent!r}" if absent else "mend the module"
+        hint = f"install {absent!r}" if absent else "fix the module"
         raise UserError(
             f"{module_name} cannot be imported: {_explain(error)}", key=key, value=name, hint=hint
         ) from error
@@ -148,14 +144,14 @@ def _import(module_name: str, base: Path | None) -> ModuleType:
     """Import with the job's folder first on the path; it stays last on the path, for the module's own later imports."""
     if base is None:
         return importlib.import_module(module_name)
-    importlib.invalidate_caches()  # the file may be newer than Python's list of the folder
+    importlib.invalidate_caches()  # the file may be newer than the cached folder listing
     folder = str(base.resolve())
     if folder not in sys.path:
         sys.path.append(folder)
     top = module_name.partition(".")[0]
     known, own = sys.modules.get(top), _file(top, base)
     if known is not None and own is not None and getattr(known, "__file__", None) != str(own):
-        return _beside(_file(module_name, base) or own)
+        return _import_file(_file(module_name, base) or own)
     sys.path.insert(0, folder)
     try:
         return importlib.import_module(module_name)
@@ -169,8 +165,8 @@ def _file(module_name: str, base: Path) -> Path | None:
     return next((file for file in (place / "__init__.py", place.with_suffix(".py")) if file.is_file()), None)
 
 
-def _beside(file: Path) -> ModuleType:
-    """The module in `file`, where another one has its name already: one of Python's own, or of another folder."""
+def _import_file(file: Path) -> ModuleType:
+    """Import `file` under a unique name, because a standard module or one from another folder has its name."""
     name = re.sub(r"\W", "_", str(file))
     if name not in sys.modules:
         spec = importlib.util.spec_from_file_location(name, file)

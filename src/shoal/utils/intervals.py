@@ -1,4 +1,4 @@
-"""Intervals of time: their union, so that overlaps count once, what two sets share, and how much lies in which step."""
+"""Time intervals: union, intersection, and coverage of windows."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from shoal.errors import UserError
 from shoal.utils.text import size as spoken
 
 PIECE_BYTES = 256 * 1024
-"""A piece takes 20 ms at 100 Mbit/s: so long may a message of the training wait for it."""
+"""A piece takes 20 ms at 100 Mbit/s, which bounds how long it delays a training message."""
 RESERVE_BYTES = 1e9
 """Disk space that a download leaves free. A smaller download leaves as much as its own size."""
 _HASH_BYTES = 32
@@ -34,7 +34,7 @@ class Absent(OSError):
 
 
 class Artifact(BaseModel):
-    """Args: pieces: their SHA-256s in a row, in base64."""
+    """A file's size, and the concatenated SHA-256 hashes of its pieces in base64."""
 
     model_config = ConfigDict(strict=True, frozen=True)
     size: Annotated[int, Field(ge=0)]
@@ -42,7 +42,7 @@ class Artifact(BaseModel):
 
     @classmethod
     def of(cls, content: bytes | Path) -> Artifact:
-        """The parcel of a file, or of some bytes."""
+        """Hash a file, or some bytes."""
         hashes, size = bytearray(), 0
         for piece in pieces_of(content):
             hashes += hashlib.sha256(piece).digest()
@@ -51,13 +51,11 @@ class Artifact(BaseModel):
 
     @property
     def hashes(self) -> list[bytes]:
-        """Raises:
-        ValueError: there are not as many as `size` needs.
-        """
+        """The hash of each piece. Raises `ValueError` if their number does not fit `size`."""
         joined = base64.b64decode(self.pieces, validate=True)
         hashes = [joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES)]
         if len(joined) % _HASH_BYTES or len(hashes) != len(covering(0, self.size)):
-            raise ValueError(f"{len(joined)} bytes of hashes for a parcel of {self.size}")
+            raise ValueError(f"{len(joined)} bytes of hashes for a file of {self.size} bytes")
         return hashes
 
     @property
@@ -120,9 +118,7 @@ def open_range(path: Path, start: int, stop: int) -> BufferedReader:
 
 
 def check_room(folder: Path, nbytes: float) -> None:
-    """Raises:
-    UserError: the disk of `folder` is too full for a download of `nbytes`.
-    """
+    """Raise a `UserError` if the disk of `folder` is too full for a download of `nbytes`."""
     free, reserve = shutil.disk_usage(folder).free, min(RESERVE_BYTES, nbytes)
     if nbytes + reserve > free:
         need = f"{spoken(nbytes)} for this run's files and a reserve of {spoken(reserve)}"

@@ -21,12 +21,12 @@ Read = Callable[[], Tensor]
 """Returns the values in newly allocated CPU memory."""
 
 multiplicity = ContextVar("multiplicity", default=1.0)
-"""How many times the operators that run now count in a pass without values; see `counted`."""
+"""The factor by which the operators now running count in a fake-tensor pass; see `counted`."""
 
 
 @contextmanager
 def counted(times: float) -> Iterator[None]:
-    """For a loop on placeholders that runs only a few of its equal rounds, each of which stands for several."""
+    """Count the enclosed operators `times` times, for a loop that runs only a few of its identical iterations."""
     token = multiplicity.set(times)
     try:
         yield
@@ -104,7 +104,7 @@ def materialize(model: nn.Module, place: Callable[[Tensor], Tensor] = lambda ten
 
 
 def replace(model: nn.Module, make: Callable[[nn.Parameter], nn.Parameter]) -> None:
-    """Replace each parameter of `model` by what `make` returns for it. What was tied or given stays so."""
+    """Replace each parameter of `model` by what `make` returns for it. Ties and frozen-base marks are preserved."""
     made: dict[Tensor, nn.Parameter] = {}
     for module in model.modules():
         for name, old in module._parameters.items():

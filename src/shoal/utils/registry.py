@@ -1,12 +1,11 @@
 """Find a strategy by the name of its file, without importing it.
 
-Every seam is a package whose public modules are its strategies: ``mixing/gossip.py`` is the mixing ``gossip``,
-``topology/one_peer_exponential.py`` the topology ``one-peer-exponential``. The first line of the module's docstring
-is what ``shoal list`` shows, read from the source so that ``--help`` and completion never import torch. A module
-names what it hands out in ``strategy`` (a class or function), and may have an ``Options`` class beside it: a pydantic
-model that forbids unknown keys and validates the strategy's own part of the job file.
+Each extension point (`SEAMS`) is a package whose public modules are strategies: ``mixing/gossip.py`` is ``gossip``,
+``topology/one_peer_exponential.py`` is ``one-peer-exponential``. ``shoal list`` shows the first line of the module's
+docstring, which is read from the source so that ``--help`` and completion never import torch. The module binds its
+class or function to ``strategy``. It may also define ``Options``, a pydantic model for its keys in the job file.
 
-A strategy of your own is used by writing ``package.module:name`` instead of a short name.
+A custom strategy is named as ``package.module:name``.
 """
 
 from __future__ import annotations
@@ -28,26 +27,26 @@ from pydantic import BaseModel, ConfigDict
 from shoal.errors import Replaced, UserError
 
 SEAMS: dict[str, str] = {
-    "mixing": "how a block moves from x(t) to x(t+1)",
-    "topology": "who talks to whom, with what weights",
-    "optim": "the local optimizer that a mixing calls",
-    "compress": "how to say it in fewer bytes",
-    "schedule": "in which order a device works on micro-batches",
-    "planners": "who does what",
-    "memory": "where blocks and activations are between their uses",
-    "transport": "how bytes really travel",
+    "mixing": "the synchronisation algorithm that keeps model replicas in agreement",
+    "topology": "which workers average with each other, and with what weights",
+    "optim": "the local optimizer",
+    "compress": "how gradients, parameters and activations are compressed",
+    "schedule": "the order of micro-batches in a pipeline",
+    "planners": "how the model and the batch are divided among devices",
+    "memory": "where parameters, optimizer state and activations are offloaded",
+    "transport": "the network protocol between workers",
 }
-"""Seam → the question it answers. A seam is a package of this name under ``shoal``."""
+"""Extension point (a package under ``shoal``) → its description for users."""
 
 REPLACED: dict[tuple[str, str], str] = {
     ("transport", "in-process"): "streams",
     ("transport", "torch-distributed"): "streams",
 }
-"""Seam and name of a strategy that is gone → the one that is used in its place."""
+"""(extension point, name) of a removed strategy → its replacement."""
 
 
 class Options(BaseModel):
-    """What a strategy's own ``Options`` are made of: unknown keys are refused."""
+    """Base class of a strategy's ``Options``; unknown keys are refused."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -66,7 +65,7 @@ class Entry:
 
 
 Chosen = str | Mapping[str, Any]
-"""A strategy where a key names it: ``"ring"``, or a table with its options, ``{"name": "base-k-plus-1", "k": 2}``."""
+"""A strategy as a job names it: ``"ring"``, or a table with its options, ``{"name": "base-k-plus-1", "k": 2}``."""
 
 
 def split(chosen: Chosen) -> tuple[str, dict[str, Any]]:
@@ -87,7 +86,7 @@ def entries(seam: str) -> list[Entry]:
 
 
 def current(seam: str, name: str) -> str:
-    """`name`, or the one that is used in its place if that strategy is gone; then it says so."""
+    """`name`, or with a warning its replacement if that strategy was removed."""
     instead = REPLACED.get((seam, name))
     if instead is not None:
         warnings.warn(f"{seam} {name!r} is gone; {instead!r} is used instead", Replaced, stacklevel=2)
@@ -113,7 +112,7 @@ def load(seam: str, name: str) -> ModuleType:
 
 
 def strategy(seam: str, name: str) -> Any:
-    """The class or function that strategy `name` at `seam` hands out."""
+    """The class or function of strategy `name`."""
     module = load(seam, name)
     if ":" in name and name not in names(seam):
         attribute = name.partition(":")[2]
@@ -126,19 +125,19 @@ def strategy(seam: str, name: str) -> Any:
 
 
 def options_model(seam: str, name: str) -> type[BaseModel] | None:
-    """The schema of the options of strategy `name`; None for a ``package.module:name`` that takes what it is given."""
+    """The option schema of strategy `name`; None for a ``package.module:name`` that has none."""
     return getattr(load(seam, name), "Options", None if ":" in name else NoOptions)
 
 
 def options(seam: str, chosen: Chosen, *, context: Any = None) -> BaseModel | None:
-    """The options in `chosen`, validated by its strategy; None if that takes what it is given.
+    """The options in `chosen`, validated by its strategy; None if that has no schema.
 
     Args:
-        context: `shoal.utils.units.FILE` for what a person has written, whose quantities need units.
+        context: `shoal.utils.units.FILE` for input from a file, whose quantities need units.
 
     Raises:
         UserError: no such strategy.
-        pydantic.ValidationError: it has no such option, or cannot use a value.
+        pydantic.ValidationError: an unknown option or an invalid value.
     """
     name, given = split(chosen)
     model = options_model(seam, name)
@@ -150,14 +149,14 @@ def _files(seam: str) -> Mapping[str, Path]:
     return _scan(folder, folder.stat().st_mtime_ns)
 
 
-@cache  # a thousand virtual workers ask for the same few files
+@cache  # every simulated worker asks, and there may be a thousand
 def _scan(folder: Path, changed_ns: int) -> Mapping[str, Path]:
     paths = sorted(p for p in folder.glob("*.py") if not p.name.startswith("_") and _is_strategy(p))
     return {path.stem.replace("_", "-"): path for path in paths}
 
 
 def _is_strategy(path: Path) -> bool:
-    """A strategy binds the name ``strategy`` at its top level; helpers beside it do not."""
+    """A strategy module binds the name ``strategy`` at its top level; helper modules do not."""
     return re.search(r"^strategy(: \w+)? = ", path.read_text(encoding="utf-8"), re.MULTILINE) is not None
 
 

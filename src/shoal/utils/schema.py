@@ -1,4 +1,4 @@
-"""Looking into the pydantic schema of a file: its tables and keys, and which known key a wrong one was meant to be."""
+"""Inspect a file's pydantic schema: list its tables and keys, write templates, and suggest keys for misspelt ones."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Table:
 
     @property
     def header(self) -> str:
-        """As it stands in the file; empty for the top level."""
+        """The table's header; empty for the top level."""
         name = ".".join(self.path)
         return f"[[{name}]]" if self.array else f"[{name}]" if name else ""
 
@@ -105,7 +105,7 @@ def nearest(value: object, known: Sequence[str]) -> str:
 
 
 def choices(known: FieldInfo | None) -> list[str]:
-    """The texts that a ``Literal`` key may have, or one that may be something else, too."""
+    """The allowed strings of a key whose type is a ``Literal``, or a union that contains one."""
     annotation = known.annotation if known else None
     kinds = [annotation] if get_origin(annotation) is Literal else get_args(annotation)
     kinds = [get_args(kind)[0] if get_origin(kind) is Annotated else kind for kind in kinds]
@@ -192,7 +192,7 @@ def _places(known: Mapping[Table, Mapping[str, str]], plain: str) -> str:
 
 
 def _most_like(wrong: str, keys: Iterable[str]) -> tuple[float, str]:
-    """How much the most similar of `keys` is like `wrong` (0 to 1), and which it is."""
+    """The similarity (0 to 1) and the name of the key that is closest to `wrong`."""
     return max(((difflib.SequenceMatcher(None, wrong, key).ratio(), key) for key in keys), default=(0.0, ""))
 
 

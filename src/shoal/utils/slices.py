@@ -1,7 +1,7 @@
 """Slices of parameters by name: ``blocks.0.up.weight[0:64:128]`` is rows 64 to 128 of a matrix, cut along dimension 0.
 
-Where a layer is computed in parts, each part has slices of its parameters, which are parameters of their own to blocks,
-mixings and checkpoints.
+Under tensor parallelism each part of a layer holds slices of its parameters. Buckets, synchronisation algorithms and
+checkpoints treat a slice like any other parameter.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Slice(NamedTuple):
 
 
 def parse(name: str) -> Slice | None:
-    """The slice of this name; None: it is a whole parameter's."""
+    """The slice with this name; None for the name of a whole parameter."""
     found = _NAME.fullmatch(name)
     return None if found is None else Slice(found["whole"], *(int(found[key]) for key in ("dim", "start", "stop")))
 
@@ -39,7 +39,7 @@ def whole(name: str) -> str:
 
 
 def by_whole(names: Iterable[str]) -> Mapping[str, tuple[Slice, ...]]:
-    """Parameter → its slices among `names`, from the first element on."""
+    """Parameter → its slices among `names`, sorted by start."""
     found: dict[str, list[Slice]] = {}
     for each in filter(None, map(parse, names)):
         found.setdefault(each.whole, []).append(each)

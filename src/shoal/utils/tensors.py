@@ -1,7 +1,7 @@
-"""What each tensor of a model is to Shoal, and the memory behind it.
+"""Classify a model's tensors and access their memory, whatever their layout.
 
-Blocks hold what is trained. Everything else that a model consists of is looked at here, in one way for the mean model,
-the drift, checkpoints and the values that all processes begin with.
+Buckets hold the trained parameters. Model averaging, drift, checkpoints and the initial broadcast all use this module
+for the remaining tensors, so they treat them alike.
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ from shoal.errors import UserError
 NUMBERS = frozenset(
     {torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.complex128, torch.complex64, torch.complex32}
 )
-"""Dtypes in which a mean can be written. Narrower ones encode something that was quantised."""
+"""Dtypes that can be averaged. Narrower ones hold quantised data."""
 COUNTERS = frozenset(
     {torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64}
     | {torch.uint16, torch.uint32, torch.uint64}
 )
 _SKETCH_PERIOD = 65521  # a prime, so that the signs do not repeat with the rows of a matrix
 ROUNDING = 2e-5
-"""Share of a float32 tensor's norm by which initialisation may differ between processors."""
+"""The fraction of a float32 tensor's norm by which initialisation may differ between processors."""
 
 
 class Role(Enum):
-    """What becomes of a tensor in the mean of several workers' models."""
+    """How a tensor is combined when several workers' models are averaged."""
 
     TRAINED = auto()
-    """It is in a block, whose mixing knows. Counted in the drift."""
+    """In a bucket, so the synchronisation algorithm combines it. Counts towards the drift."""
     AVERAGED = auto()
-    """The mean of all. Counted in the drift where workers hold unlike ones."""
+    """Averaged. Counts towards the drift if workers' values differ."""
     STATISTIC = auto()
-    """Likewise, but not counted: it is of each worker's own data, as a batch norm's running mean."""
+    """Averaged, but not counted: it depends on each worker's data, like a batch norm's running mean."""
     LARGEST = auto()
-    """The largest of all: a counter, or a flag."""
+    """The maximum is taken: a counter or a flag."""
     OWN = auto()
-    """Each worker's own is left alone: sparse, quantised, or narrower than 16 bits."""
+    """Each worker keeps its own: sparse, quantised, or narrower than 16 bits."""
 
 
 def is_shard(tensor: Tensor) -> bool:
-    """Is it a DTensor, of which this process may hold a part only?"""
+    """Whether it is a DTensor, of which this process may hold only a shard."""
     return hasattr(tensor, "to_local")
 
 
@@ -57,13 +57,13 @@ def held(tensor: Tensor) -> Tensor:
 
 
 def is_dense(tensor: Tensor) -> bool:
-    """Is it a plain array of numbers?"""
+    """Whether it is an ordinary strided tensor."""
     opaque = tensor.is_quantized or tensor.is_nested or is_traceable_wrapper_subclass(tensor)
     return tensor.layout == torch.strided and not opaque
 
 
 def role_of(tensor: Tensor) -> Role:
-    """The role of a tensor in no block, as far as the tensor itself tells."""
+    """The role of a tensor outside the buckets, judged by its layout and dtype."""
     if not is_dense(tensor):
         return Role.OWN
     if tensor.dtype in NUMBERS:
@@ -75,7 +75,7 @@ def roles(model: nn.Module, trained: Collection[str]) -> dict[str, Role]:
     """Name → role, of all parameters and buffers of `model` as they are at present.
 
     Args:
-        trained: names of the parameters in blocks.
+        trained: names of the parameters in buckets.
     """
     found = {name: Role.TRAINED if name in trained else role_of(held(p)) for name, p in model.named_parameters()}
     found |= {name: role_of(held(b)) for name, b in model.named_buffers()}
@@ -89,7 +89,7 @@ def roles(model: nn.Module, trained: Collection[str]) -> dict[str, Role]:
 
 
 def once(tensor: Tensor) -> Tensor:
-    """`tensor`; of one that repeats elements (``expand``) a view in which each is there once, which can be written."""
+    """A writable view of `tensor` in which expanded (stride 0) dimensions have size 1."""
     x = held(tensor)
     for dim, (size, stride) in enumerate(zip(x.shape, x.stride(), strict=True)):
         if stride == 0 and size > 1:
@@ -98,11 +98,10 @@ def once(tensor: Tensor) -> Tensor:
 
 
 def pieces(tensor: Tensor, name: str = "a tensor of the model") -> list[Tensor]:
-    """Views of all dense tensors that `tensor` consists of, to be read and written: of a sparse one its indices and
-    values.
+    """Writable views of the dense tensors that make up `tensor`, such as a sparse tensor's indices and values.
 
     Raises:
-        UserError: they cannot be seen.
+        UserError: its memory is not accessible.
     """
     tensor = held(tensor)
     if is_traceable_wrapper_subclass(tensor):
@@ -118,19 +117,19 @@ def pieces(tensor: Tensor, name: str = "a tensor of the model") -> list[Tensor]:
     if not is_dense(tensor):
         kind = "quantised" if tensor.is_quantized else "nested" if tensor.is_nested else str(tensor.layout)
         hint = "keep it as a plain attribute of the module, or as a dense tensor"
-        raise UserError(f"{name} is {kind}, which cannot be given to other processes", hint=hint)
+        raise UserError(f"{name} is {kind}, which cannot be sent to other processes", hint=hint)
     return [once(tensor)]
 
 
 @torch.no_grad()
 def fill(tensor: Tensor, values: Tensor) -> None:
-    """A dense `tensor` takes `values`, of its shape, also if it repeats elements."""
+    """Copy `values` into a dense `tensor` of the same shape, which may be expanded."""
     into = once(tensor)
     into.copy_(values[tuple(map(slice, into.shape))])
 
 
 def plain(tensor: Tensor) -> Tensor:
-    """`tensor` with nothing put off: torch conjugates and changes signs lazily, which memory does not show."""
+    """`tensor` with lazy conjugation and negation resolved, so that its memory shows its values."""
     return tensor.detach().resolve_conj().resolve_neg()
 
 
@@ -142,7 +141,7 @@ def real(tensor: Tensor) -> Tensor:
 
 @torch.no_grad()
 def write_real(tensor: Tensor, values: Tensor) -> None:
-    """`tensor` takes what `real` gave, in any order of elements' memory and in any dtype of reals."""
+    """The inverse of `real`; `values` may have any memory format and real dtype."""
     tensor.copy_(torch.view_as_complex(values.contiguous()) if tensor.is_complex() else values)
 
 
@@ -153,7 +152,7 @@ def to_bytes(tensor: Tensor) -> Tensor:
 
 @torch.no_grad()
 def write_bytes(tensor: Tensor, raw: Tensor) -> None:
-    """`tensor` takes the values that `to_bytes` gave."""
+    """The inverse of `to_bytes`."""
     tensor.copy_(raw.to(tensor.device).view(tensor.dtype).reshape(tensor.shape))
 
 
@@ -179,7 +178,7 @@ def _signs(count: int) -> Tensor:
 
 
 def give(tensor: Tensor) -> None:
-    """`tensor` stays as the job's own files have it: nobody trains it, and no checkpoint keeps it."""
+    """Mark `tensor` as a frozen base weight: it is loaded from the job's files, never trained or checkpointed."""
     tensor.requires_grad_(False)
     tensor.shoal_given = True  # type: ignore[attr-defined]
 
@@ -189,7 +188,7 @@ def is_given(tensor: Tensor) -> bool:
 
 
 def stand_in(like: Tensor, device: torch.device) -> Tensor:
-    """For a parameter of another stage: its shape and dtype with one element of memory, NaN where the dtype has it."""
+    """A stand-in for another stage's parameter: its shape and dtype over one element of memory, NaN if possible."""
     one = torch.full((), torch.nan if like.is_floating_point() else 0, dtype=like.dtype, device=device)
     made = one.expand(like.shape)
     made.shoal_stand_in = True  # type: ignore[attr-defined]

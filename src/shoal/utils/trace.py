@@ -1,7 +1,7 @@
-"""What happened: spans per peer and lane, and events; the same from every world.
+"""Traces: spans per peer and lane, and events, in the same form for real and simulated runs.
 
-A `Trace` is fed by a world and drained by whoever keeps the run (a file per peer in processes, memory in a rehearsal).
-`timeline` turns spans into the JSON that Perfetto (ui.perfetto.dev) and chrome://tracing open.
+A world fills a `Trace`; the launcher stores it, in a file per peer or, for a simulation, in memory. `timeline`
+converts spans to the JSON that Perfetto (ui.perfetto.dev) and chrome://tracing open.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from dataclasses import dataclass, field
 from typing import Any
 
 SPAN_LIMIT = 200_000
-"""Spans kept per peer. A run of any length has a bounded trace; what is dropped is counted."""
+"""Spans kept per peer, which bounds the trace of a long run. Dropped spans are counted."""
 
 WINDOW = 64
-"""Steps that are kept or dropped together, so that what happened in them can be followed."""
+"""Consecutive steps that are kept or dropped together."""
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
     """An interval on one lane of one peer, in seconds since the run began.
 
-    Lanes are the world's computation lanes, plus ``"send"`` (a transfer from its start to its end), ``"wait"`` (for a
-    message), and ``"stall"`` (a computation waits for what another one does beside it).
+    Lanes are the world's compute lanes, plus ``"send"`` (a transfer from start to end), ``"wait"`` (for a message),
+    and ``"stall"`` (a computation waits for a concurrent one).
     """
 
     peer: str
@@ -48,9 +48,9 @@ class Event:
 class Trace:
     """Collects the spans and events of one peer, up to a limit of spans.
 
-    When there is no room left, every second window of steps is dropped, and from then on only as many are kept: of a
-    run of days there are whole steps from all of its time. Which ones follows from their numbers, so peers keep the
-    same. A window that is too large by itself ends early.
+    At the limit, every second window of steps is dropped and the sampling rate is halved, so a long run keeps whole
+    steps from its entire duration. The choice depends on step numbers, so peers keep the same ones. A window that
+    exceeds the limit by itself is truncated.
 
     Args:
         on_event: called with each event as it happens (write-through, so that a killed worker leaves its log).
@@ -62,9 +62,9 @@ class Trace:
         self.dropped = 0
         self._limit, self._on_event = span_limit, on_event
         self._window, self._every = 0, 1
-        """The one that is going on; and of how many one is kept."""
+        """The current window; one window in `_every` is kept."""
         self._begins = [(0, 0)]
-        """The number of each window that is kept, and its place in `spans`."""
+        """The number of each kept window, and its first index in `spans`."""
 
     def span(self, span: Span) -> None:
         if len(self.spans) >= self._limit:
@@ -75,7 +75,7 @@ class Trace:
             self.dropped += 1
 
     def _thin_out(self) -> None:
-        """Drop every second window until there is room, or one is left. `spans` is a new list then."""
+        """Drop every second window until `spans` is under the limit or one window is left. Rebinds `spans`."""
         while len(self.spans) >= self._limit and len({number for number, _ in self._begins}) > 1:
             self._every *= 2
             ends = [*(place for _, place in self._begins[1:]), len(self.spans)]
@@ -145,7 +145,7 @@ def _us(nanoseconds: int) -> float:
 
 
 def _json(value: Any) -> Any:
-    """`value` as strict JSON can say it: a loss of NaN becomes ``"nan"``, anything unknown its text."""
+    """`value` as strict JSON: NaN becomes ``"nan"``, and an unknown type its ``str``."""
     match value:
         case None | bool() | int() | str():
             return value

@@ -1,12 +1,12 @@
 """Quantities with units, as people write them: ``"100 Mbps"``, ``"20 ms"``, ``"24 GiB"``, ``"5 %"``.
 
 Inside Shoal a quantity is a plain number in seconds, bytes, FLOP/s or bytes/s; in a file it carries its unit. Spelling
-is strict about case, because case is all that tells bits from bytes: ``Mbps`` and ``Mb/s`` are megabits, ``MBps`` and
+is case-sensitive, because only case distinguishes bits from bytes: ``Mbps`` and ``Mb/s`` are megabits, ``MBps`` and
 ``MB/s`` are megabytes, and ``mbps`` or ``MBPS`` is refused with both spellings named, never guessed. Prefixes k, M, G,
 T, P are powers of 1000; Ki, Mi, Gi, Ti, Pi are powers of 1024.
 
-A `Quantity` reads (`parse`), writes for people (`show`, three digits) and writes for files (`write`, which parses back
-to exactly the same number). The annotated types at the end put quantities into pydantic models.
+A `Quantity` parses (`parse`), formats for display (`show`, three digits) and formats for files (`write`, which parses
+back to exactly the same number). The annotated types at the end put quantities into pydantic models.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Quantity:
 
     Args:
         name: with its article, for messages (``"a bandwidth"``).
-        units: spelling → how many inside units one of it is.
+        units: spelling → its value in internal units.
         base: the unit that can express any number exactly.
         shown: the units used when writing.
         exact: more units used when writing, where they express the number exactly.
@@ -70,7 +70,7 @@ class Quantity:
     whole: bool = False
 
     def parse(self, raw: object) -> float:
-        """The number of inside units that `raw` says.
+        """`raw` in internal units.
 
         Raises:
             WrongValueError: no number, no unit, an unknown or ambiguous unit, negative, or not finite.
@@ -97,7 +97,7 @@ class Quantity:
         return round(exact) if self.whole else value
 
     def show(self, value: float) -> str:
-        """`value` for people: exactly if that is short, else with three significant digits."""
+        """`value` for display: exact if that is short, otherwise with three significant digits."""
         if not math.isfinite(value):
             return str(value)
         exact = self.write(value)
@@ -122,12 +122,12 @@ class Quantity:
         return min(choices)[-1] if choices else f"{value} {self.base}"
 
     def _unknown(self, number: str, unit: str) -> tuple[str, str]:
-        """Problem and mend for a unit that does not exist. Spellings that differ in case only are all named."""
+        """Problem and hint for an unknown unit. All spellings that differ from it only in case are named."""
         alike = [known for known in self.units if known.casefold() == unit.casefold()]
         if len(alike) > 1:
             return f"the unit {unit!r} is ambiguous", f"write {self._offer(number, alike)}"
         near = alike or difflib.get_close_matches(unit, self.units, n=1, cutoff=0.7) or self.suggest
-        return f"{unit!r} is no unit of {self.name}", f"write e.g. {self._offer(number, near)}"
+        return f"{unit!r} is not a unit of {self.name}", f"write e.g. {self._offer(number, near)}"
 
     def _offer(self, number: str, units: Sequence[str]) -> str:
         texts = [f'"{number} {unit}"' + (f" ({self.meaning[unit]})" if unit in self.meaning else "") for unit in units]
@@ -158,7 +158,7 @@ BANDWIDTH = Quantity(
     suggest=("Mbps", "MB/s"),
     meaning=_RATE_NAMES,
 )
-"""Of a network, bytes/s. Written in bits per second, as networks are sold."""
+"""Network bandwidth in bytes/s; written in bits per second."""
 
 MEMORY_BANDWIDTH = Quantity(
     name="a memory bandwidth",
@@ -168,7 +168,7 @@ MEMORY_BANDWIDTH = Quantity(
     suggest=("GB/s", "TB/s"),
     meaning=_RATE_NAMES,
 )
-"""Of a device's memory, bytes/s. Written in bytes per second, as memory is sold."""
+"""A device's memory bandwidth in bytes/s."""
 
 SECONDS = Quantity(
     name="a time",
@@ -205,7 +205,7 @@ FLOPS = Quantity(
     shown=tuple(_prefixed("FLOP/s")),
     suggest=("GFLOP/s", "TFLOP/s"),
 )
-"""Of a device, floating-point operations per second."""
+"""A device's floating-point operations per second."""
 
 PRICE_PER_HOUR = Quantity(
     name="a price per hour",
@@ -246,10 +246,10 @@ def byte_count(raw: object) -> int:
 
 
 def share(raw: object) -> float:
-    """The fraction that ``"5 %"`` or the number 0.05 says, in [0, 1].
+    """``"5 %"`` or the number 0.05 as a fraction in [0, 1].
 
     Raises:
-        WrongValueError: a number over 1 (``5`` is probably five per cent, but could be a slip), or no share at all.
+        WrongValueError: not a share. A bare ``5`` is refused: it may mean five per cent, or be a mistake.
     """
     if isinstance(raw, int | float) and not isinstance(raw, bool):
         if 0 <= raw <= 1:
