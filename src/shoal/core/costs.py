@@ -1,7 +1,7 @@
-"""What a model costs: floating-point operations per sample, memory, and the order in which gradients become ready.
+"""A model's FLOPs per sample, its memory, and the order in which its gradients become ready.
 
-Found by one probing forward and backward pass, with torch's own formulas per operator. Seconds
-follow by dividing by the device's speed, which is the world's business.
+They are measured in one trial forward and backward pass, with torch's FLOP formulas. The world converts FLOPs to
+seconds.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from shoal.utils.copies import unchanged
 WHOLE = "all"
 """The name of the whole model as one operator."""
 MAPPED_BYTES = 32 * 2**20
-"""The C library maps a tensor of this size by itself, and returns it to the system when it is freed."""
+"""From this size on, the C library allocates with ``mmap`` and returns freed memory to the system."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
     """FLOPs per sample, and the names of trainable parameters in the order their gradients become ready.
 
-    Parameters that the probing pass did not use come last, in the model's order. `pass_bytes` is the most that a pass
-    over a micro-batch holds beside parameters, gradients and buffers; `large_bytes` the most of what was counted
-    apart from that. `mapped_share` of `pass_bytes` is in tensors of at least `MAPPED_BYTES`.
+    Parameters that the trial pass did not use come last, in the model's order. `pass_bytes` is the peak memory of a
+    pass over a micro-batch, without parameters, gradients and buffers. `large_bytes` is the peak of the temporaries
+    that were counted separately. `mapped_share` is the fraction of `pass_bytes` in tensors of at least `MAPPED_BYTES`.
     """
 
     forward_flops: float
@@ -68,17 +68,17 @@ def profile(
     """Run one forward and backward of `model` on `batch` (first dimension: samples) and leave it as it was.
 
     Args:
-        micro: samples of the micro-batch that `pass_bytes` is of; None: as many as `batch` has.
+        micro: the micro-batch size to which `pass_bytes` is scaled; None: the size of `batch`.
         precision: entered for the forward pass.
-        largest: the largest id in the data, for which the model's table must have a row.
-        recompute: repeated parts forget what they make, and make it again.
-        saved_below: as if what autograd saves were somewhere else until the backward pass asks for it.
-        shorten: a model without memory runs only a few of its equal blocks, which stand for the others.
-        large_apart: count temporaries in the shape of a large parameter apart, as an allocator keeps them apart.
-        most_flops: of that pass; more raise `TooLarge`, unless the model has no memory and computes nothing.
+        largest: the largest token id in the data, which the embedding tables must cover.
+        recompute: apply activation checkpointing to the repeated layers.
+        saved_below: count saved activations as offloaded until the backward pass needs them.
+        shorten: on fake tensors, run only a few of the identical layers and extrapolate.
+        large_apart: count temporaries in the shape of a large parameter separately, as the allocator pools them.
+        most_flops: a longer pass raises `TooLarge`, unless it runs on fake tensors.
 
     Raises:
-        UserError: the loss has no gradient, a table is too small, or nothing is trainable.
+        UserError: the loss has no gradient, an embedding table is too small, or nothing is trainable.
     """
     state, precision = torch.get_rng_state(), precision or nullcontext()
     how = (largest, saved_below, recompute, MAPPED_BYTES if large_apart else math.inf)
@@ -86,11 +86,11 @@ def profile(
         if not fake_tensors.is_weightless(model):
             with unchanged(model):
                 return _pass(model, loss, batch, micro, precision, most_flops, *how)
-        with fake_tensors.mode_of(model):  # it has nothing that a pass could change
+        with fake_tensors.mode_of(model):  # fake tensors need no restoring
             batch = fake_tensors.like(batch, model)
             run = partial(_pass, model, loss, batch, micro, precision, math.inf, *how)
             if shorten:
-                with suppress(UserError), shortened(model, _Stretch.KEPT) as runs:  # it may need all of its blocks
+                with suppress(UserError), shortened(model, _Stretch.KEPT) as runs:  # it may need all of its layers
                     if len(runs) == 1:
                         return run(runs[0])
             return run()
@@ -117,7 +117,7 @@ def _pass(
     order: list[str] = []
     hooks = [p.register_post_accumulate_grad_hook(_note(order, name)) for name, p in trainable]
     for _, p in trainable:
-        p.grad = torch.zeros_like(p)  # it is there in training
+        p.grad = torch.zeros_like(p)  # gradients are preallocated in training
     samples = max(1, batch[0].shape[0])
     lasting = [*model.parameters(), *model.buffers(), *batch, *(p.grad for _, p in trainable if p.grad is not None)]
     live = LiveBytes(lasting, model.parameters(), samples=samples, aim=micro or samples, large=large)
@@ -135,7 +135,7 @@ def _pass(
         raise
     except Exception as error:
         said = str(error).partition("\n")[0]
-        hint = "make model, loss and data fit each other; with `shoal --debug` it says where this happens"
+        hint = "check that the model, loss and data are compatible; `shoal --debug` shows the traceback"
         raise UserError(
             f"a pass on the job's data fails: {type(error).__name__}: {said}", key="model", hint=hint
         ) from error
@@ -156,16 +156,16 @@ def _pass(
 
 
 class _Stretch:
-    """Extends a pass of a shortened model to the whole one, as if the removed blocks ran before the last kept one.
+    """Extrapolates a shortened model's pass to the whole model, as if the removed layers ran before the last kept one.
 
-    What each of them adds is measured on the block before that, from its call to the next call and back.
+    The cost of each is measured on the last but one kept layer, between its call and the next, in both directions.
     """
 
     KEPT = 3
 
     def __init__(self, model: nn.Module, run: Run, counter: FlopCount, live: LiveBytes) -> None:
         self._run, self._counter, self._live = run, counter, live
-        self._marks: list[tuple[float, ...]] = []  # FLOPs, bytes held, the most since the mark before, large bytes
+        self._marks: list[tuple[float, ...]] = []  # FLOPs, bytes held, peak since the previous mark, large bytes
         blocks = map(model.get_submodule, run.kept[-2:])
         self.hooks = [block.register_forward_pre_hook(self._called, with_kwargs=True) for block in blocks]
 
@@ -180,11 +180,9 @@ class _Stretch:
         self._live.recent = self._live.held
 
     def whole(self, seen: Profile, samples: int) -> Profile:
-        """Raises:
-        UserError: the blocks were not each run once, forward and back.
-        """
+        """The whole model's profile. Raises `UserError` unless each layer ran once in each direction."""
         if len(self._marks) != 4:
-            raise UserError("its blocks do not stand for each other", key="model")
+            raise UserError("its repeated layers are not interchangeable", key="model")
         (flops, held, _, large), (later_flops, later_held, _, later_large) = self._marks[:2]
         (back, _, inside, _), (later_back, *_) = self._marks[2:]
         count, last = len(self._run.removed), f"{self._run.kept[-1]}."
@@ -205,8 +203,8 @@ def as_graph(model: nn.Module, seen: Profile, *, share: float = 1.0, elsewhere: 
     """The model and its loss as one operator, for planners that cut nothing.
 
     Args:
-        share: of the device's FLOP/s that the model was measured to attain.
-        elsewhere: trainable parameters that the device need not hold.
+        share: the measured fraction of the device's FLOP/s that the model reaches.
+        elsewhere: the number of trainable parameters that other devices hold.
     """
     parameters = list(model.parameters())
     spared = elsewhere * parameters[0].element_size()
@@ -228,9 +226,7 @@ def as_graph(model: nn.Module, seen: Profile, *, share: float = 1.0, elsewhere: 
 
 
 def check_tables(rows: Mapping[str, int], largest: int) -> None:
-    """Raises:
-    UserError: a table of the model, by its rows, has none for the `largest` id of the data.
-    """
+    """Raise a `UserError` if an embedding table (name → `rows`) has no row for the data's `largest` token id."""
     for name, count in rows.items():
         if count <= largest:
             problem = f"the data has token ids up to {largest}, and the model's {name} has {count} rows"
@@ -240,11 +236,7 @@ def check_tables(rows: Mapping[str, int], largest: int) -> None:
 
 @contextmanager
 def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...]) -> Iterator[None]:
-    """Meanwhile a table that is asked for ids of the batch must have a row for `largest`, too, which may come later.
-
-    Raises:
-        UserError: it has none.
-    """
+    """Apply `check_tables` to every embedding that looks up the batch's ids; `largest` may be in a later batch."""
     ids = {t.untyped_storage()._cdata for t in batch[:1] if t.layout == torch.strided}  # not the positions
 
     def check(name: str, table: nn.Embedding, asked: tuple[Any, ...]) -> None:
@@ -266,7 +258,7 @@ def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...
 
 
 def _nbytes(x: Tensor) -> int:
-    """Of a sparse tensor those of its values, and of two places for each."""
+    """Bytes of `x`; for a sparse tensor, its values and two indices for each."""
     return x._nnz() * (x.element_size() + 16) if "sparse" in str(x.layout) else x.nbytes
 
 
@@ -275,17 +267,17 @@ def _note(order: list[str], name: str) -> Callable[[Tensor], None]:
 
 
 class LiveBytes(TorchDispatchMode):
-    """The bytes of what is made while it is entered and not yet freed.
+    """Tracks the live bytes of the tensors that are allocated in this mode.
 
-    Memory in the shape of a parameter does not depend on the number of samples: a gradient before it is added, a
-    parameter in another precision. All else is taken to be in proportion to it.
+    Tensors in the shape of a parameter (a gradient before accumulation, a cast weight) are taken to be independent of
+    the batch size, and all others to be proportional to it.
 
     Args:
-        lasting: tensors that are there anyway.
-        parameters: their shapes are those of what does not grow.
-        samples: of the pass that is watched.
-        aim: samples for which `most` is wanted.
-        large: memory in the shape of a parameter, of so many bytes or more, counts in `most_large` instead.
+        lasting: existing tensors, which are not counted.
+        parameters: their shapes identify the tensors that do not grow with the batch.
+        samples: the batch size of the observed pass.
+        aim: the batch size to which the peak, `most`, is scaled.
+        large: parameter-shaped tensors of at least this many bytes count in `most_large` instead.
     """
 
     def __init__(
@@ -298,9 +290,8 @@ class LiveBytes(TorchDispatchMode):
         large: float = math.inf,
     ) -> None:
         super().__init__()
-        self._lasting = [
-            t.untyped_storage() for t in lasting if t.layout == torch.strided
-        ]  # kept, so that no memory is taken for another
+        # Keeping the storages alive stops their addresses from being reused.
+        self._lasting = [t.untyped_storage() for t in lasting if t.layout == torch.strided]
         self._known = {memory._cdata for memory in self._lasting}
         self._stay, self._counts = frozenset(self._known), True
         self._shapes = {shape for p in parameters for shape in (p.shape, p.shape[::-1])}
@@ -325,7 +316,7 @@ class LiveBytes(TorchDispatchMode):
 
     @contextmanager
     def without_saved(self) -> Iterator[None]:
-        """What autograd saves meanwhile does not count until the backward pass asks for it."""
+        """Do not count tensors that autograd saves in this context until the backward pass unpacks them."""
 
         def save(tensor: Tensor) -> Tensor:
             if tensor.layout != torch.strided or tensor.untyped_storage()._cdata in self._stay:

@@ -1,9 +1,9 @@
-"""Decisions among peers: everybody says something to the first of them, who decides, and everybody hears what.
+"""Gather, decide, broadcast: every peer sends a value to the first peer, which decides and sends the result to all.
 
     norm = await settle(world, route, Tag("norm", t), square, lambda squares: sum(squares))
 
-What travels is a tensor or a small JSON object, never pickle. Who leads, and in what order contributions are looked at,
-is said here alone. It takes two latencies; a ring would take one for every peer.
+Values are tensors or small JSON objects, never pickles. Only this module defines the leader and the order of the
+contributions. A decision takes two latencies; a ring would take one per peer.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from shoal.core.world import Message, Payload, Peer, Tag, World, dense, patientl
 from shoal.errors import BadMessage
 
 Said = Tensor | Mapping[str, Any]
-"""What a peer can say: a tensor, or an object that JSON can hold."""
+"""A contribution or a decision: a tensor, or a JSON object."""
 SaidT = TypeVar("SaidT", bound=Said)
 AnswerT = TypeVar("AnswerT", bound=Said)
 
@@ -36,21 +36,21 @@ async def settle(
     patient: bool = False,
     counted: bool = True,
 ) -> AnswerT:
-    """What the first of `peers` (me included) decides, once all of them have called this with the same tag.
+    """The decision of the first of `peers`, once all of them, including the caller, have called this with `tag`.
 
-    In timing mode, where numbers do not travel, everybody takes the others to be like itself.
+    Timing-only simulations send no values, so each peer assumes that the others contributed the same as itself.
 
     Args:
-        mine: what I contribute; a tensor has the same shape and dtype at all peers.
-        ragged: its last dimension may differ from peer to peer.
-        decide: from everybody's contributions, in the order of `peers`, to the answer. Called by the first alone.
-        answer: a tensor like the answer, if that is a tensor unlike `mine`.
-        patient: wait through any number of deadlines, for words that come when a run ends.
-        counted: among the bytes that a peer has sent; not what the clock decides to say.
+        mine: this peer's contribution; a tensor has the same shape and dtype on all peers.
+        ragged: its last dimension may differ between peers.
+        decide: maps the contributions, in the order of `peers`, to the result. Only the leader calls it.
+        answer: a template of the result, if that is a tensor of another shape or dtype than `mine`.
+        patient: wait past any number of deadlines, for messages that come at the end of a run.
+        counted: include the messages in the bytes sent; false for messages that the clock triggers.
 
     Raises:
         PeerLost, Late: as `World.recv`.
-        BadMessage: somebody sent what is neither.
+        BadMessage: a peer sent something else.
     """
     found = await collect(world, peers, tag, mine, ragged=ragged, patient=patient, counted=counted)
     if found is not None:
@@ -58,7 +58,7 @@ async def settle(
         for peer in peers[1:]:
             await world.send(peer, tag, letter(decided, counted=counted))
         return decided
-    told = await _hear(world, tag, peers[0], patient)
+    told = await _receive(world, tag, peers[0], patient)
     return (
         read(told, cast(AnswerT, mine) if answer is None else answer) if world.numeric else decide([mine] * len(peers))
     )
@@ -74,33 +74,33 @@ async def collect(
     patient: bool = False,
     counted: bool = True,
 ) -> list[SaidT] | None:
-    """The half of `settle` before the decision: everybody's contributions at the first of `peers`, None at others."""
+    """The gather half of `settle`: all contributions on the first of `peers`, None on the others."""
     leader, *others = peers
     if world.me != leader:
         await world.send(leader, tag, letter(mine, counted=counted))
         return None
-    said = [await _hear(world, tag, peer, patient) for peer in others]
+    said = [await _receive(world, tag, peer, patient) for peer in others]
     return [mine, *(read(message, mine, ragged=ragged) if world.numeric else mine for message in said)]
 
 
-async def _hear(world: World, tag: Tag, source: Peer, patient: bool) -> Message:
+async def _receive(world: World, tag: Tag, source: Peer, patient: bool) -> Message:
     if patient:
         return await patiently(lambda: world.recv(tag, source=source))
     return await world.recv(tag, source=source)
 
 
 def letter(said: Said, *, counted: bool = True) -> Payload:
-    """`said` on its way: a tensor as it is, an object as the bytes of its JSON."""
+    """The payload for `said`: a tensor unchanged, an object as JSON bytes."""
     if not isinstance(said, Tensor):
         said = torch.frombuffer(bytearray(json.dumps(said).encode()), dtype=torch.uint8)
     return dense(said) if counted else Payload((said,), 0)
 
 
 def read(message: Message, like: SaidT, *, ragged: bool = False) -> SaidT:
-    """What `letter` was given: a tensor of the shape and dtype of `like`, on its device, or an object if `like` is one.
+    """The inverse of `letter`: a tensor with the shape, dtype and device of `like`, or an object if `like` is one.
 
     Args:
-        ragged: the last dimension may be another.
+        ragged: the last dimension may differ.
 
     Raises:
         BadMessage: the message holds anything else.

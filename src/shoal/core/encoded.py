@@ -1,4 +1,4 @@
-"""Tensors on their way in a codec."""
+"""Message payloads of compressed tensors."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from shoal.core.world import Payload
 
 
 def encode(codec: Codec, x: Tensor, generator: Generator | None = None) -> Payload:
-    """What `codec` makes of `x`, ready to be sent; call it inside a computation."""
+    """Compress `x` into a payload. Call it inside a computation."""
     packet = codec.encode(x, generator)
     return Payload(packet.parts, packet.nbytes, codec.name)

@@ -18,7 +18,7 @@ from shoal.job import AUTO, Job
 from shoal.utils import registry
 
 FAST_BYTES_PER_S = 125e6
-"""Under ``"auto"``, a link of 1 Gbit/s is exact. That is also what Shoal assumes of a network that nobody described."""
+"""Under ``"auto"``, links of at least 1 Gbit/s are uncompressed. Shoal assumes this speed for undescribed networks."""
 NEGLIGIBLE_S = 5e-3
 NEGLIGIBLE_SHARE = 0.05
 """So is a link whose exact transfer of a micro-batch takes less than this time, or this share of a stage's compute."""
@@ -142,7 +142,7 @@ def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None) -> Choose:
 
 
 def _typical_activation(graph: OpGraph) -> Value:
-    """The median in size of what one layer hands to another and gets a gradient for."""
+    """The median-sized activation that passes between layers and has a gradient."""
     layer_of = {op: layer.name for layer in graph.layers for op in layer.ops}
     handed = {name for op in graph.ops for name in op.inputs if layer_of.get(name) != layer_of.get(op.name)}
     values = [op.value for op in graph.ops if op.name in handed and op.value.gradient and not op.value.per_step]

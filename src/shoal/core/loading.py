@@ -1,5 +1,4 @@
-"""What a job names, loaded: the model, its loss and the corpus. The same call gives every peer the same ingredients,
-and the planner, which measures them, those that workers train."""
+"""Load a job's model, loss and dataset. Planners and workers use the same calls, so they see the same model."""
 
 from __future__ import annotations
 
@@ -47,9 +46,11 @@ DTYPES = {"float32": torch.float32, "bfloat16": torch.float32, "float64": torch.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadedJob:
-    """Args:
-    frozen: the files of the weights beside which an adapter is trained, by their names, with their digests.
-    most_flops: of a pass to see what the model costs; one of more need not be tried, and raises `TooLarge`.
+    """A job's model, loss and dataset.
+
+    Args:
+        frozen: file name → digest of the base weights under an adapter.
+        most_flops: a trial pass of more FLOPs raises `TooLarge`.
     """
 
     model: nn.Module
@@ -85,15 +86,15 @@ def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None, 
 
 
 def unloaded(job: Job, *, weights: bool = True) -> LoadedJob:
-    """For whoever needs only some tensors at a time: a `skeleton`, or a model built in files if it is large."""
+    """For callers that need only some tensors at a time: a `skeleton`, or a file-backed model if it is large."""
     within = None if _has_placeholders(job) else memory.spilling(cache_folder(), fake_tensors.LARGE_BYTES)
     return skeleton(job, within=within, weights=weights)
 
 
 def look(job: Job, find: Callable[[LoadedJob], T]) -> T:
-    """What `find` finds in the ingredients, where values do not matter.
+    """Call `find` on the loaded job, where only shapes matter.
 
-    A large model has no memory then. If its code needs values, it is built after a notice, provided that it fits.
+    A large model is built with fake tensors. If its code needs values, it is really built after a notice, if it fits.
 
     Raises:
         UserError: as `load`, and as `find`.
@@ -186,7 +187,7 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
     model.train()
     loss = models.load_loss(job.model.loss, base=job.base)
     if loss is masked_token and isinstance(corpus.train, Packed):
-        problem = "masked tokens are of windows full of text, and records do not fill theirs"
+        problem = "the masked-token loss needs windows full of text, but records are padded"
         hint = 'write loss = "shoal.models.losses:next_token", or source = "files" for plain texts'
         raise UserError(problem, key="model.loss", hint=hint)
     frozen = digests(begun) if begun and job.model.adapt.name != "none" else {}
@@ -195,7 +196,7 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
 
 
 def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> nn.Module:
-    """`model` with the weights, the adapters and the heads that the job names."""
+    """Give `model` the weights, adapters and heads that the job names."""
     if job.model.weights is not None and not fake_tensors.is_weightless(model):
         models.load_into(model, job.base / job.model.weights, fresh=job.model.fresh or ())
     adapt = job.model.adapt
@@ -214,7 +215,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
 
 
 def _labelled(corpus: data.Corpus) -> float:
-    """The share of positions that have a target, in some windows from all over the corpus."""
+    """The fraction of positions that have a target, sampled from windows across the dataset."""
     if not isinstance(windows := corpus.train, Packed):
         return 1.0
     targets = windows.batch(range(0, len(windows), -(-len(windows) // 64)))[1].numpy()
@@ -229,7 +230,7 @@ def _may_slice(job: Job) -> bool:
 
 
 def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
-    """For the parts of `model` that learn by losses of their own."""
+    """Attach an auxiliary head to each part of `model` that trains with a local loss."""
     asked = job.model.local
     make = resolve(asked.head, key="model.local.head", base=job.base)
 
@@ -243,13 +244,13 @@ def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
 
 
 def _check_tokens(job: Job, corpus: data.Corpus) -> None:
-    """Refuse text in the tokens of another tokenizer than the pretrained model's."""
+    """Refuse data that was tokenised with another tokenizer than the pretrained model's."""
     folder, named = published.model_folder(job), job.data.tokenizer
     if corpus.vocab is None or named == job.model.pretrained or not file_of(folder).is_file():
         return
     own = load_tokenizer(str(folder), job.base)
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args:
-        problem = f"text comes in {corpus.vocab} tokens, and the pretrained model has learnt {own.vocab} others"
+        problem = f"the data's vocabulary has {corpus.vocab} tokens, but the pretrained model's has {own.vocab}"
         raise UserError(problem, key="data.tokenizer", value=named, hint="leave it out, to use the model's own")
 
 
@@ -259,11 +260,11 @@ def _first_cause(error: BaseException) -> BaseException:
     return error
 
 
-_captured: dict[str, Any] = {}  # of the last job: a simulation's workers share it
+_captured: dict[str, Any] = {}  # the last job's graph, which simulated workers share
 
 
 def capture(job: Job, loaded: LoadedJob) -> Graph:
-    """The graph of the job's model and loss that its planner cuts. Made once in a process for equal models.
+    """The graph of the job's model and loss that its planner cuts. Cached for the last model.
 
     Raises:
         UserError: the model cannot be cut.
@@ -317,7 +318,7 @@ def _trial_batch(job: Job, loaded: LoadedJob) -> tuple[Tensor, ...]:
 
 
 def load_corpus(job: Job) -> data.Corpus:
-    """The corpus of `job`, checked to hold at least one global batch's worth of variety.
+    """The dataset of `job`.
 
     Raises:
         UserError: the corpus cannot be loaded or has no samples.
@@ -373,7 +374,7 @@ def digest_of(tensors: list[Tensor]) -> str:
 
 
 def model_digest(model: nn.Module) -> str:
-    """One digest over names, shapes and dtypes of all parameters and buffers: what a plan is for."""
+    """A digest of the names, shapes and dtypes of all parameters and buffers, which ties a plan to its model."""
     named = [*model.named_parameters(), *model.named_buffers()]
     told = [(name, tuple(t.shape), str(t.dtype)) for name, t in named]
     return hashlib.sha256(repr(told).encode()).hexdigest()[:16]

@@ -1,4 +1,4 @@
-"""Who computes next on a device, where several things are ready: the most urgent one."""
+"""A priority scheduler for the computations that are ready on one device."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TURN = "turn"
 
 @dataclass(slots=True)
 class Room:
-    """How many more micro-batches may be kept until their backward passes."""
+    """The number of further micro-batches whose activations fit until their backward passes."""
 
     free: int
 
@@ -26,39 +26,39 @@ class _Waiting:
 
 
 class PriorityScheduler:
-    """One computation at a time. Which of those that wait comes first hangs on what has arrived by then, so the world
-    logs it, and a replay waits for the one that came first then: gradients add up in the same order."""
+    """Runs one computation at a time. The order depends on message arrivals, so it is logged through `World.decide`.
+    A replay follows the log, so that gradients accumulate in the same order."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._waiting: dict[int, _Waiting] = {}
         self._busy = False
-        self._next: int | None = None  # chosen, but in a replay perhaps not there yet
+        self._next: int | None = None  # chosen, though in a replay it may not be waiting yet
 
     @asynccontextmanager
     async def turn(self, urgency: int, room: Room | None = None) -> AsyncIterator[None]:
-        """My turn; it ends with the block.
+        """Wait for the device, and hold it until the context ends.
 
         Args:
-            urgency: the least goes first. No two may wait with the same.
-            room: waits until there is some, and takes it; `leave` gives it back.
+            urgency: the lowest goes first; must be unique among waiting callers.
+            room: also wait for a free slot and take it; `leave` returns it.
         """
         mine = self._waiting[urgency] = _Waiting(asyncio.Event(), room)
-        self._go_on()
+        self._dispatch()
         try:
             await mine.called.wait()
             yield
         finally:
             if self._waiting.pop(urgency, None) is None:
                 self._busy = False
-            self._go_on()
+            self._dispatch()
 
     def leave(self, room: Room) -> None:
-        """A micro-batch is done."""
+        """Return a finished micro-batch's slot."""
         room.free += 1
-        self._go_on()
+        self._dispatch()
 
-    def _go_on(self) -> None:
+    def _dispatch(self) -> None:
         if self._busy:
             return
         ready = [urgency for urgency, each in self._waiting.items() if each.room is None or each.room.free > 0]

@@ -1,4 +1,4 @@
-"""What segments move between their devices and the level below, in a world with a model of that way."""
+"""The offloading traffic of segments, between a device and its host memory or disk, for worlds that model it."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from shoal.memory import Below, Move, Part
 from shoal.utils.registry import Chosen
 
 FORWARD, BACKWARD = 1, 2
-"""What a forward pass takes beside a backward pass that does not make it again."""
+"""Relative durations of a forward pass and of a backward pass without recomputation."""
 
 
 def below(device: Device) -> Below:
-    """The level below `device`, as fast as the cluster file says."""
+    """The speeds of the offload target of `device`, from the cluster file."""
     way = device.below_bandwidth_bytes_per_s
     return Below(load=way, store=way, update=device.update_bandwidth_bytes_per_s)
 
 
 def blocks_below(plan: Plan) -> frozenset[str]:
-    """The devices whose blocks are one level below them."""
+    """The devices whose buckets are offloaded."""
     chosen = {repr(s.memory): s.memory for route in plan.routes for s in route.segments}
     there = {name: memory.make(each).updates_below for name, each in chosen.items()}
     return frozenset(s.device for route in plan.routes for s in route.segments if there[repr(s.memory)])
 
 
 def refusal(job: Job, chosen: Chosen, kind: str) -> UserError | None:
-    """What a worker on a device of this kind says to `chosen`, if it cannot keep tensors so. Planners ask, too."""
+    """The error for a memory strategy that a device of this `kind` cannot use, if any. Planners check this too."""
     if kind == "cuda" and job.run.collective == "engine" and memory.make(chosen).updates_below:
-        problem = "an engine sums on GPUs, and blocks are in their host's memory"
+        problem = "the collective engine reduces on GPUs, but the parameter buckets are offloaded to host memory"
         return job.error("run.collective", problem, hint='write "ring", or memory.name = "offload"')
     return None
 
 
 def parts_of(pages: Sequence[Page], samples: int, *, recompute: bool, state_bytes: float = 0.0) -> list[Part]:
-    """Pages as a strategy of the seam ``memory`` sees them, for a micro-batch. Seconds are shares of a pass.
+    """Pages as the `Part`s of a memory strategy, for one micro-batch. Their durations are fractions of a pass.
 
     Args:
-        recompute: as of their segment.
-        state_bytes: of all pages; they have parts of it in proportion to their parameters.
+        recompute: whether their segment uses activation checkpointing.
+        state_bytes: the total for all pages, divided in proportion to their parameters.
     """
     total = sum(page.nbytes for page in pages) or 1.0
     return [
@@ -60,11 +60,11 @@ def parts_of(pages: Sequence[Page], samples: int, *, recompute: bool, state_byte
 
 
 class Passes:
-    """The passes of a device's segments, in the order in which it makes them.
+    """The offloading transfers of a device's passes; ask for them in execution order.
 
     Args:
-        segments: those of one device; what is below it is said of all in the same way.
-        micro: samples of a full micro-batch.
+        segments: one device's segments, which all use the same memory strategy.
+        micro: samples in a full micro-batch.
     """
 
     def __init__(self, segments: Sequence[Segment], micro: int) -> None:
@@ -77,7 +77,7 @@ class Passes:
             self._streams = memory.make(segments[0].memory).streams(parts)
 
     def moves(self, segment: Segment, kind: str, samples: int, t: int) -> Sequence[Move]:
-        """Beside an action of step `t` on so many samples: F, B, I, W, or FB, which is F and B in one."""
+        """The transfers that overlap one action of step `t`. `kind` is F, B, I, W, or FB (F and B together)."""
         if self._streams is None or kind == "W" or not self._of[segment.name]:
             return ()
         if t != self._step:

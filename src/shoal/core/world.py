@@ -1,20 +1,21 @@
-"""The World: all that a worker may touch outside its own memory.
+"""The `World`: a worker's only interface to time, messages, computation, randomness and the event log.
 
-Workers and every protocol in them are ordinary ``async def`` code. Time, messages to named peers, computation on the
-device, randomness and the event log come from a `World`, so the same code runs in real processes
-(`shoal.runtime.worlds.process`) and in virtual time (`shoal.simulation.virtual.world`).
+Workers and their protocols are ordinary ``async def`` code, so the same code runs in real processes
+(`shoal.runtime.worlds.process`) and in a simulation on a virtual clock (`shoal.simulation.virtual.world`). With a
+synchronous algorithm both give bit-identical parameters, on one kind of machine with the same number of threads.
 
 Rules that both worlds rely on:
 
-* `World.recv` takes by (source, tag), so no order of arrival can deadlock or change a result.
-* `World.send` *borrows* the tensors of its payload until it returns; writing them earlier is a race, which a virtual
-  world detects.
-* A computation (`World.run`, `World.reach`) is synchronous, never communicates, and is the only place where a block's
-  tensors are read or written. Additions are done in the order of peers, never in the order of arrival.
-* In timing mode (`World.numeric` is false) computations are not executed: `run` returns `timing`, `reach` yields the
-  keys of `Work.marks`, and `send` takes only the byte count of a payload with it, whatever tensors that holds.
+* `World.recv` selects by (source, tag), so the order of arrival can neither deadlock nor change a result.
+* `World.send` *borrows* its payload's tensors until it returns. Writing them earlier is a race, which the simulation
+  detects.
+* A computation (`World.run`, `World.reach`) is synchronous, never communicates, and is the only place where a bucket's
+  tensors are read or written. Sums are taken in the order of peers, never in the order of arrival.
+* Random numbers depend on a key (seed, peer, step, micro-batch), not on their position in a sequence.
+* In timing mode (`World.numeric` is false) computations are skipped: `run` returns `timing`, `reach` yields the keys of
+  `Work.marks`, and `send` transmits only a payload's size.
 
-Units: seconds, bytes, FLOP. A peer is named by a string; iteration over peers is always in sorted order.
+Units: seconds, bytes, FLOP. A peer is named by a string; peers are always iterated in sorted order.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ Lane = Literal["compute", "update", "serve", "to_device", "to_host"]
 
 @dataclass(frozen=True, slots=True)
 class Tag:
-    """What a message is about. Structured, so that "older than step k" can be asked and dropped.
+    """Identifies a message. It has a step, so that messages older than some step can be dropped.
 
-    `part` holds only ints and strings (and tuples of them): it crosses the wire.
+    `part` is serialised, so it may hold only ints, strings and tuples of them.
     """
 
     kind: str
@@ -52,13 +53,13 @@ class Tag:
 
     @property
     def told(self) -> dict[str, Any]:
-        """What a span says of a message with this tag: sender and receiver the same, so that they can be matched."""
+        """The span arguments for this tag. Sender and receiver record the same, so their spans can be matched."""
         return {"step": self.step, "part": self.part} if self.part else {"step": self.step}
 
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """Tensors on their way. `nbytes` is what they cost on the wire; `tensors` is empty in timing mode.
+    """A message's tensors, and their size on the wire. `tensors` is empty in timing mode.
 
     `codec` describes the encoding, so that a sender may change it at any message.
     """
@@ -69,12 +70,12 @@ class Payload:
 
 
 def dense(*tensors: Tensor) -> Payload:
-    """The payload that carries `tensors` as they are."""
+    """An uncompressed payload."""
     return Payload(tensors, sum(t.numel() * t.element_size() for t in tensors))
 
 
 def chunks(numel: int, n: int) -> list[slice]:
-    """What each of n peers sums of a vector, in their order; the last chunks may be shorter or empty."""
+    """The slice of a vector that each of `n` peers reduces; the last may be shorter or empty."""
     size = -(-numel // n)
     return [slice(min(k * size, numel), min((k + 1) * size, numel)) for k in range(n)]
 
@@ -86,7 +87,7 @@ def only_bytes(nbytes: int, codec: str = "dense") -> Payload:
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """`mark` is that of the members among whom it was sent; 0: of none, and it always arrives."""
+    """A received message. `mark` is the sender's `Members.mark`; a message with mark 0 is always delivered."""
 
     source: Peer
     tag: Tag
@@ -94,8 +95,8 @@ class Message:
     mark: int = 0
 
     def one(self, like: Tensor, *, finite: bool = True) -> Tensor:
-        """The message's single tensor, where `like` is, and checked against it: same shape and dtype and, unless told
-        otherwise, finite.
+        """The message's only tensor, on the device of `like`. It must match `like` in shape and dtype, and be finite
+        unless `finite` is false.
 
         Raises:
             BadMessage: names the peer, the step and what differs.
@@ -112,12 +113,11 @@ class Message:
             )
         if finite and not all_finite(got):
             raise BadMessage(self.source, self.tag.step, f"{self.tag.kind}{self.tag.part}: not finite")
-        return got.to(like.device)  # a block may live below the device to which messages come
+        return got.to(like.device)  # the bucket may be offloaded from the receiving device
 
 
 async def patiently(take: Callable[[], Awaitable[Message]]) -> Message:
-    """What `take` takes, through any number of deadlines: for words that come when a run ends. A lost peer still ends
-    the wait."""
+    """Await `take` past any number of deadlines, for messages at the end of a run. A peer's failure ends the wait."""
     while True:
         try:
             return await take()
@@ -127,7 +127,7 @@ async def patiently(take: Callable[[], Awaitable[Message]]) -> Message:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What a computation costs and how it is named.
+    """The cost and label of a computation.
 
     Args:
         label: name of the span in the timeline (``"forward"``, ``"update"``).
@@ -137,7 +137,7 @@ class Work:
         marks: for `World.reach`: key → share of the computation's interval after which the key is reached.
         seed: seeds the device's default generators before the computation, together with the world's job seed;
             ``()`` leaves them alone. Must name everything that the draw may depend on (peer, step, micro-batch).
-        moves: what passes between the device and the level below it meanwhile, for a world with a model of that way.
+        moves: the offloading transfers that overlap it, for worlds that model them.
         slow: it may take long although its cost is not modelled (loading, saving), so it must not block the event loop.
     """
 
@@ -153,7 +153,7 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """What is known of the way to a peer: predicted at first, measured later."""
+    """The latency and bandwidth to a peer: predicted at first, measured later."""
 
     latency_s: float
     bandwidth_bytes_per_s: float
@@ -161,13 +161,12 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """Who takes part in a run between two changes. `peers` is sorted; `epoch` counts the changes; `since` is the first
-    step of this one, with which whoever joins by it begins.
+    """The members of a run during one membership epoch. `peers` is sorted; `since` is the epoch's first step.
 
-    Whatever knows peers lives for one epoch: who keeps a list of them is built anew from the next one's members.
+    Any object that keeps a list of peers is rebuilt for each epoch.
 
-    `mark` tells messages of these members from those of others, after a loss has broken off what was under way; larger
-    for later ones. It is 0 in a closed run.
+    `mark` increases when a failure aborts work in flight, so that stale messages can be recognised. It is 0 in a
+    fixed-membership run.
     """
 
     epoch: int
@@ -177,13 +176,13 @@ class Members:
 
     @property
     def leader(self) -> Peer:
-        """Who decides where one has to. Nobody is special: when it leaves, the next one does."""
+        """The peer that makes decisions. If it leaves, the next one takes over."""
         return self.peers[0]
 
 
 @dataclass(frozen=True, slots=True)
 class Owners:
-    """Who holds a block. `peers` is sorted; `island` says which island each peer is on; `epoch` counts regroupings."""
+    """The peers that hold a bucket, sorted, with each one's `island`. `epoch` counts membership changes."""
 
     epoch: int
     peers: tuple[Peer, ...]
@@ -192,7 +191,7 @@ class Owners:
 
 
 class Task(Protocol[T_co]):
-    """What `World.spawn` hands out. Awaiting it gives the coroutine's result; both worlds return an `asyncio.Task`."""
+    """The result of `World.spawn`. Both worlds return an `asyncio.Task`."""
 
     def __await__(self) -> Any: ...
     def cancel(self) -> bool: ...
@@ -201,29 +200,29 @@ class Task(Protocol[T_co]):
 
 
 class World(Protocol):
-    """The outside, seen by one peer."""
+    """One peer's interface to everything outside its own memory."""
 
     @property
     def me(self) -> Peer: ...
     @property
     def members(self) -> Members:
-        """Who takes part, as the last `regroup` said."""
+        """The result of the last `regroup`."""
         ...
 
     @property
     def peers(self) -> tuple[Peer, ...]:
-        """The peers of `members`, me included, sorted."""
+        """The peers of `members`, including this one, sorted."""
         ...
 
     @property
     def open(self) -> bool:
-        """May members come, leave and die while the others go on? In a closed run a loss ends it."""
+        """Whether the run is elastic: members may join, leave and fail. Otherwise a failure ends the run."""
         ...
 
     @property
     def present(self) -> tuple[Peer, ...]:
-        """Whom I am connected to, and me, sorted; in an open run that may be others than the members. To all of them I
-        can send."""
+        """The connected peers and this one, sorted. In an elastic run they may differ from the members; all of them
+        can be sent to."""
         ...
 
     @property
@@ -238,54 +237,53 @@ class World(Protocol):
 
     @property
     def sent_bytes(self) -> int:
-        """Payload bytes of all messages whose sending has begun: a result may be there before its last one has left."""
+        """Payload bytes of all sends that have started; a result may be ready before its last send ends."""
         ...
 
     @property
     def received_bytes(self) -> int: ...
 
     async def regroup(self, t: int) -> Members:
-        """Who takes part from step `t` on, the same at every peer. Called by all before each step, with nothing in
-        flight to whoever may have left.
+        """The members from step `t` on, the same on every peer. All call this before each step, with no messages in
+        flight to peers that may have left.
 
-        A peer that is not among them has left: it ends by itself, when it has said what it still has to say. Its end is
-        no loss, and disturbs nobody. One that joins begins when the first of the others comes to this step.
+        A peer that is not among them has left: it exits after its remaining sends, which is not a failure. A joining
+        peer starts when the first of the others reaches this step.
 
-        In an open run nothing is planned, so the living agree. Somebody who has just come calls this first of all, and
-        begins with step `Members.since`. After a loss that is the last step that any survivor could begin next.
+        In an elastic run the live members agree on the result. A newcomer calls this first, and starts at step
+        `Members.since`. After a failure that is the latest step that any survivor could start next.
 
         Raises:
-            PeerLost: within an `attempt` of an open run: a member is lost. Call this again when the attempt is over.
+            PeerLost: a member failed during an `attempt` of an elastic run. Call this again after the attempt.
         """
         ...
 
     def depart(self) -> None:
-        """Leave an open run: a later `regroup` returns members without me."""
+        """Leave an elastic run: a later `regroup` returns members without this peer."""
         ...
 
     def renew(self) -> int | None:
-        """Ask for a new epoch of an open run, even if nobody has come or gone. Returns the first step of the next
+        """Request a new epoch of an elastic run, even without a membership change. Returns the first step of the next
         epoch once the members have agreed on one."""
         ...
 
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
-        """What `coro` returns, once all tasks that it has spawned have ended, too. The first failure ends them all.
+        """Run `coro`, and return its result once all tasks that it spawned have ended. The first error cancels all.
 
-        Nothing of it runs any more when this returns or raises, and the world can be used for something else. In an
-        open run it ends with `PeerLost` when a member is lost: not while this peer still computes, but as soon as it
-        only waits.
+        When this returns or raises, none of them is running and the world can be reused. In an elastic run a member's
+        failure ends it with `PeerLost`, once this peer is waiting rather than computing.
 
         Args:
-            lasting: a loss ends only what waits for the lost peer itself.
+            lasting: a failure only ends waits for the failed peer itself.
         """
         ...
 
     def undisturbed(self) -> AbstractContextManager[None]:
-        """While this is entered, a loss breaks nothing off: what is done here needs nobody else, and is finished."""
+        """A context that a peer's failure does not interrupt, for work that needs no other peer."""
         ...
 
     def now(self) -> float:
-        """Seconds since the run began (a clock that never goes back)."""
+        """Seconds since the run began, on a monotonic clock."""
         ...
 
     async def sleep(self, seconds: float) -> None: ...
@@ -295,7 +293,7 @@ class World(Protocol):
 
         Raises:
             PeerLost: the peer is gone.
-            ValueError: `to` is me, or nobody who has ever taken part.
+            ValueError: `to` is this peer, or was never a member.
         """
         ...
 
@@ -307,7 +305,7 @@ class World(Protocol):
 
         Raises:
             PeerLost: `source` is gone and no such message had arrived.
-            Late: `source` lives, but the deadline passed.
+            Late: `source` is alive, but the deadline passed.
         """
         ...
 
@@ -322,11 +320,11 @@ class World(Protocol):
         ...
 
     def decide(self, what: str, choice: int) -> int:
-        """Note a choice that depends on the clock, or on what has arrived by now: it is logged, and in a replay made as
-        in the log. Without this the replay may go another way.
+        """Log a choice that depends on the clock or on message arrivals. A replay returns the logged choice instead;
+        without this it could diverge.
 
         Args:
-            what: names the choice; no kind of message has this name.
+            what: names the choice; must differ from all message kinds.
         """
         ...
 
@@ -346,12 +344,12 @@ class World(Protocol):
         ...
 
     def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
-        """Called within a computation: run another one, `fn`, beside it on `work.lane`, which is not its own.
+        """From within a computation, start `fn` concurrently on `work.lane`, which must be another lane.
 
-        Where time is virtual `fn` runs at once, and takes none: what it takes is in the cost of the computation.
+        In a simulation `fn` runs at once and takes no time: its cost is part of the calling computation's.
 
         Returns:
-            What waits for the result of `fn`, and has it.
+            A function that waits for the result of `fn`.
         """
         ...
 
@@ -365,20 +363,20 @@ class World(Protocol):
         nbytes: int | None = None,
         order: Sequence[Key] = (),
     ) -> None:
-        """Reduce `x` over `peers` (me included) in place; `x` is borrowed until this returns.
+        """Reduce `x` in place over `peers`, including this one; `x` is borrowed until this returns.
 
-        The default is a ring of messages, whose order of additions fixes the bits; a virtual world computes the same
-        bits in one go, and a process world may be told to use the engine's own collective.
+        The default is a ring all-reduce with a fixed order of additions, which a simulation reproduces bit for bit.
+        With ``run.collective = "engine"`` real processes use `torch.distributed`, which agrees only up to rounding.
 
         Args:
-            nbytes: what `x` costs on the wire; needed in timing mode, where `x` may be a meta tensor.
-            order: where all of `peers` bring the same sums in every step, the parts of their tags, this one's among
-                them, in the order in which they are likely to be ready. An engine then need not ask for one each time.
+            nbytes: the size of `x` on the wire; needed in timing mode, where `x` may be a meta tensor.
+            order: if all `peers` make the same reductions in every step, the `Tag.part` of each, including this one,
+                in their likely order of readiness. An engine can then agree on an order once instead of every time.
         """
         ...
 
     def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> Task[T]:
-        """Run `coro` beside the caller. Its failure fails the worker at once: nothing is fire-and-forget."""
+        """Run `coro` concurrently. If it fails, the worker fails at once."""
         ...
 
     def rng(self, *key: Hashable) -> Generator:

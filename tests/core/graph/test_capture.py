@@ -95,15 +95,15 @@ def test_a_module_that_is_called_twice_is_two_layers() -> None:
 
 
 def test_a_branch_on_a_value_names_its_line() -> None:
-    """Case E15."""
     with pytest.raises(UserError, match=r"graph/models\.py:\d+, in branching: it branches on a value") as caught:
         capture(Branching(), losses.regression, (torch.randn(3, 6), torch.randn(3, 2)))
     assert "data-parallel" in caught.value.hint
 
 
 def test_a_loop_over_the_batch_is_refused() -> None:
-    with pytest.raises(UserError, match="fixes the number of samples"):
+    with pytest.raises(UserError, match="fixes the number of samples") as caught:
         capture(Looping(), losses.regression, (torch.randn(3, 6), torch.randn(3, 2)))
+    assert "export.py" not in caught.value.problem, "Shoal's own frames are not the user's code"
 
 
 def test_one_sample_is_too_few_to_capture() -> None:

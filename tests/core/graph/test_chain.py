@@ -120,9 +120,9 @@ def test_an_evaluation_has_no_dropout_and_leaves_statistics_alone() -> None:
         ("", ["embed", "block.*", "head"], "plan.layers: no such module, got 'block.*'; did you mean blocks"),
         ("", ["embed", "head"], "leave out parameter blocks.0.map.weight and"),
         ("parameter", LAYERS, "leave out parameter scale"),
-        ("between", LAYERS, "in a row give a loss of"),
-        ("", ["embed", "head", "blocks.*"], "cannot be run in a row"),
-        ("", ["embed", "blocks", "head"], "cannot be run in a row"),
+        ("between", LAYERS, "in sequence give a loss of"),
+        ("", ["embed", "head", "blocks.*"], "cannot be run in sequence"),
+        ("", ["embed", "blocks", "head"], "cannot be run in sequence"),
     ],
 )
 def test_what_is_not_the_model_is_refused(extra: str, layers: list[str], words: str) -> None:
@@ -201,7 +201,7 @@ def test_modules_may_hand_on_several_tensors(data: st.DataObject, pair: bool) ->
 
 def test_a_module_that_gives_no_tensor_is_named() -> None:
     model = nn.Sequential(nn.Linear(6, 8), nn.LSTM(8, 8)).double()
-    with pytest.raises(UserError, match="module 1 gives tuple instead of a tensor in place 1"):
+    with pytest.raises(UserError, match="module 1 returns tuple instead of a tensor in place 1"):
         capture(model, losses.regression, batch(3), in_a_row=["0", "1"])
 
 

@@ -148,7 +148,7 @@ def test_large_clock_values_do_not_stop_time() -> None:
 
 
 def test_slower_is_never_faster() -> None:
-    """Case H4: halving one link makes its flows later and others' not earlier where nothing is shared."""
+    """Halving one link makes its flows later and others' not earlier where nothing is shared."""
     times = []
     for bandwidth in (MEGABYTE, 0.5 * MEGABYTE):
         network = FluidNetwork(flat(3, link=lambda a, b, bw=bandwidth: (0.0, bw if (a, b) == (0, 1) else MEGABYTE)))

@@ -62,7 +62,6 @@ def pair_of(model: Model, factory: Factory, bucket_bytes: int) -> tuple[Model, l
 def test_a_lone_worker_trains_as_the_plain_optimizer_to_the_bit(
     dtype: torch.dtype, factory: Factory, bucket_bytes: int
 ) -> None:
-    """Case C13, test T.8 k."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 7), nn.Tanh(), nn.LayerNorm(7), nn.Linear(7, 2)).to(dtype)
     plain, blocks, watch, train = pair_of(model, factory, bucket_bytes)
@@ -76,7 +75,7 @@ def test_a_lone_worker_trains_as_the_plain_optimizer_to_the_bit(
 @pytest.mark.parametrize("factory", [sgd, adam, adamw])
 @pytest.mark.parametrize("bucket_bytes", BUCKETS)
 def test_unused_parameters_keep_value_and_optimizer_state(factory: Factory, bucket_bytes: int) -> None:
-    """Case D4, defect T.7-11: no weight decay, momentum or step count for what had no gradient; it trains when used."""
+    """No weight decay, momentum or step count for what had no gradient; it trains when used."""
     torch.manual_seed(1)
     model = Heads().double()
     plain, blocks, watch, train = pair_of(model, factory, bucket_bytes)
@@ -121,7 +120,7 @@ def test_tied_parameters_are_one() -> None:
 
 
 def test_any_dense_memory_layout_is_kept_and_trains_the_same() -> None:
-    """Case D15: channels_last, transposed and expanded parameters."""
+    """Channels_last, transposed and expanded parameters."""
     torch.manual_seed(4)
     model = nn.ParameterDict(
         {
@@ -171,7 +170,6 @@ def test_sixteen_bit_gradients_accumulate_in_float32() -> None:
 
 
 def test_dtypes_do_not_mix() -> None:
-    """Defect T.7-13."""
     model = nn.ModuleDict({"a": nn.Linear(3, 3), "b": nn.Linear(3, 3, dtype=torch.bfloat16)})
     blocks = blocks_of(model, sgd)
     dtypes = {name: p.dtype for name, p in model.named_parameters()}
@@ -183,7 +181,7 @@ def test_dtypes_do_not_mix() -> None:
 
 
 def test_sparse_embedding_gradients_are_accumulated_densely() -> None:
-    """Case F7: a step that touches no row is an unused parameter, not an error inside backward."""
+    """A step that touches no row is an unused parameter, not an error inside backward."""
     torch.manual_seed(5)
     model = nn.ModuleDict({"embed": nn.Embedding(6, 3, sparse=True), "out": nn.Linear(3, 2)}).double()
     plain = copy.deepcopy(model)
@@ -202,7 +200,7 @@ def test_sparse_embedding_gradients_are_accumulated_densely() -> None:
 
 
 def test_zeroing_gradients_by_hand_loses_nothing() -> None:
-    """Defect T.7-6: whatever the caller does to ``p.grad``, the gradient of the next backward pass is in the block."""
+    """Whatever the caller does to ``p.grad``, the gradient of the next backward pass is in the block."""
     torch.manual_seed(6)
     model = nn.Linear(3, 2).double()
     plain, blocks, watch, train = pair_of(model, sgd, 1 << 20)
@@ -265,7 +263,7 @@ def test_a_scale_of_zero_leaves_the_gradient_out() -> None:
 
 
 def test_a_worker_without_samples_changes_nothing() -> None:
-    """Case D2: weight 0 is no gradient at all, not 0/0."""
+    """Weight 0 is no gradient at all, not 0/0."""
     model = nn.Linear(2, 2)
     blocks = blocks_of(model, adamw)
     before = copy.deepcopy(model)
@@ -335,7 +333,7 @@ def test_a_slice_of_a_parameter_is_a_block_too() -> None:
 
 
 def test_a_plan_of_another_model_is_refused() -> None:
-    """Case D9: the first name, shape or dtype that differs is named."""
+    """The first name, shape or dtype that differs is named."""
     specs = specs_of(nn.Linear(3, 2))
 
     def build(model: nn.Module, specs: Sequence[BlockSpec] = specs) -> list[Block]:
@@ -347,7 +345,7 @@ def test_a_plan_of_another_model_is_refused() -> None:
         build(nn.Linear(3, 2, dtype=torch.float64))
     with pytest.raises(UserError, match=r"unknown parameter.*bias"):
         build(nn.Linear(3, 2, bias=False))
-    with pytest.raises(UserError, match=r"no block holds.*0\.weight"):
+    with pytest.raises(UserError, match=r"no bucket holds.*0\.weight"):
         build(nn.Sequential(nn.Linear(3, 2)), ())
     with pytest.raises(UserError, match="more than one"):
         build(nn.Linear(3, 2), [*specs, specs[0]])

@@ -194,7 +194,7 @@ def test_if_all_are_damaged_it_says_why(tmp_path: Path) -> None:
 
 def test_a_checkpoint_of_other_peers_is_refused(tmp_path: Path) -> None:
     save(tmp_path, 5)
-    with pytest.raises(UserError, match="is of a, b/1, c; this run has a, d"):
+    with pytest.raises(UserError, match="was written by a, b/1, c; this run has a, d"):
         latest(tmp_path, peers=["d", "a"])
     with pytest.raises(UserError, match="no shard of d"):
         read_shard(find(tmp_path, 5), "d")
@@ -235,7 +235,7 @@ def steps_in(folder: Path) -> list[int]:
 
 
 def test_the_newest_are_kept_by_number(tmp_path: Path) -> None:
-    """Case G4: keep 2, steps 8..12."""
+    """Keep 2, steps 8..12."""
     for step in range(8, 13):
         save(tmp_path, step)
     assert prune(tmp_path, 2) == [8, 9, 10]
@@ -244,7 +244,6 @@ def test_the_newest_are_kept_by_number(tmp_path: Path) -> None:
 
 
 def test_foreign_files_stay(tmp_path: Path) -> None:
-    """Case G4."""
     for step in (1, 2, 3):
         save(tmp_path, step)
     foreign = [

@@ -55,7 +55,7 @@ def ask(
 
 @pytest.mark.parametrize("weight", [1.0, 0.25])
 def test_clipping_is_by_the_global_norm(weight: float) -> None:
-    """Defect T.7-7: not by each block's own; weights do not matter, the gradient is a mean."""
+    """Not by each block's own; weights do not matter, the gradient is a mean."""
     answers, _ = ask(blocks_with([3.0, 0.0, 4.0], weight), clip=1.0)
     assert [scale for scale, _ in answers] == pytest.approx([1 / (5 + 1e-6)] * 3)
 
@@ -87,7 +87,7 @@ def test_the_order_of_asking_does_not_change_a_bit() -> None:
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 def test_a_bad_gradient_is_refused_for_all_blocks(bad: float) -> None:
-    """Defect T.7-17: one block may not step while another skips."""
+    """One block may not step while another skips."""
     answers, simulation = ask(blocks_with([1.0, bad, 2.0]), t=7)
     assert [scale for scale, _ in answers] == [0.0] * 3
     (event,) = (event for event in simulation.traces["p0000"].events if event.kind == "nonfinite")
@@ -104,7 +104,6 @@ def test_anothers_bad_gradient_is_not_called_mine() -> None:
 
 
 def test_bad_steps_are_counted_in_a_row() -> None:
-    """Case C8."""
     blocks = blocks_with([1.0, 1.0])
 
     async def work(world: World) -> list[float]:
@@ -184,7 +183,7 @@ def on_a_route(gradients: Mapping[str, Sequence[float]], **options: Any) -> tupl
 
 
 def test_the_norm_is_over_all_stages() -> None:
-    """Case E12: as one model on one device would be clipped, and a stage with nothing to train takes part."""
+    """As one model on one device would be clipped, and a stage with nothing to train takes part."""
     scales, _ = on_a_route({"p0000": [2.0, 1.0], "p0001": [], "p0002": [2.0, 4.0]}, clip=1.0)
     assert scales == {"p0000": [1 / (5 + 1e-6)] * 2, "p0001": [], "p0002": [1 / (5 + 1e-6)] * 2}
 

@@ -47,7 +47,7 @@ def test_parameters_are_aligned_and_do_not_overlap(dtype: str, shapes: list[tupl
 
 @pytest.mark.parametrize("bucket_bytes", [1, 40, 200, 1 << 20])
 def test_every_trainable_parameter_is_in_exactly_one_block(bucket_bytes: int) -> None:
-    """Frozen parameters are in none (case C17), tied ones in one."""
+    """Frozen parameters are in none, tied ones in one."""
     model = Mixed()
     specs = specs_of(model, bucket_bytes=bucket_bytes)
     named = [piece.name for spec in specs for piece in spec.slices]
@@ -60,7 +60,7 @@ def test_every_trainable_parameter_is_in_exactly_one_block(bucket_bytes: int) ->
 
 
 def test_weight_decay_is_for_matrices_only() -> None:
-    """Defect T.7-1: a bias gets none, a weight does."""
+    """A bias gets none, a weight does."""
     decay = {piece.name: spec.decay for spec in specs_of(Mixed()) for piece in spec.slices}
     assert decay == {
         "embed.weight": True,
@@ -96,7 +96,6 @@ def test_parameters_that_the_order_leaves_out_come_last() -> None:
 
 
 def test_a_model_without_trainable_parameters_has_no_blocks() -> None:
-    """Case E16."""
     assert specs_of(nn.Linear(2, 2).requires_grad_(False)) == ()
 
 

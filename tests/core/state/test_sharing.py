@@ -20,7 +20,7 @@ def two(one: torch.Tensor, other: torch.Tensor) -> nn.Module:
 def test_parameters_tied_by_memory_are_named() -> None:
     model = nn.Sequential(nn.Embedding(6, 4), nn.Linear(4, 6, bias=False))
     model[1].weight.data = model[0].weight.data
-    with pytest.raises(UserError, match=r"'1\.weight' lies in the memory of parameter '0\.weight'.*head\.weight = "):
+    with pytest.raises(UserError, match=r"'1\.weight' shares memory with parameter '0\.weight'.*head\.weight = "):
         blocks_of(model)
     model[1].weight = model[0].weight
     assert len(blocks_of(model)) == 1
@@ -29,7 +29,7 @@ def test_parameters_tied_by_memory_are_named() -> None:
 def test_a_buffer_that_looks_into_a_parameter_is_named_if_that_is_trained() -> None:
     model = nn.Linear(4, 4)
     model.register_buffer("rows", model.weight.data[1:3])
-    with pytest.raises(UserError, match=r"buffer 'rows' lies in the memory of parameter 'weight'.*\.clone\(\)"):
+    with pytest.raises(UserError, match=r"buffer 'rows' shares memory with parameter 'weight'.*\.clone\(\)"):
         blocks_of(model)
     refuse_shared(model, ["bias"])
 

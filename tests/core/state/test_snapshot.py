@@ -73,7 +73,7 @@ def rmsprop(params: Any, decay: bool) -> torch.optim.Optimizer:
 @pytest.mark.parametrize("steps", [0, 1, 2, 5])
 @pytest.mark.parametrize("bucket_bytes", [1, 200, 1 << 20])
 def test_resuming_gives_the_same_bits_with_any_bucket_size(factory: Factory, steps: int, bucket_bytes: int) -> None:
-    """Test T.8 h, defect T.7-19. After one step some heads have no optimizer state, then other step counts."""
+    """After one step some heads have no optimizer state, then other step counts."""
     _, _, want = trained(factory, range(8), 300)
     _, _, got = trained(factory, range(steps, 8), bucket_bytes, saved_after(factory, steps))
     assert all(torch.equal(a, b) for a, b in zip(got, want, strict=True))
@@ -91,7 +91,7 @@ def test_a_parameter_that_catches_up_ends_the_split() -> None:
 
 
 def test_keys_are_the_models_own_names() -> None:
-    """Cases G6 and C17: ``model/`` is a plain state dict of the bare module; unused parameters have no state."""
+    """``model/`` is a plain state dict of the bare module; unused parameters have no state."""
     tensors, scalars = saved_after(adamw, 2)
     assert scalars == {}
     plain = {key.removeprefix("model/"): t for key, t in tensors.items() if key.startswith("model/")}
@@ -104,7 +104,7 @@ def test_keys_are_the_models_own_names() -> None:
 
 
 def test_a_mixings_vectors_travel_with_their_parameters() -> None:
-    """Case F5: keyed by parameter, not by bucket."""
+    """Keyed by parameter, not by bucket."""
     model = Net()
     blocks = blocks_of(model, sgd, bucket_bytes=1)
     for block in blocks:
@@ -150,7 +150,7 @@ def refused(saved: Any, match: str, model: nn.Module | None = None, factory: Fac
 
 
 def test_another_model_is_refused() -> None:
-    """Case D9: the first differing name with both shapes and dtypes."""
+    """The first differing name with both shapes and dtypes."""
     tensors, scalars = saved_after(adamw, 2)
 
     def other(**changes: Tensor | None) -> Any:
@@ -167,11 +167,10 @@ def test_another_model_is_refused() -> None:
 
 
 def test_missing_and_unused_keys_are_never_silent() -> None:
-    """Case E14."""
     tensors, scalars = saved_after(adamw, 2)
     gone = {key: t for key, t in tensors.items() if key != "optimizer.exp_avg_sq/conv.bias"}
     refused((gone, scalars), "conv.bias: no optimizer state 'exp_avg_sq'")
-    refused((tensors | {"optimizer.exp_avg/fixed.weight": torch.zeros(4, 4)}, scalars), "nobody reads.*fixed.weight")
+    refused((tensors | {"optimizer.exp_avg/fixed.weight": torch.zeros(4, 4)}, scalars), "unexpected key.*fixed.weight")
     refused((tensors | {"surprise/conv.bias": torch.zeros(4)}, scalars), "unknown field.*surprise")
     refused((tensors | {"optimizer.exp_avg/conv.bias": torch.zeros(5)}, scalars), r"conv.bias: shape \(5,\).*\(4,\)")
 

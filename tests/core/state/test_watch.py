@@ -33,7 +33,7 @@ def test_blocks_become_ready_during_backward_last_layer_first() -> None:
 
 
 def test_only_the_last_micro_batch_is_heard() -> None:
-    """Case D7, defect T.7-5: gradients of all micro-batches add up, the block travels once."""
+    """Gradients of all micro-batches add up, the block travels once."""
     model = nn.ParameterDict({"w": nn.Parameter(torch.zeros(1))})
     (block,) = blocks_of(model)
     watch = Watch([block])
@@ -96,7 +96,7 @@ def test_two_backward_passes_of_the_last_micro_batch_are_refused() -> None:
 
 
 def test_a_forward_pass_without_backward_changes_nothing() -> None:
-    """Defects T.7-4 and T.7-14: a shape probe or two forward passes per step are nobody's business."""
+    """A shape probe or two forward passes per step are nobody's business."""
     model = layers(2)
     blocks = blocks_of(model, bucket_bytes=16)
     watch = Watch(blocks)

@@ -1,9 +1,7 @@
-"""How long an operator takes on a device: learned from a short profile over shapes, one small regressor for each kind
-of operator (the fine-grained GPU performance model).
+"""An operator-level performance model: one small regressor per operator, fitted to a short profile over shapes.
 
-An operator's call has `Sizes`. A `Curve` says the seconds of its passes where they are within what was measured, and
-None elsewhere; `fit` makes it of `Point`s. `KNOWN` are the operators that are profiled, each with an example to time.
-`seconds_of` adds up what a layer's operators take.
+`KNOWN` lists the profiled operators. `fit` turns timed `Point`s into a `Curve`, which predicts the seconds of a call
+from its `Sizes`, within the measured range. `seconds_of` sums the predictions for a layer.
 """
 
 from shoal.core.durations.curve import Curve, Side

@@ -1,4 +1,4 @@
-"""What was learned of one operator, as plain numbers: whoever plans needs no library for it, and all get the same."""
+"""One operator's fitted model as plain numbers, so that planning needs no scikit-learn and is reproducible."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.cluster import roofline_s
 from shoal.core.durations.sizes import Sizes
 
 SLACK = 1.1
-"""By so much a size may be beyond all that were measured."""
+"""The factor by which a size may lie outside the measured range."""
 ROOT = math.sqrt(3.0)
 
 
@@ -21,14 +21,13 @@ class _Table(BaseModel):
 
 
 class Side(_Table):
-    """One pass of an operator.
+    """The model of an operator's forward or backward pass.
 
     Args:
-        seconds: measured, at each of the curve's sizes.
-        level, weights, lengths: a Gaussian process of the logarithm of measured over expected seconds: its mean, and
-            how much each of the sizes counts at what distance.
-        error, error_95: by which it is off at sizes that it has not seen, as a share: the median, and the 95th
-            percentile.
+        seconds: the measured time at each of the curve's sizes.
+        level, weights, lengths: the mean, weights and length scales of a Gaussian process of log(measured ÷ expected
+            seconds).
+        error, error_95: the median and 95th percentile of its relative leave-one-out error.
     """
 
     seconds: tuple[float, ...]
@@ -55,9 +54,9 @@ class Curve(_Table):
 
     Args:
         flops_per_s, bytes_per_s: the device's speed in large matrix products and large copies.
-        start_s: what the shortest call took.
-        sizes: logarithms of those that were measured.
-        backward: None where nothing comes back.
+        start_s: the duration of the shortest call.
+        sizes: logarithms of the measured sizes.
+        backward: None for an operator without a gradient.
     """
 
     operator: str
@@ -81,16 +80,16 @@ class Curve(_Table):
         return [(min(column) / SLACK, max(column) * SLACK) for column in zip(*known, strict=True)]
 
     def covers(self, at: Sizes) -> bool:
-        """Is this within what was measured?"""
+        """Whether `at` is within the measured range."""
         return all(low <= amount <= high for amount, (low, high) in zip(at.amounts, self._measured, strict=True))
 
     @cached_property
     def least(self) -> tuple[float, float]:
-        """What the shortest calls took."""
+        """(forward, backward) seconds of the shortest calls."""
         return min(self.forward.seconds), 0.0 if self.backward is None else min(self.backward.seconds)
 
     def seconds(self, at: Sizes) -> tuple[float, float] | None:
-        """(forward, backward) on the device that was measured; None outside of what was."""
+        """(forward, backward) seconds on the measured device; None outside the measured range."""
         if not self.covers(at):
             return None
         expected = self.start_s + expected_s(self.operator, at, self.flops_per_s, self.bytes_per_s)
@@ -99,7 +98,7 @@ class Curve(_Table):
 
 
 def expected_s(operator: str, at: Sizes, flops_per_s: float, bytes_per_s: float) -> float:
-    """What the device's speeds promise, roughly: what is learned is how far that is off."""
+    """A rough roofline estimate; the regressor learns the deviation from it."""
     elements, products = at.rows * at.width, at.rows * at.width * at.depth
     if operator == "embedding":  # its gradient is as large as the table
         elements, products = elements + at.width * at.depth, 0.0

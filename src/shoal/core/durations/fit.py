@@ -1,4 +1,4 @@
-"""Makes a curve of measured points, with scikit-learn's Gaussian processes."""
+"""Fit a `Curve` to measured points with scikit-learn's Gaussian processes."""
 
 from __future__ import annotations
 
@@ -16,13 +16,11 @@ from shoal.core.durations.sizes import Sizes
 from shoal.errors import UserError
 
 LEAST = 8
-"""Points without which nothing is learned."""
+"""The fewest points that are fitted."""
 
 
 def check_installed() -> None:
-    """Raises:
-    UserError: scikit-learn is not.
-    """
+    """Raise a `UserError` if scikit-learn is missing."""
     if find_spec("sklearn") is None:
         hint = "pip install 'shoal[profile]'"
         raise UserError("scikit-learn, which learns how long operators take, is not installed", hint=hint)
@@ -30,7 +28,7 @@ def check_installed() -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Point:
-    """A call that was timed. `backward_s` is None where nothing comes back."""
+    """A timed call. `backward_s` is None for an operator without a gradient."""
 
     sizes: Sizes
     forward_s: float
@@ -80,12 +78,12 @@ def _side(logs: np.ndarray, expected: np.ndarray, seconds: Sequence[float]) -> S
     kernel += WhiteKernel(1e-3, (1e-5, 1.0))
     model: Any = GaussianProcessRegressor(kernel, random_state=0)
     with warnings.catch_warnings(), threadpool_limits(1):  # matrices are small
-        warnings.simplefilter("ignore", ConvergenceWarning)  # a size that does not matter has no length
+        warnings.simplefilter("ignore", ConvergenceWarning)  # an irrelevant size has no finite length scale
         model.fit(logs, off - level)
     signal, noise = model.kernel_.k1, model.kernel_.k2
     inverse = np.linalg.inv(signal(logs) + (noise.noise_level + model.alpha) * np.eye(len(logs)))
     weights = inverse @ (off - level)
-    # What the process says of each point without having seen it (Rasmussen and Williams 2006, 5.12).
+    # Leave-one-out residuals (Rasmussen and Williams 2006, 5.12).
     unseen = np.abs(np.expm1(-weights / np.diag(inverse)))
     return Side(
         seconds=tuple(seconds),

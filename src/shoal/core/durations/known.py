@@ -1,4 +1,4 @@
-"""The operators that are profiled: between which sizes, and an example of a call to time."""
+"""The profiled operators, each with its range of sizes and an example call to time."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ SMALL, LARGE = Sizes(4.0, 4.0), Sizes(float(1 << 22), float(1 << 16))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Example:
-    """A call: `values` come anew with every micro-batch, `parameters` stay and gather gradients. `sizes` are its own,
-    after rounding."""
+    """A call to time. `values` are activations; `parameters` persist and accumulate gradients. `sizes` are the actual
+    ones, after rounding."""
 
     call: Callable[[], Tensor | tuple[Tensor, ...]]
     values: tuple[Tensor, ...]
@@ -28,7 +28,7 @@ class Example:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Known:
-    """Between `low` and `high` sizes are tried, as far as the device computes them in a reasonable time."""
+    """An operator to profile at sizes from `low` to `high`, as far as the device computes them in reasonable time."""
 
     make: Callable[[Sizes, torch.device], Example]
     low: Sizes = SMALL
@@ -40,12 +40,12 @@ def _whole(*numbers: float) -> list[int]:
 
 
 def _eights(number: float) -> int:
-    """Layers are as wide as a multiple of eight."""
+    """Round to a multiple of eight, as layer widths are."""
     return max(8, 8 * round(number / 8))
 
 
 def _tensor(*shape: int, device: torch.device) -> Tensor:
-    """Of numbers that are neither 0 nor denormal: those may be faster, or far slower."""
+    """A tensor without zeros or denormals, which may be faster or far slower."""
     return torch.full(shape, 0.5, device=device).requires_grad_()
 
 
@@ -84,7 +84,7 @@ def _matmul(sizes: Sizes, device: torch.device) -> Example:
 
 
 def _attention(sizes: Sizes, device: torch.device) -> Example:
-    """Each position looks at those before it; `depth` is twice the length, as two products are made of it."""
+    """Causal attention; `depth` is twice the sequence length, since there are two matrix products."""
     length, width = max(8, round(sizes.depth / 2)), _eights(sizes.width)
     heads = max(1, round(sizes.rows / length))
     q, k, v = (_tensor(1, heads, length, width, device=device) for _ in range(3))
@@ -93,7 +93,7 @@ def _attention(sizes: Sizes, device: torch.device) -> Example:
 
 
 def _conv2d(sizes: Sizes, device: torch.device) -> Example:
-    """Square pictures, 3 × 3, from as many channels as to."""
+    """A 3 × 3 convolution of square images, with equally many input and output channels."""
     side, channels = max(4, round(sizes.width)), max(1, round(sizes.depth / 9))
     pictures = max(1, round(sizes.rows / (channels * side)))
     x = _tensor(pictures, channels, side, side, device=device)

@@ -1,4 +1,4 @@
-"""What the operators of a captured layer take together."""
+"""The duration of a captured layer, as the sum over its operators."""
 
 from __future__ import annotations
 
@@ -18,18 +18,17 @@ if TYPE_CHECKING:
     from shoal.core.graph.choice import Graph
 
 FREE = frozenset({"getitem"})
-"""Python's own, which ask torch for nothing."""
+"""Python operators that run no torch kernel."""
 SPLIT = frozenset({"unbind", "chunk", "split", "split_with_sizes"})
-"""Views whose gradients are put together again."""
+"""Views whose backward pass concatenates gradients."""
 FULL = {"scaled_dot_product_attention": 2.5}
-"""Products of a backward pass for each of the forward pass, where everything that was profiled has a gradient; 2 for
-all others."""
+"""Backward ÷ forward FLOPs when all inputs need gradients, as in the profile; 2 for operators not listed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimate:
-    """Seconds of a layer's passes over a micro-batch. `guessed`: operator → its part of them, for those that are
-    outside of what was measured; theirs is what the device's speeds promise."""
+    """Seconds of a layer's passes over a micro-batch. `guessed` has the seconds of each operator outside the measured
+    range, which are roofline estimates."""
 
     forward_s: float
     backward_s: float
@@ -37,7 +36,7 @@ class Estimate:
 
 
 def seconds_of(captured: Graph, layer: Layer, curves: Mapping[str, Curve], samples: int) -> Estimate:
-    """How long `layer` takes on the device whose `curves` these are, by operator; one at least."""
+    """How long `layer` takes on a device with these `curves` (operator → curve; at least one)."""
     forward_s, backward_s, guessed = 0.0, 0.0, dict[str, float]()
     speeds = next(iter(curves.values()))
     for name in layer.ops:
@@ -54,7 +53,7 @@ def seconds_of(captured: Graph, layer: Layer, curves: Mapping[str, Curve], sampl
             found = tuple(_promised(op, side, samples, speeds) for side in "FB")
             guessed[operator] = guessed.get(operator, 0.0) + sum(found)
         elif op.forward_flops:
-            share = op.backward_flops / op.forward_flops / FULL.get(operator, 2.0)  # of frozen weights less comes back
+            share = op.backward_flops / op.forward_flops / FULL.get(operator, 2.0)  # frozen weights need no gradient
             found = found[0], found[1] * min(1.0, share)
         forward_s += found[0]
         backward_s += found[1] if op.value.gradient else 0.0
@@ -62,11 +61,11 @@ def seconds_of(captured: Graph, layer: Layer, curves: Mapping[str, Curve], sampl
 
 
 def _name(op: Op) -> str:
-    """Under which name it was profiled, if it was."""
+    """The name under which `op` would be profiled."""
     words = op.target.split(".")
     name = words[1] if words[0] == "aten" and len(words) > 1 else "getitem" if "getitem" in op.target else op.target
     if not op.touched_bytes and not op.forward_flops and name not in FREE | SPLIT:
-        return "view"  # it has made nothing new
+        return "view"  # it allocates nothing
     return ALIKE.get(name, name)
 
 
@@ -89,5 +88,5 @@ def _of(shape: tuple[int, ...], depth: float) -> Sizes:
 
 
 def _promised(op: Op, side: str, samples: int, speeds: Curve) -> float:
-    """The roofline model, as of `Device.seconds`."""
+    """The roofline estimate, as in `Device.seconds`."""
     return roofline_s(*op.cost(side, samples), speeds.flops_per_s, speeds.bytes_per_s)

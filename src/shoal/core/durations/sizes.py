@@ -1,4 +1,4 @@
-"""What counts of an operator's call for how long it takes."""
+"""The sizes of an operator call that determine its duration."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from typing import NamedTuple
 
 
 class Sizes(NamedTuple):
-    """Args:
-    rows, width: of the tensor that it makes, or of a larger one that it reads: all dimensions but the last, and that.
-    depth: products that are summed for each element, or rows of the table that it looks up; 1 where there are none.
+    """The shape of an operator call.
+
+    Args:
+        rows, width: of its output, or of a larger input: the product of all dimensions but the last, and the last.
+        depth: products summed per output element, or the rows of an embedding table; otherwise 1.
     """
 
     rows: float
@@ -19,18 +21,18 @@ class Sizes(NamedTuple):
 
     @property
     def logs(self) -> tuple[float, float, float]:
-        """Natural logarithms: times are curves in these."""
+        """Natural logarithms of the sizes, which are the regressor's inputs."""
         return math.log(self.rows), math.log(self.width), math.log(self.depth)
 
     @property
     def amounts(self) -> tuple[float, ...]:
-        """All that must be within what was measured: each size, the elements, and the products."""
+        """The quantities that must be within the measured range: each size, the elements, and the products."""
         return *self, self.rows * self.width, self.rows * self.width * self.depth
 
 
 def spread(low: Sizes, high: Sizes) -> Iterator[Sizes]:
-    """Sizes between two, without end and without a pattern, as evenly spread by ratio as any number of them can be
-    (the additive recurrence of Roberts 2018)."""
+    """An endless low-discrepancy sequence of sizes from `low` to `high`, on a log scale (the additive recurrence of
+    Roberts 2018)."""
     golden = 1.2207440846057596  # the root of x⁴ = x + 1
     place = [0.5, 0.5, 0.5]
     while True:

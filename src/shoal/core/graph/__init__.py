@@ -1,10 +1,12 @@
-"""What must be computed: a model and its loss as a graph of operators, and programs that run parts of it.
+"""A model and its loss as a graph that planners cut, and the code that runs a part of it.
 
-`OpGraph` is data: operators in topological order with their FLOPs, bytes and gradients, and the `Layer`s that a planner
-may cut between. `capture` makes one from any exportable ``nn.Module`` with ``torch.export``; a `Program` runs a set of
-its operators, so that a device computes its part of a model without the rest.
+`OpGraph` is data: operators in topological order with their costs, grouped into the `Layer`s between which a planner
+may cut. There are two kinds (`choice` picks one):
 
-A `Region` of the graph can be computed in parts, each with a slice of the parameters; `split` rewrites the graph so.
+* The operator graph (`capture`) comes from ``torch.export``. A `Program` runs any set of its operators. A `Region` of
+  it can be computed tensor-parallel, in parts that each have a slice of the parameters; `split` rewrites it so.
+* The module graph (`modules`) comes from recording one eager pass, and has one node per layer. Its stages run the
+  model's own modules (`eager`), so it also serves models that cannot be exported faithfully.
 """
 
 from shoal.core.graph.opgraph import Kind, Layer, Op, OpGraph, Region, Value

@@ -1,4 +1,4 @@
-"""Finds the cuts of a model (see `shoal.core.graph.spans`) in a recorded training pass.
+"""Find the valid cuts of a model (see `shoal.core.graph.spans`) in a recorded training pass.
 
 A value is *derived* if a later stage could not compute it from the batch alone: it depends on a parameter or on a
 buffer that training writes, or it was made inside a layer that later stages skip. A cut is valid if every derived value
@@ -30,8 +30,8 @@ class Traced:
     """A model's cuts, and for each interval what was measured on a batch of `samples`.
 
     Args:
-        crossing: the activations that enter it.
-        tables: embedding that is looked up by ids of the batch → its rows.
+        crossing: the activations that enter each interval.
+        tables: embedding that looks up the batch's token ids → its number of rows.
     """
 
     cuts: Cuts
@@ -44,11 +44,11 @@ class Traced:
 def trace(
     model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], *, autocast: bool = False, most_flops: float = math.inf
 ) -> Traced:
-    """Run one training pass of `model`, which is left as it was. Nothing is computed if it has no weights.
+    """Record one training pass of `model`, which is left unchanged. On fake tensors nothing is computed.
 
     Args:
-        batch: two samples or more. One is used if the model allows it, which overestimates no cost per sample.
-        most_flops: of a pass with weights; more raise `weightless.TooLarge`.
+        batch: at least two samples. Only one is used if the model allows it.
+        most_flops: a longer pass on real weights raises `fake_tensors.TooLarge`.
 
     Raises:
         UserError: the pass fails.
@@ -71,13 +71,13 @@ def trace(
             else:
                 alone = _first_line(errors[1]) if samples > 1 else ""
                 return replace(found, cuts=replace(found.cuts, single_sample_error=alone))
-    hint = "make model, loss and data fit each other; `shoal --debug` shows where this happens"
+    hint = "check that the model, loss and data are compatible; `shoal --debug` shows the traceback"
     raise UserError(f"a pass on the job's data fails: {_first_line(errors[2])}", key="model", hint=hint) from errors[2]
 
 
 @contextmanager
 def restored(model: nn.Module) -> Iterator[None]:
-    """For a trial pass: afterwards `model` and the random generator are as they were."""
+    """For a trial pass: restore `model` and the random generator on exit."""
     with torch.random.fork_rng(devices=[]), unchanged(model):
         torch.default_generator.manual_seed(0)
         yield
@@ -104,7 +104,7 @@ def _trace(
         with precision:
             total, weight = total_and_weight(loss, model, batch)
         recording.finish_forward(value for value in (total, weight) if isinstance(value, Tensor))
-        if fake_tensors.is_weightless(model):  # adapters may be real, and cannot take a gradient without values
+        if fake_tensors.is_weightless(model):  # adapters may be real tensors, which cannot accumulate a fake gradient
             torch.autograd.grad(total, trained, allow_unused=True)
         else:
             total.backward()
@@ -119,9 +119,11 @@ def _persistent(model: nn.Module) -> dict[str, Tensor]:
 
 
 class _Analysis:
-    """Args:
-    buffers: the persistent ones, as they were before the pass.
-    replaced: names of those that the pass assigned anew.
+    """Derives the cuts from a recording.
+
+    Args:
+        buffers: the persistent buffers before the pass.
+        replaced: names of those that the pass reassigned.
     """
 
     def __init__(
@@ -216,7 +218,7 @@ class _Analysis:
 
 
 def _add_uncalled(modules: list[list[str]], layers: Sequence[str]) -> None:
-    """A repeated block that this pass dropped (LayerDrop) stays with what is called before its place."""
+    """Assign each repeated layer that this pass skipped (LayerDrop) to the interval that precedes its position."""
     where = {path: n for n, paths in enumerate(modules) for path in paths}
     for path in layers:
         parent, _, number = path.rpartition(".")

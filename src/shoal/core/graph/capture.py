@@ -1,4 +1,4 @@
-"""From any exportable ``nn.Module`` and its loss to an operator graph, and from the graph to programs."""
+"""Capture an exportable ``nn.Module`` and its loss as an operator graph, and compile parts of it to programs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from shoal.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class Captured:
-    """A model's training pass: what there is to compute (`graph`), and the means to compute parts of it."""
+    """A captured training pass: its `graph`, and the means to run parts of it."""
 
     graph: OpGraph
     _trace: Trace = field(repr=False)
@@ -35,7 +35,7 @@ class Captured:
     _split: dict[tuple[tuple[str, tuple[int, ...]], ...], Captured] = field(repr=False, default_factory=dict)
 
     def program(self, ops: Sequence[str], outputs: Sequence[str], *, device: torch.device) -> Program:
-        """A program that computes `ops` and hands out `outputs`; the same one for equal arguments."""
+        """A cached program that computes `ops` and returns `outputs`."""
         key = (tuple(ops), tuple(outputs), device)
         if key not in self._programs:
             self._programs[key] = Compiler(self._trace, self.graph, ops, outputs, device).program()
@@ -51,10 +51,10 @@ class Captured:
         return [op for op in ops if op in needed or op not in trace.ops]
 
     def split(self, splits: Mapping[str, tuple[int, ...]]) -> Captured:
-        """The same pass with regions in parts; `graph` is what `shoal.core.graph.split` makes of this one's.
+        """The same pass with regions split into parts, as by `shoal.core.graph.split`.
 
         Raises:
-            UserError: there is no such region, or its parts are not all of it.
+            UserError: there is no such region, or its parts do not add up to it.
         """
         key = tuple(sorted((name, tuple(sizes)) for name, sizes in splits.items()))
         if not key:
@@ -75,18 +75,16 @@ class Captured:
         return tuple(trace.evaluate(size, samples) for size in node.meta["val"].shape)
 
     def check_batch(self, batch: Sequence[Tensor]) -> None:
-        """Raises:
-        UserError: its samples have another shape than those that were captured.
-        """
+        """Raise a `UserError` if the samples in `batch` have another shape than those that were captured."""
         for name, place in self._trace.batch.items():
             captured, found = tuple(map(int, self._trace.nodes[name].meta["val"].shape[1:])), batch[place].shape[1:]
             if captured != found:
-                problem = f"samples of shape {tuple(found)} came, and the operator graph is for {captured}"
+                problem = f"samples have shape {tuple(found)}, but the operator graph was captured for {captured}"
                 hint = 'pad all samples to one length, or write plan.execution = "modules"'
                 raise UserError(problem, key="data", hint=hint)
 
     def tables(self) -> dict[str, int]:
-        """What is looked up by the token ids, the first tensor of the batch, → how many rows it has."""
+        """Embedding that looks up the token ids (the batch's first tensor) → its number of rows."""
         found = {}
         for node in self._trace.nodes.values():
             if str(node.target) == "aten.embedding.default":
@@ -97,7 +95,7 @@ class Captured:
         return found
 
     def linear_maps(self) -> tuple[LinearMap, ...]:
-        """Those that the loss learns by, and whose rows are so many for each sample."""
+        """The trainable linear layers that contribute to the loss and have a fixed number of rows per sample."""
         found, learning = [], {self.graph.loss}
         for op in reversed(self.graph.ops):
             if op.name not in learning or not op.value.gradient:
@@ -137,20 +135,20 @@ def capture(
     autocast: bool = False,
     in_a_row: Sequence[str] | None = None,
 ) -> Captured:
-    """Capture one training pass of `model`, valid for micro-batches of any size. `model` is untouched.
+    """Capture one training pass of `model`, valid for micro-batches of any size. `model` is unchanged.
 
     Args:
-        loss: gives (summed loss, number of targets), see `shoal.models`.
+        loss: returns (summed loss, number of targets); see `shoal.models`.
         batch: at least two samples.
-        autocast: its values are in bfloat16 where autocast makes them so.
-        in_a_row: modules that the model applies one after the other, each of which becomes one operator; None looks
-            into them, with ``torch.export``. See `shoal.core.graph.chain`.
+        autocast: measure costs under bfloat16 autocast.
+        in_a_row: modules that the model applies in sequence, each of which becomes one operator (see
+            `shoal.core.graph.chain`); None: use ``torch.export``.
 
     Raises:
-        UserError: it cannot be captured; names the place and the way out.
+        UserError: it cannot be captured; names the place and an alternative.
     """
     if in_a_row is not None and hasattr(loss, "apart"):
-        problem = "parts that learn by losses of their own are found in the captured graph alone"
+        problem = "local losses need the captured operator graph"
         raise UserError(problem, key="plan.layers", value=list(in_a_row), hint="leave it out, or model.local")
     if in_a_row is None:
         traced = trace.sort_nodes(export(model, loss, batch), model)
@@ -176,7 +174,7 @@ class _GraphMaker:
         self._users = self._parameter_users()
 
     def _parameter_users(self) -> dict[str, list[str]]:
-        """Parameter → the operators that use it, directly or prepared."""
+        """Parameter → the operators that use it, directly or through prepared nodes."""
         users: dict[str, list[str]] = {}
         for name in self._trace.nodes:
             if name in self._trace.ops:
@@ -241,7 +239,7 @@ class _GraphMaker:
             buffers=buffers,
             forward_flops=cost.flops,
             backward_flops=cost.flops * measure.backward_share(node, gradients=needing + weights),
-            weight_flops=0.0 if isinstance(node.target, Opaque) else cost.flops * weights,  # made with the others
+            weight_flops=0.0 if isinstance(node.target, Opaque) else cost.flops * weights,  # cannot be deferred
             touched_bytes=cost.touched_bytes,
             **held_by([self._parameters[p] for p in own]),
             buffer_bytes=sum(self._buffers[b].nbytes for b in buffers),
@@ -253,10 +251,10 @@ class _GraphMaker:
         )
 
     def together(self) -> list[tuple[str, str]]:
-        """Pairs that one device must compute: what is unpacked, and what is written in place or after it. Between what
-        a part of the model makes and what it hands on are its head and its loss."""
+        """Pairs of operators that must be on one device: a list and its items, an in-place write and its readers, and
+        a local-loss part's output and its detached copy, between which lie its head and its loss."""
         t = self._trace
-        pairs: list[tuple[str, str]] = [(t.loss, t.weight)]  # whoever has the loss counts its targets
+        pairs: list[tuple[str, str]] = [(t.loss, t.weight)]  # the device with the loss also counts its targets
         pairs += [(t.direct_ops(value)[0], value) for _, _, value in t.ends]
         writers: dict[str, str] = {}
         for name in t.nodes:
@@ -276,7 +274,7 @@ class _GraphMaker:
 
 
 def held_by(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
-    """What an operator says of the parameters that are its own."""
+    """The fields of an `Op` that describe its own parameters."""
     trained = [p for p in parameters if p.requires_grad]
     return {
         "parameter_numel": sum(p.numel() for p in parameters),

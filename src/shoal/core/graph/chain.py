@@ -1,8 +1,11 @@
-"""The way out for models that cannot be captured operator by operator: modules that the model applies in a row.
+"""The graph for ``plan.layers``: modules that the model applies in sequence, each run unchanged as one operator.
 
-The first takes what the loss function calls the model with, every other one its predecessor's output (the members of a
-tuple one by one), and the loss function sees a stand-in for the model that gives the last output. A trial on the batch
-tells whether that is what the model computes.
+The first gets the arguments with which the loss function calls the model, and each other its predecessor's output (a
+tuple is unpacked). The loss function sees a stand-in for the model that returns the last output. A trial on the batch
+checks that this equals the model.
+
+The modules may branch on values, loop and write in place. They have no tensor-parallel regions, and their weight
+gradients cannot be deferred by a zero-bubble schedule.
 """
 
 from __future__ import annotations
@@ -33,11 +36,10 @@ TOLERANCE = 1e-4
 def compose(
     model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], paths: Sequence[str], *, autocast: bool
 ) -> tuple[Trace, dict[str, measure.Cost]]:
-    """The graph of a training pass with one operator per module, and what each costs, which is measured by running it.
+    """The graph of a training pass with one operator per module, and their costs, measured by running them.
 
     Raises:
-        UserError: parameters are left out, a module does not give tensors, or the modules in a row are not
-            the model.
+        UserError: the modules leave out parameters, do not return tensors, or in sequence differ from the model.
     """
     _check_complete(model, paths)
     traced = _Composer(model, loss, batch, paths).trace()
@@ -51,7 +53,7 @@ def compose(
 
 
 def expand(model: nn.Module, patterns: Sequence[str]) -> tuple[str, ...]:
-    """Paths of the modules that the patterns mean, in the order of the list; ``*`` stands for no dot.
+    """Paths of the modules that match the patterns, in the patterns' order; ``*`` does not match a dot.
 
     Raises:
         UserError: a pattern fits no module.
@@ -87,14 +89,14 @@ class _Called(Exception):
 
 
 class _Listener(nn.Module):
-    """Stands for the model, and hears what it is called with."""
+    """A stand-in for the model that captures its arguments."""
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         raise _Called(*((None, a) for a in args), *kwargs.items())
 
 
 def _arguments(loss: Loss, batch: tuple[Tensor, ...]) -> list[tuple[str | None, int]]:
-    """(keyword, place in the batch) of what the loss function calls the model with."""
+    """(keyword, index in the batch) of each argument with which the loss function calls the model."""
     try:
         loss(_Listener(), batch)
     except _Called as called:
@@ -161,7 +163,7 @@ class _Composer:
         return self._nodes.setdefault(node.name, node)
 
     def _outputs(self, inputs: Sequence[tuple[str | None, int]]) -> list[int | None]:
-        """Of each module, found by running them: how many members the tuple has that it gives; None for one tensor."""
+        """Run the modules to find the length of the tuple that each returns; None for a single tensor."""
         found: list[int | None] = []
         values = tuple(self._batch[place] for key, place in inputs if key is None)
         named = {key: self._batch[place] for key, place in inputs if key is not None}
@@ -195,35 +197,35 @@ class _Composer:
 
 @contextmanager
 def _running() -> Iterator[None]:
-    """Running the modules one after another: what goes wrong is told with its place. Random numbers are put back."""
+    """Turn errors of the modules into `UserError`s with their location, and restore the random generator."""
     try:
         with torch.random.fork_rng(devices=[]):
             yield
-    except UserError as error:  # to which torch has added what it was doing
+    except UserError as error:  # drop the context that torch has appended
         raise UserError(error.problem, key=error.key, value=error.value, hint=error.hint) from None
     except Exception as error:
         where = traceback.extract_tb(error.__traceback__)[-1]
         raise UserError(
-            f"the modules cannot be run in a row: {type(error).__name__}: {error} ({where.filename}:{where.lineno})",
+            f"the modules cannot be run in sequence: {type(error).__name__}: {error} ({where.filename}:{where.lineno})",
             key=KEY,
-            hint="name modules that take what the one before gives",
+            hint="name modules that each accept the previous one's output",
         ) from error
 
 
 def _check_equal(traced: Trace, model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> None:
     """Refuse modules that leave out something the model does between them. Dropout is off: the trial runs twice."""
-    twin = deep_copy(model).eval()
-    named = {**dict(twin.named_parameters()), **dict(twin.named_buffers())}
+    reference = deep_copy(model).eval()
+    named = {**dict(reference.named_parameters()), **dict(reference.named_buffers())}
     tensors = {node: named[name] for node, name in (*traced.parameters.items(), *traced.buffers.items())}
     tensors |= {node: batch[place] for node, place in traced.batch.items()}
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
-        expected, _ = loss(twin, batch)
+        expected, _ = loss(reference, batch)
         torch.default_generator.manual_seed(0)
         found, _ = _Trial(traced.root).run(*tensors.values(), enable_io_processing=False)
     if not torch.allclose(found, expected.to(found.dtype), rtol=TOLERANCE, equal_nan=True):
         raise UserError(
-            f"these modules in a row give a loss of {float(found):g}, the model one of {float(expected):g}",
+            f"these modules in sequence give a loss of {float(found):g}, the model one of {float(expected):g}",
             key=KEY,
             hint="name modules between which the model does nothing else",
         )

@@ -1,4 +1,4 @@
-"""Which graph of a model planners get: its operators, or its modules."""
+"""Choose between a model's operator graph and its module graph."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from shoal.errors import Notice, UserError
 
 Graph = Captured | ModuleGraph
 Preference = Literal["modules", "any", "operators", "only modules", "only operators"]
-"""``"any"`` is the operator graph, which is finer, without a notice where the module graph must stand in for it."""
+"""``"any"`` prefers the finer operator graph, and falls back to the module graph without a notice."""
 
 _WHOLE = 'train it whole: plan.name = "data-parallel"'
 
@@ -37,16 +37,16 @@ def graph_of(
     in_a_row: Sequence[str] | None = None,
     most_flops: float = math.inf,
 ) -> Graph:
-    """The preferred graph, unless it would not train what the model trains. Unless only operators are wanted, it has
-    the cuts at which stages can run the model's own modules.
+    """The preferred graph, unless it would train differently from the model. Except for ``"only operators"``, it
+    includes the cuts at which stages can run the model's own modules.
 
     Args:
-        batch: two samples or more, with their values.
+        batch: at least two samples, with real values.
         in_a_row: as for `capture`.
         most_flops: as for `boundaries.trace`.
 
     Raises:
-        UserError: no graph is true to the model; names the cause.
+        UserError: no graph reproduces the model; names the cause.
     """
     like = fake_tensors.like(batch, model)
     if in_a_row is not None or hasattr(loss, "apart"):
@@ -77,11 +77,10 @@ def graph_of(
 
 
 def _check_fidelity(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], *, lenient: bool) -> None:
-    """Args:
-    lenient: the job asks for the operator graph, so a difference in evaluation alone is only pointed out.
-    """
+    """Refuse a model that export would change. If `lenient` (the job asks for the operator graph), a difference only in
+    evaluation is just a notice."""
     found: Deviation | None = None
-    with suppress(RuntimeError):  # it branches on values that it does not have: the capture will say where
+    with suppress(RuntimeError):  # it branches on fake values; the capture will report where
         found = deviation(model, loss, batch)
     if found is None:
         return
@@ -91,5 +90,5 @@ def _check_fidelity(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], *, 
     elif lenient:
         raise UserError(problem, key="plan.execution", value="graph", hint='write "auto"')
     else:
-        hint = f'name the modules that it applies in a row: plan.layers = ["embed", "blocks.*", "head"], or {_WHOLE}'
+        hint = f'name the modules that it applies in sequence: plan.layers = ["embed", "blocks.*", "head"], or {_WHOLE}'
         raise UserError(problem, key="model.factory", hint=hint)

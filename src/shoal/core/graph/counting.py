@@ -1,4 +1,4 @@
-"""Counts the floating-point operations of whatever runs, by torch's own formulas."""
+"""Count the FLOPs of running code with torch's formulas."""
 
 from __future__ import annotations
 
@@ -19,18 +19,17 @@ from shoal.utils.placeholders import multiplicity
 class FlopCount(TorchDispatchMode):
     """Adds up torch's formulas for every operator that runs.
 
-    torch's own `FlopCounterMode` would do, but it leaves out attention on the CPU, and importing the compiler on its
-    behalf takes seconds that a person waits for.
+    torch's `FlopCounterMode` omits attention on the CPU, and imports the compiler, which takes seconds.
 
     Args:
-        most: of floating-point operations; more raise `TooLarge`.
+        most: more FLOPs than this raise `TooLarge`.
     """
 
     def __init__(self, most: float = math.inf) -> None:
         super().__init__()
         self.flops, self._most = 0.0, most
         self.touched_bytes = 0.0  # read and written by operators that are not mere views
-        self.most_bytes = 0.0  # by a single one of them
+        self.most_bytes = 0.0  # the most that a single operator touched
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -48,7 +47,7 @@ class FlopCount(TorchDispatchMode):
             self.flops += times * flop_registry[packet](*args, **(kwargs or {}), out_val=out)
         if self.flops > self._most:
             raise TooLarge
-        if not func.is_view and func is not torch.ops.aten._unsafe_view.default:  # a view, too, whatever it says
+        if not func.is_view and func is not torch.ops.aten._unsafe_view.default:  # a view, though not tagged as one
             tensors = [t for t in tree_leaves((args, kwargs, out)) if isinstance(t, Tensor)]
             touched = float(sum(t.numel() * t.element_size() for t in tensors))
             self.touched_bytes += times * touched

@@ -1,8 +1,8 @@
-"""How a cut through one value of a captured pass goes on through the operators that make and read it.
+"""Sharding propagation: how a cut through one tensor of a captured pass extends through its producers and consumers.
 
-A cut shares the units of a region out: dimension `dim` of a value is `outer` strips of all units, each `inner` wide. An
-operator that keeps units apart relates the cut of its value to those of what it reads. One that sums over them makes
-shares of a sum.
+A cut divides a region's units among parts: dimension `dim` of a tensor consists of `outer` strips of all units, each
+unit `inner` wide. An operator that keeps units separate relates the cut of its output to those of its inputs. One that
+sums over them yields partial sums.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from torch import fx
 from shoal.core.graph import trace
 
 _SAMPLES = 1_000_003
-"""A prime, so that sizes which hang on the number of samples are told from all others."""
+"""A prime, so that sizes that depend on the number of samples differ from all others."""
 _KNOWN = "shoal_shape"
-"""Working a size out takes as long as all else that is done here."""
+"""The key under which shapes are cached: evaluating one takes as long as everything else here."""
 
 
 class Cut(NamedTuple):
@@ -30,15 +30,15 @@ class Cut(NamedTuple):
 
 
 SUM, LOSS = Cut(-1), Cut(-2)
-"""Of values that are the sum of all parts', and of a cross entropy that is made of what all parts give."""
+"""The cuts of a tensor that is a sum over parts, and of a cross entropy that is combined from all parts."""
 
 
 class Whole(Exception):
-    """The operator needs a whole value."""
+    """The operator needs an uncut tensor."""
 
 
 class Coarser(Exception):
-    """Units are too small: each `count` of them are one, or the same of every `count` are."""
+    """The units are too fine: merge each `count` adjacent units, or the units that are `count` apart."""
 
     def __init__(self, count: int) -> None:
         super().__init__(count)
@@ -47,9 +47,11 @@ class Coarser(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Related:
-    """Args:
-    up: the value's cut → the cuts of what is read; what is left out is read whole.
-    down: something that is read, and its cut → the value's cut, and those of what is read.
+    """How an operator propagates cuts.
+
+    Args:
+        up: the output's cut → the cuts of the inputs; omitted inputs are read whole.
+        down: an input and its cut → the output's cut, and the cuts of the inputs.
     """
 
     up: Callable[[Cut], Mapping[fx.Node, Cut]]
@@ -57,7 +59,7 @@ class Related:
 
 
 def shape_of(node: fx.Node) -> tuple[int, ...]:
-    """Of a list of tensors, that of the first."""
+    """The shape of a node's value; for a list of tensors, that of the first."""
     if _KNOWN not in node.meta:
         value = node.meta["val"]
         value = value[0] if isinstance(value, list | tuple) else value
@@ -66,10 +68,10 @@ def shape_of(node: fx.Node) -> tuple[int, ...]:
 
 
 def related(node: fx.Node, units: int) -> Related:
-    """What cuts `node` lets through.
+    """How `node` propagates cuts.
 
     Raises:
-        Whole: none.
+        Whole: it propagates none.
     """
     name = trace.base_name(node)
     if name in _RESHAPES:
@@ -89,8 +91,8 @@ def resized(node: fx.Node, cuts: Mapping[str, Cut], part: Callable[[int], int]) 
     """The arguments of `node` with the sizes of a part.
 
     Args:
-        cuts: of all nodes of the region.
-        part: a size → what a part has of it.
+        cuts: the cut of each node of the region.
+        part: maps a whole size to the part's.
     """
     name, args = trace.base_name(node), _args(node)
     read = next((cuts[n.name] for n in node.all_input_nodes if n.name in cuts), None)
@@ -121,7 +123,7 @@ def _with(sizes: Any, place: int, sized: Callable[[Any], Any]) -> list[Any]:
 
 
 def _moved(cut: Cut, units: int, source: Sequence[int], target: Sequence[int]) -> Cut:
-    """`cut` where the same elements, in one order, have another shape."""
+    """`cut` after a reshape from `source` to `target`."""
     step = cut.inner * math.prod(source[cut.dim + 1 :])
     below = 1
     for dim in reversed(range(len(target))):
@@ -166,7 +168,7 @@ def _in_pieces(node: fx.Node, units: int) -> Related:
 
 
 def _joined(node: fx.Node, units: int) -> Related:
-    """``cat``, of equal pieces. torch passes over empty vectors among them."""
+    """``cat`` of equal pieces. torch ignores empty vectors among them."""
     parts = [n for n in node.all_input_nodes if shape_of(n) != (0,)]
     dim = _dim(node.args[1] if len(node.args) > 1 else 0, node)
     sizes = {n: (shape_of(n)[dim], shape_of(node)[dim]) for n in parts}
@@ -205,9 +207,9 @@ def _args(node: fx.Node) -> Any:
 
 
 Dims = Mapping[int, int]
-"""Dimension of something that is read → the same one of the value."""
+"""Dimension of an input → the corresponding dimension of the output."""
 Summed = tuple[fx.Node, int, fx.Node, int]
-"""Two that are read, and the dimension of each over which their products are summed."""
+"""Two inputs, each with the dimension over which their products are summed."""
 
 
 def _aligned(node: fx.Node, dims: Mapping[fx.Node, Dims], summed: Summed | None = None) -> Related:
@@ -232,7 +234,7 @@ def _aligned(node: fx.Node, dims: Mapping[fx.Node, Dims], summed: Summed | None 
 
 
 def _broadcast(reads: Sequence[fx.Node], shape: Sequence[int]) -> dict[fx.Node, Dims]:
-    """Dimensions from the last one on; those of size 1 are repeated."""
+    """Align dimensions from the last; those of size 1 are broadcast."""
     found = {}
     for read in reads:
         if "val" in read.meta and not trace.is_number(read.meta["val"]):
@@ -276,7 +278,7 @@ def _addmm(node: fx.Node) -> Aligning:
 
 
 def _product(node: fx.Node) -> Aligning:
-    """``matmul`` and its kin: of two values of the pass all but the last two dimensions stay apart."""
+    """``matmul``, ``mm`` and ``bmm``. Between two activations only the batch dimensions can be cut."""
     a, b = _tensors(node, 0, 1)
     if a is None or b is None or min(len(shape_of(a)), len(shape_of(b))) < 2:
         raise Whole
@@ -301,7 +303,7 @@ def _embedding(node: fx.Node) -> Aligning:
 
 
 def _attention(node: fx.Node) -> Aligning:
-    """Heads, and whatever is before them."""
+    """The heads and the dimensions before them can be cut."""
     q, k, v, mask = _tensors(node, 0, 1, 2, 3)
     if node.kwargs.get("enable_gqa"):
         raise Whole
@@ -310,7 +312,7 @@ def _attention(node: fx.Node) -> Aligning:
 
 
 def _but(place: int) -> Callable[[fx.Node], Aligning]:
-    """All dimensions but that in argument `place`."""
+    """Every dimension can be cut, except the one named by argument `place`."""
 
     def but(node: fx.Node) -> Aligning:
         (read, *_), dim = node.all_input_nodes, _dim(node.args[place], node)
@@ -335,7 +337,7 @@ def _reduced(node: fx.Node) -> Aligning:
 
 
 def _pooled(node: fx.Node) -> Aligning:
-    """Each channel by itself, of samples that have channels first."""
+    """The channels of a channels-first input can be cut."""
     return {node.all_input_nodes[0]: {1: 1}}, None
 
 
@@ -367,7 +369,7 @@ _SHAPED = ("view", "reshape", "_unsafe_view", "expand")
 _RESHAPES = ("view", "reshape", "_unsafe_view", "flatten", "unflatten", "squeeze", "unsqueeze")
 _PIECES = ("chunk", "split", "split_with_sizes", "slice", "narrow")
 _KEEPING = ("to", "_to_copy", "contiguous", "dropout", "getitem", "expand", "hardswish", "detach")
-"""Element by element, though torch does not tag them so."""
+"""Elementwise operators that torch does not tag as pointwise."""
 _ALIGNED: Mapping[str, Callable[[fx.Node], Aligning]] = {
     "linear": _linear,
     "addmm": _addmm,

@@ -1,4 +1,4 @@
-"""The trace of a deep language model without weights, from a trace of three of its equal blocks."""
+"""Trace a deep language model on fake tensors quickly, by extrapolating from three of its identical blocks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KEPT = 3
 
 
 def traced_quickly(model: nn.Module, trace: Callable[[], Traced]) -> Traced:
-    """What `trace` gives for `model`. All blocks are run unless three of them show a plain chain."""
+    """The result of `trace` for `model`. All blocks are run unless three of them form a plain chain."""
     if fake_tensors.is_weightless(model) and _is_plain_decoder(model):
         with suppress(UserError), shortened(model, KEPT) as runs:
             if len(runs) == 1 and (whole := _extended(trace(), runs[0])) is not None:
@@ -37,7 +37,7 @@ def _is_plain_decoder(model: nn.Module) -> bool:
 
 
 def _extended(short: Traced, run: Run) -> Traced | None:
-    """None unless each kept block is an interval by itself, and the last two are handed alike."""
+    """The whole model's trace; None unless each kept block is one interval, and the last two have equal inputs."""
     intervals, at = short.cuts.intervals, short.cuts.place(run.kept[0])
     if at is None or [each.modules for each in intervals[at : at + KEPT]] != [(path,) for path in run.kept]:
         return None

@@ -1,7 +1,7 @@
-"""Linear maps whose weight gradients are made later than their input gradients (zero-bubble pipelines).
+"""Linear layers whose weight gradients are computed later than their input gradients (zero-bubble pipelines).
 
-The backward pass of a linear map has two halves: the gradient of its input, for which the stage before is waiting, and
-that of its weight, for which nobody waits before the update. Here the second half is put aside as `Weights`.
+A linear layer's backward pass has two halves: the input gradient, which the previous stage waits for, and the weight
+gradient, which is not needed until the update. The second half is deferred as `Weights`.
 
 Source: Qi, Wan, Huang and Lin, "Zero Bubble Pipeline Parallelism", ICLR 2024.
 """
@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """What the weight gradient of one linear map needs: input [..., in] and gradient of the output [..., out]."""
+    """What one linear layer's weight gradient needs: its input [..., in] and output gradient [..., out]."""
 
     x: Tensor
     grad: Tensor
@@ -27,7 +27,7 @@ class Weights:
     bias: Tensor | None
 
     def add(self) -> None:
-        """Make the gradients and let autograd add them to the parameters, hooks included."""
+        """Compute the gradients and let autograd add them to the parameters, hooks included."""
         x, grad = self.x.reshape(-1, self.x.shape[-1]), self.grad.reshape(-1, self.grad.shape[-1])
         roots, gradients = [], []
         if self.weight.requires_grad:
@@ -41,7 +41,7 @@ class Weights:
 
 
 def linear(x: Tensor, weight: Tensor, bias: Tensor | None, later: list[Weights]) -> Tensor:
-    """``F.linear(x, weight, bias)``; its backward pass appends to `later` instead of making weight gradients."""
+    """``F.linear(x, weight, bias)``; its backward pass appends to `later` instead of computing weight gradients."""
     if not torch.is_grad_enabled():
         return F.linear(x, weight, bias)
     return _Linear.apply(x, weight, bias, (weight, bias), later)  # type: ignore[no-any-return]
@@ -60,7 +60,7 @@ class _Linear(torch.autograd.Function):
         (grad,) = gradients
         x, weight = ctx.saved_tensors
         grad = grad.to(weight.dtype) if grad.dtype != weight.dtype else grad
-        # Without its history, which holds this node, which holds `later`: nobody would ever free that circle.
+        # Detach: the history holds this node, which holds `later`, and that reference cycle would never be freed.
         ctx.later.append(Weights(x.detach().to(weight.dtype), grad.detach(), *ctx.owners))
         made = (grad @ weight).to(x.dtype) if ctx.needs_input_grad[0] else None
         return made, None, None, None, None

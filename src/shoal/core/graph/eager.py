@@ -1,9 +1,9 @@
-"""Runs one stage of a model with the model's own code, for batches of any shape.
+"""Run one stage of a model with the model's own code, for batches of any shape.
 
 The stage calls the whole model. Layers of earlier stages compute nothing and return NaNs of the right shape, so the
-code between the layers still makes masks and positions. When the first layer of this stage is called, the activations
-that arrived are written into its arguments; when the first layer of the next stage is called, the pass ends with that
-call's arguments. Anything else that leaked across a cut would turn the loss into NaN rather than into a wrong number.
+code between the layers still builds masks and positions. When this stage's first layer is called, the received
+activations are written into its arguments; when the next stage's first layer is called, the pass ends with that call's
+arguments. Any other value that leaks across a cut makes the loss NaN rather than silently wrong.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _OTHER_PATH = 'keep these layers in one stage, or write plan.name = "data-parall
 
 
 class WrongShape(ValueError):
-    """The activation at `position` of those that arrived does not fit the batch."""
+    """The received activation at `position` does not fit the batch."""
 
     def __init__(self, position: int, got: Sequence[int], expected: Sequence[int]) -> None:
         super().__init__(f"got {tuple(got)}, expected {tuple(expected)}")
@@ -39,7 +39,7 @@ class WrongShape(ValueError):
 
 
 class _Stop(BaseException):
-    """Ends the pass at the next stage. No error, so that the model's own code does not catch it."""
+    """Ends the pass at the next stage. Not an `Exception`, so that the model's code does not catch it."""
 
 
 def keep_only(model: nn.Module, parameters: Collection[str], buffers: Collection[str], device: torch.device) -> None:
@@ -60,7 +60,7 @@ def keep_only(model: nn.Module, parameters: Collection[str], buffers: Collection
 
 @contextmanager
 def borrowing(model: nn.Module, span: Span, values: Mapping[str, Tensor]) -> Iterator[None]:
-    """Meanwhile `model` computes with these values of the parameters that other stages train."""
+    """In this context `model` uses these `values` for the parameters that other stages train."""
     with ExitStack() as stack:
         for name, aliases in span.borrowed.items():
             for alias in aliases:
@@ -71,7 +71,7 @@ def borrowing(model: nn.Module, span: Span, values: Mapping[str, Tensor]) -> Ite
 
 @contextmanager
 def _attribute(module: nn.Module, name: str, value: Any) -> Iterator[None]:
-    """An instance attribute, which hides a parameter or a method of that name."""
+    """Temporarily set an instance attribute, which hides a parameter or a method of that name."""
     attributes = vars(module)
     before, attributes[name] = attributes.get(name, _MISSING), value
     try:
@@ -102,11 +102,11 @@ class Runner:
 
         Args:
             compute: calls the model, once.
-            taken: the activations of the stage before.
+            taken: the activations from the previous stage.
             seed: called with a name before random numbers may be drawn.
 
         Raises:
-            WrongShape: one of `taken` is not of this batch.
+            WrongShape: one of `taken` does not fit this batch.
             UserError: the model takes another path through its layers than when it was planned.
         """
         span, given, calls = self._span, list[Tensor](), Counter[str]()
@@ -156,7 +156,7 @@ class Runner:
         return result
 
     def _signature(self, path: str, module: nn.Module) -> int | None:
-        """Equal for layers that give outputs of equal shapes; None for one without parameters, which is not skipped."""
+        """A number shared by layers with equal output shapes; None for one without parameters, which is not skipped."""
         if path not in self._signatures:
             parts = [(type(m), m.extra_repr(), *_settings(m)) for m in module.modules()]
             has_parameters = any(_weights(m) for m in module.modules())
@@ -181,7 +181,7 @@ class Runner:
 
 
 class _Blank:
-    """Makes tensors that are laid out like one that was seen, without values."""
+    """Makes NaN-filled tensors with the layout of a given one."""
 
     def __init__(self, like: Tensor) -> None:
         self._layout = tuple(like.shape), tuple(like.stride())
@@ -195,8 +195,8 @@ class _Blank:
 
 
 def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout: Any) -> tuple[list[Any], Any]:
-    """What `module` would return, flattened, with `_Blank` for tensors. A copy without weights finds it out: on fake
-    tensors, or by computing where it branches on values.
+    """The flattened output of `module`, with a `_Blank` for each tensor. It is found by running a copy without weights:
+    on fake tensors, or on real ones if it branches on values.
 
     Args:
         forward: the module's own instance attribute of that name, if it had one.
@@ -227,7 +227,7 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
 
 
 def _weights(module: nn.Module) -> Mapping[str, Tensor]:
-    """Its own parameters, those that `keep_only` has taken away included."""
+    """The module's own parameters, including those that `keep_only` has unregistered."""
     gone = {name: value for name, value in vars(module).items() if is_stand_in(value)}
     return {name: p for name, p in module._parameters.items() if p is not None} | gone
 
@@ -260,11 +260,11 @@ def _arguments(path: str, args: tuple[Any, ...], kwargs: dict[str, Any], positio
 
 
 def _fill(arguments: Sequence[Tensor], taken: Sequence[Tensor]) -> None:
-    """In place, since the model's code may hold them under other names too: a residual, a skip connection."""
+    """Write `taken` into `arguments` in place: the model may have other references, such as a skip connection."""
     for position, (argument, value) in enumerate(zip(arguments, taken, strict=True)):
         if argument.shape != value.shape:
             raise WrongShape(position, value.shape, argument.shape)
         base = argument if argument._base is None else argument._base
-        if base.grad_fn is not None:  # of parameters that this device holds for another stage
+        if base.grad_fn is not None:  # it was computed from parameters that this device holds for another stage
             base.detach_()
         argument.copy_(value)

@@ -1,4 +1,4 @@
-"""A model and its loss through ``torch.export``, with errors that name the place in the model's own code."""
+"""Run ``torch.export`` on a model and its loss, with errors that name the place in the model's own code."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from torch.export import Dim, ExportedProgram
 from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.errors import UserError
 
-WAY_OUT = (
-    'name the modules that it applies in a row: plan.layers = ["embed", "blocks.*", "head"], '
+ALTERNATIVES = (
+    'name the modules that it applies in sequence: plan.layers = ["embed", "blocks.*", "head"], '
     'or leave it whole: plan.name = "data-parallel"'
 )
 LEAST_SAMPLES = 2
-"""A batch of one sample would be taken for a constant of the model."""
+"""``torch.export`` would treat a batch size of one as a constant."""
 _PLACE = re.compile(r'File "([^"]+)", line (\d+), in (\w+)')
-_OURS = ("/torch/", "/shoal/graph/", "<eval_with_key>", "<string>")
+_OURS = ("/torch/", "/shoal/core/graph/", "<eval_with_key>", "<string>")
 
 
 class _WithLoss(nn.Module):
-    """What is exported: the batch in, the summed loss and the number of targets out; and then, for each part that
-    learns by a loss of its own, that loss, its number of targets, and the value that the part hands on."""
+    """The exported module: maps the batch to the summed loss and the number of targets, followed by the loss, number of
+    targets and output of each part with a local loss."""
 
     def __init__(self, model: nn.Module, loss: Loss) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ def weight_tensor(weight: Any) -> Tensor:
 
 
 PREFIX = "model."
-"""Of every name of the model's modules and parameters in the exported program."""
+"""The prefix of the model's module and parameter names in the exported program."""
 
 
 def export(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> ExportedProgram:
@@ -75,7 +75,7 @@ def export(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> ExportedP
 
 
 def _drop_assertions(root: fx.GraphModule) -> None:
-    """Of dtypes and devices, also within ``no_grad`` regions: the graph will run under autocast, and on GPUs."""
+    """Remove dtype and device assertions, also in ``no_grad`` regions: the graph may run under autocast or on GPUs."""
     for module in root.modules():
         if isinstance(module, fx.GraphModule):
             for node in module.graph.find_nodes(
@@ -86,7 +86,7 @@ def _drop_assertions(root: fx.GraphModule) -> None:
 
 
 def _refusal(error: Exception) -> UserError:
-    """What went wrong, and where in the person's own code: the innermost frame that is neither torch's nor ours."""
+    """The error with its place in the user's code: the innermost frame outside torch and this package."""
     text = str(error)
     places = [m for m in _PLACE.findall(text) if not any(part in m[0] for part in _OURS)]
     trace = error.__traceback__
@@ -104,5 +104,5 @@ def _refusal(error: Exception) -> UserError:
     return UserError(
         f"the model cannot be captured as a graph{where}: {first}",
         key="model.factory",
-        hint=f"{WAY_OUT}, or compute without branching on values there",
+        hint=f"{ALTERNATIVES}, or compute without branching on values there",
     )

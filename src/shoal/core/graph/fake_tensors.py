@@ -1,7 +1,7 @@
-"""Large models without their memory: tensors that have a shape and nothing else (torch's fake tensors).
+"""Build and run large models without memory, on torch's fake tensors, which have only a shape and a dtype.
 
-What torch loads for that takes longer than the whole plan of a small model. So a model is built and run as it is, until
-it turns out to be large.
+Importing that machinery takes longer than planning a small model. So a model is first built and run normally, until it
+turns out to be large.
 """
 
 from __future__ import annotations
@@ -20,20 +20,18 @@ from torch.nn.parameter import is_lazy
 from shoal.utils import placeholders
 
 LARGE_BYTES = 64 * 2**20
-"""Of parameters."""
+"""Bytes of parameters above which a model is large."""
 LARGE_FLOPS = 3e10
-"""Of a pass: half a second."""
+"""FLOPs per pass above which a model is large: about half a second."""
 
 
 class TooLarge(BaseException):
-    """Not an error, so that nobody's own code catches it."""
+    """The model is large. Not an `Exception`, so that the user's code does not catch it."""
 
 
 @contextmanager
 def only_small() -> Iterator[None]:
-    """Raises:
-    TooLarge: the model that is built meanwhile has more than `LARGE_BYTES`.
-    """
+    """Raise `TooLarge` if the model built in this context exceeds `LARGE_BYTES`."""
     seen, total = set[Tensor](), 0
 
     def count(module: nn.Module, name: str, parameter: Any) -> None:
@@ -53,7 +51,7 @@ def only_small() -> Iterator[None]:
 
 @contextmanager
 def collecting_later() -> Iterator[None]:
-    """Python looks for garbage afterwards: a capture makes a million objects that stay, and none that is heavy."""
+    """Postpone garbage collection: a capture creates a million small, long-lived objects."""
     before = gc.isenabled()
     gc.disable()
     try:
@@ -65,14 +63,14 @@ def collecting_later() -> Iterator[None]:
 
 @contextmanager
 def mode() -> Iterator[None]:
-    """What is made meanwhile has no memory."""
+    """Tensors created in this context are fake."""
     with FakeTensorMode(allow_non_fake_inputs=True), _converting():
         yield
 
 
 @contextmanager
 def _converting() -> Iterator[None]:
-    """``module.to(…)`` works, too, which torch refuses where there is no memory. What is tied stays tied."""
+    """Make ``module.to(…)`` work on fake tensors, which torch refuses. Tied parameters stay tied."""
     usual = nn.Module._apply
 
     def convert(module: nn.Module, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> nn.Module:
@@ -92,12 +90,12 @@ def _converting() -> Iterator[None]:
 
 
 def mode_of(model: nn.Module) -> AbstractContextManager[Any]:
-    """In which `model` was built; it can only be run there."""
+    """The fake mode in which `model` was built, and in which it must be run."""
     return next((p.fake_mode for p in model.parameters() if isinstance(p, FakeTensor)), nullcontext())
 
 
 def is_weightless(model: nn.Module) -> bool:
-    """Was it built in `mode`, or has it placeholders?"""
+    """Whether it has fake parameters: it was built in `mode`, or has placeholders."""
     return any(isinstance(p, FakeTensor) for p in model.parameters())
 
 
@@ -110,19 +108,19 @@ def strip(model: nn.Module) -> None:
 
 
 def needs_values(error: BaseException) -> bool:
-    """Did `error` arise because code read the values of a tensor that has none?"""
+    """Whether `error` arose from reading the values of a fake tensor."""
     kinds = ("DataDependent", "DynamicOutputShape", "UnsupportedOperator")
     texts = ("tensor subclass", "data pointer", "meta tensor", "data-dependent")
     return any(kind in type(error).__name__ for kind in kinds) or any(text in str(error) for text in texts)
 
 
 def like(batch: tuple[Tensor, ...], model: nn.Module) -> tuple[Tensor, ...]:
-    """`batch`, as `model` can take it."""
+    """`batch`, converted to fake tensors if `model` has them."""
     within = mode_of(model)
     return tuple(within.from_tensor(t) for t in batch) if isinstance(within, FakeTensorMode) else batch
 
 
 def cast(model: nn.Module, dtype: torch.dtype) -> nn.Module:
-    """``model.to(dtype)``, also where it has no memory."""
+    """``model.to(dtype)``, also for fake tensors."""
     with _converting() if is_weightless(model) else nullcontext():
         return model.to(dtype)

@@ -1,4 +1,4 @@
-"""What ``torch.export`` would silently leave out of a model. Such a model is cut only between its modules."""
+"""Detect what ``torch.export`` would silently change in a model. Such a model is cut only between its modules."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def deviation(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> Deviat
             total, _ = total_and_weight(loss, model, batch)
         after = _state(model)
         if (function := _own_backward(total)) is not None:
-            return Deviation(f"has a backward pass of its own ({function})")
+            return Deviation(f"has a custom backward pass ({function})")
         if training.calls["register_hook"]:
             return Deviation("registers hooks on its activations")
         for name, value in before.items():
@@ -48,7 +48,7 @@ def deviation(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> Deviat
             total_and_weight(loss, model.eval(), batch, gradient=False)
     differing = (training.calls - evaluating.calls) + (evaluating.calls - training.calls)
     names = sorted(name for name in differing if not (norms and name == "add_"))  # they count their batches
-    return Deviation(f"computes otherwise in evaluation ({', '.join(names[:3])})", training=False) if names else None
+    return Deviation(f"computes differently in evaluation ({', '.join(names[:3])})", training=False) if names else None
 
 
 def _state(model: nn.Module) -> dict[str, Any]:

@@ -1,8 +1,8 @@
-"""Which operators a planner keeps together: the repeated modules of a model, and what lies between them.
+"""Group operators into the layers that a planner keeps together.
 
-A model is opened up as far as its repeated parts (transformer blocks, residual blocks) and their siblings; those are
-layers. Operators that no such module owns (a residual sum, a tied output map) make a layer of their own if they have
-anything to compute, and otherwise belong to what comes before them.
+The layers are a model's repeated modules (transformer blocks, residual blocks) and their siblings. Operators outside
+these (a residual sum, a tied output projection) form a layer of their own if they have FLOPs, and otherwise join the
+previous one.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def split_layers(
 
     Args:
         modules: paths of the modules that are layers.
-        together: pairs of operators that no cut may part.
+        together: pairs of operators that no cut may separate.
         outside: operators that the loss function calls, not the model.
     """
     runs: list[tuple[str, list[Op]]] = []
@@ -69,7 +69,7 @@ def _is_container(module: nn.Module) -> bool:
 
 
 def _repeated(module: nn.Module) -> bool:
-    """Two or more modules of one class that have parts of their own."""
+    """Whether it is a container of two or more modules of one class that have submodules."""
     children = list(module.children())
     alike = len(children) > 1 and len(set(map(type, children))) == 1
     return _is_container(module) and alike and next(children[0].children(), None) is not None

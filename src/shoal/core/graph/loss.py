@@ -1,4 +1,4 @@
-"""What a loss function is, and what it gives."""
+"""The type of a loss function, and the validation of its result."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ Loss = Callable[[nn.Module, tuple[Tensor, ...]], tuple[Tensor, Any]]
 def total_and_weight(
     loss: Loss, model: nn.Module, batch: tuple[Tensor, ...], *, gradient: bool = True
 ) -> tuple[Tensor, Any]:
-    """What `loss` gives for a batch, looked at: the sum over its targets, and their number.
+    """Call `loss` and check that it returns the sum over the batch's targets, and their number.
 
-    A mean alone is not taken: of micro-batches with unequal numbers of targets it would make another loss.
+    A mean is refused: averaging the means of micro-batches with unequal numbers of targets would change the loss.
 
     Args:
-        gradient: the sum must have one.
+        gradient: require the sum to have a gradient.
 
     Raises:
-        UserError: it gives something else.
+        UserError: it returns something else.
     """
     given: Any = loss(model, batch)
     name = getattr(loss, "__qualname__", type(loss).__name__)

@@ -1,7 +1,7 @@
-"""What every node of a captured pass costs, found by one pass over tensors that have shapes but no memory.
+"""Measure the cost of every node of a captured pass, by running it on fake tensors.
 
-FLOPs follow torch's own formulas. A backward pass does the work of the forward pass once for every tensor operand that
-needs a gradient. What autograd saves is counted once per piece of memory, at the operator that first saves it.
+FLOPs follow torch's formulas. The backward pass costs as much as the forward pass for each operand that needs a
+gradient. Tensors that autograd saves are counted once per storage, at the operator that first saves it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ATTENTION_BACKWARD = 2.5
 
 @dataclass(slots=True, kw_only=True)
 class Cost:
-    """Of one node, per sample. `elements`: (per sample, fixed) of its value."""
+    """The cost of one node, per sample. `elements` is the size of its output: (per sample, fixed)."""
 
     flops: float = 0.0
     touched_bytes: float = 0.0
@@ -48,7 +48,7 @@ def measure(
     """The cost of every node of `traced`, in bfloat16 where `autocast` would use it.
 
     Args:
-        batch: compute it really, on these samples again and again; without it nothing is computed.
+        batch: run on these real samples, repeated as needed, instead of on fake tensors.
     """
     small, large = (_Pass(traced, model, n, autocast, batch) for n in (SAMPLES, 2 * SAMPLES))
     small.go()
@@ -79,7 +79,7 @@ def _size(small: Size, large: Size) -> Size:
 
 
 class _Pass(fx.Interpreter):
-    """One training pass of `samples` samples, over fake tensors unless there is a batch, counting."""
+    """Counts the costs of one training pass over `samples` samples, on fake tensors unless there is a batch."""
 
     def __init__(
         self, traced: Trace, model: nn.Module, samples: int, autocast: bool, batch: Sequence[Tensor] | None
@@ -90,9 +90,9 @@ class _Pass(fx.Interpreter):
         self._batch = batch
         self._fake = FakeTensorMode(allow_non_fake_inputs=True) if batch is None else nullcontext()
         self._current = ""
-        self._lasting: set[Any] = set()  # memory of parameters and of the batch: kept anyway
-        self._saved: dict[Any, str] = {}  # memory → the node that saved it first
-        self._made: dict[str, Tensor] = {}  # kept, so that no memory is taken for another
+        self._lasting: set[Any] = set()  # storages of parameters and of the batch, which exist anyway
+        self._saved: dict[Any, str] = {}  # storage → the node that saved it first
+        self._made: dict[str, Tensor] = {}  # kept alive, so that no storage's address is reused
         self.costs: dict[str, Cost] = {}
 
     def go(self) -> None:
@@ -153,7 +153,7 @@ class _Pass(fx.Interpreter):
         return out
 
     def _deferred(self, n: fx.Node, made: Tensor) -> float:
-        """A linear map's input and the gradient of its output: of these its weight's gradient is made, later."""
+        """Bytes that a linear layer keeps for a deferred weight gradient: its input and its output gradient."""
         if base_name(n) != LINEAR:
             return 0.0
         x, weight = (self.env[a] for a in n.args[:2])  # type: ignore[index]

@@ -1,7 +1,7 @@
 """The module graph: an `OpGraph` with one operator for each interval between two cuts.
 
-It is measured on the model's own code, without ``torch.export``, so it holds for whatever that code does and shows what
-fused kernels really save. Its stages run as `shoal.core.graph.eager` spans.
+It is measured on the model's own code, without ``torch.export``, so it is valid for any model and reflects what fused
+kernels really save. Its stages run as `shoal.core.graph.eager` spans.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ LOSS, WEIGHT = "loss", "loss:targets"
 
 @dataclass(frozen=True, kw_only=True)
 class ModuleGraph:
-    """What planners ask of a `shoal.core.graph.capture.Captured`, for a module graph."""
+    """A module graph, with the interface of `shoal.core.graph.capture.Captured` that planners use."""
 
     graph: OpGraph
     _shapes: Mapping[str, tuple[int, ...]] = field(repr=False)
     _traced: Traced = field(repr=False)
 
     def shape(self, op: str, samples: int) -> tuple[int, ...]:
-        """Of an operator's value, at the sequence length that was traced."""
+        """The shape of an operator's output, at the sequence length that was traced."""
         shape = self._shapes.get(op, ())
         if not shape or self.graph.by_name[op].kind == "variable":
             return shape
         return (shape[0] * samples // self._traced.samples, *shape[1:])
 
     def tables(self) -> dict[str, int]:
-        """What is looked up by ids of the batch → how many rows it has."""
+        """Embedding that looks up the batch's token ids → its number of rows."""
         return dict(self._traced.tables)
 
     def linear_maps(self) -> tuple[LinearMap, ...]:
-        """None: they are inside the modules."""
+        """Empty: linear layers are hidden inside the modules."""
         return ()
 
 
@@ -117,7 +117,7 @@ def _merged(traced: Traced, model: nn.Module) -> Traced:
 
 
 def _needs(intervals: Sequence[Interval], model: nn.Module) -> list[tuple[str, ...]]:
-    """The parameters of each interval: those that it read, and all others of its layers, for other batches."""
+    """The parameters of each interval: those that it read, and the rest of its layers', which other batches may use."""
     names = {p: name for name, p in model.named_parameters()}
     inside = [[names[p] for path in each.modules for p in model.get_submodule(path).parameters()] for each in intervals]
     return [tuple(dict.fromkeys((*more, *each.parameters))) for each, more in zip(intervals, inside, strict=True)]

@@ -1,8 +1,8 @@
-"""Operators whose insides nobody sees: a whole module, and a loss function, run as they are.
+"""Opaque operators: a whole module or a loss function, run unchanged.
 
-Parameters and buffers are arguments, so that many workers can share one operator: every call makes its own copy of the
-module's structure around the tensors given. A copy, since ``torch.utils.checkpoint`` runs parts of it once more in the
-backward pass, when a module whose tensors were only lent for the call would have lost them.
+Parameters and buffers are arguments, so that many workers can share one operator. Every call copies the module's
+structure around the given tensors (tens of microseconds per submodule). Swapping them in temporarily would not work,
+because ``torch.utils.checkpoint`` reruns parts of the module in the backward pass.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from shoal.utils.copies import deep_copy
 
 
 class Opaque(ABC):
-    """Target of a node in a captured graph; named as such targets are."""
+    """The target of a node in a captured graph, with the ``__name__`` that such targets need."""
 
     seeded = ""
-    """The name by which its random numbers are drawn; empty: its node's own."""
+    """The name that seeds its random numbers; empty: its node's name."""
 
     def __init__(self, name: str) -> None:
         self.__name__ = self.__qualname__ = name
@@ -66,9 +66,9 @@ class WholeModule(Opaque):
             if not isinstance(x, Tensor):
                 where = f" in place {place}" if tensors is out else ""
                 raise UserError(
-                    f"module {self._path} gives {type(x).__name__} instead of a tensor{where}",
+                    f"module {self._path} returns {type(x).__name__} instead of a tensor{where}",
                     key="plan.layers",
-                    hint="name modules that give a tensor, or a tuple of tensors for the next one to take",
+                    hint="name modules that return a tensor, or a tuple of tensors for the next one to take",
                 )
         with torch.no_grad():
             for name, buffer in buffers.items():

@@ -1,6 +1,6 @@
-"""The operator graph as data: what there is to compute, and what it costs. No torch in here.
+"""The operator graph and its costs as plain data, without torch.
 
-Costs are linear in the number of samples of a micro-batch: so much per sample, and so much whatever their number.
+Costs are linear in the micro-batch size: an amount per sample plus a fixed amount.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ ITEM_BYTES = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Value:
-    """The tensor that an operator makes: ``per_sample × samples + fixed`` elements.
+    """An operator's output tensor, of ``per_sample × samples + fixed`` elements.
 
     Args:
         dtype: ``"float32"``, without ``torch.``.
-        gradient: does the loss depend on it through anything trainable? If not, nothing comes back for it.
-        per_step: it is the same for all micro-batches of a step (a parameter), so it travels once a step.
+        gradient: whether it has a gradient in the backward pass.
+        per_step: it is the same for all micro-batches of a step (a parameter), so it is sent once per step.
     """
 
     per_sample: float
@@ -51,11 +51,10 @@ class Value:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Passes:
-    """What computing takes, per sample.
+    """The cost of the forward and the backward pass, per sample.
 
     Args:
-        forward_flops, backward_flops: of the two passes.
-        weight_flops: the part of `backward_flops` that makes parameters' gradients (zero-bubble schedules move it).
+        weight_flops: the part of `backward_flops` for parameter gradients, which zero-bubble schedules defer.
         touched_bytes: read and written by the forward pass, which bounds elementwise operators; a backward pass touches
             twice as much.
         saved_bytes: what autograd keeps from the forward pass until the backward pass.
@@ -68,10 +67,10 @@ class Passes:
     saved_bytes: float = 0.0
 
     def cost(self, kind: str, samples: float, recompute: float = False) -> tuple[float, float]:
-        """(FLOPs, bytes touched) of an action (F, B, I or W) on so many samples: what `Device.seconds` asks for.
+        """(FLOPs, bytes touched) of an action (F, B, I or W) on `samples` samples, for `Device.seconds`.
 
         Args:
-            recompute: a backward pass makes the forward pass again, or this fraction of it.
+            recompute: the backward pass repeats the forward pass, or this fraction of it.
         """
         flops, touched = {
             "F": (self.forward_flops, self.touched_bytes),
@@ -86,12 +85,12 @@ class Passes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost(Passes):
-    """The same with what is held, which can all be summed over operators.
+    """`Passes` with memory; all fields can be summed over operators.
 
     Args:
-        parameter_bytes, trainable_numel, buffer_bytes: of the operators' own tensors.
-        saved_fixed_bytes: what autograd keeps whatever the number of samples (parameters in another precision).
-        deferred_bytes: per sample, what the gradient of a weight is made of, if that is made later (zero-bubble).
+        parameter_bytes, trainable_numel, buffer_bytes: sizes of the operators' own tensors.
+        saved_fixed_bytes: what autograd saves independently of the batch size (parameters cast to another precision).
+        deferred_bytes: per sample, the tensors kept for a deferred weight gradient (zero-bubble).
     """
 
     parameter_bytes: int = 0
@@ -112,11 +111,11 @@ class Op(Cost):
         inputs: names of the operators whose values it reads, each once, in order.
         parameters: names of the parameters that it alone uses, as in ``named_parameters()``; a variable's own name.
         buffers: names of the buffers that it reads or writes.
-        parameter_numel: of `parameters`.
-        largest_bytes: of the largest one that is trained.
-        saved_at: the operator whose `saved_bytes` have the memory of this one's value; empty if autograd lets it go.
-        passing_bytes: per sample, of what it makes and of what it reads and has a gradient: so much comes and goes with
-            its forward pass, and again, as gradients, with its backward pass.
+        parameter_numel: elements of `parameters`.
+        largest_bytes: size of its largest trainable parameter.
+        saved_at: the operator whose `saved_bytes` include this one's output; empty if autograd does not save it.
+        passing_bytes: transient memory per sample: its outputs, and its inputs that have gradients. It is needed during
+            the forward pass, and again for gradients during the backward pass.
     """
 
     name: str
@@ -137,13 +136,13 @@ class Op(Cost):
 class Layer(Cost):
     """Operators that stay together when a planner cuts: a module, or what lies between two modules.
 
-    Costs are sums over its operators, per sample. `peak_bytes` is the most, per sample, that is there while it is
-    computed, forward or back: what its operators up to one saved, and what comes and goes with that one. Layers are in
-    topological order, so every cut between two neighbours is a valid one; `OpGraph.crossing` says what would travel.
+    Costs are sums over its operators, per sample. `peak_bytes` is its peak memory per sample in either pass: the
+    maximum, over its operators, of the bytes saved so far plus that operator's `passing_bytes`. Layers are in
+    topological order, so a cut between any two neighbours is valid; `OpGraph.crossing` lists what would be sent.
 
     Args:
-        whole: the layer of the graph before it was split of which this is a piece; empty: it is as it was.
-        part: of a region: its name, and which part of it this is.
+        whole: the original layer from which `split` made this one; empty if it was not split.
+        part: (region name, part index) if it is a part of a region.
     """
 
     name: str
@@ -159,8 +158,7 @@ class Layer(Cost):
 
 
 Join = Literal["sum", "concatenate", "log-sum-exp"]
-"""What becomes of the values of a region's parts: they are added up, put side by side, or are shares of a cross
-entropy."""
+"""How the outputs of a region's parts are combined; ``"log-sum-exp"`` is for a vocabulary-parallel cross entropy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,11 +167,10 @@ class Shared:
 
     Args:
         name, shape, dtype: as in ``named_parameters()``, ``"float32"``.
-        trained: does it get a gradient?
-        dim: along which its parts are cut; None: every part needs all of it.
-        strips: so many equal strips lie side by side along `dim`, each of which is shared out alike: queries, keys and
-            values in one matrix.
-        once: the first part alone needs it, and all of it: a bias that is added to a sum.
+        trained: whether it gets a gradient.
+        dim: the dimension along which it is sliced; None: every part needs all of it.
+        strips: the number of equal strips along `dim` that are each sliced alike, as in a fused QKV matrix.
+        once: only the first part needs it, and needs all of it: a bias that is added to a sum.
     """
 
     name: str
@@ -187,20 +184,20 @@ class Shared:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Region(Cost):
-    """Operators of a layer that can be computed in parts, on several devices at a time: heads of an attention, columns
-    of a feed-forward layer, channels of a convolution, rows of a vocabulary. Costs are sums over its operators.
+    """A tensor-parallel region: operators that several devices can compute in parts. Its units are attention heads,
+    feed-forward columns, convolution channels or vocabulary rows. Costs are sums over its operators.
 
     Args:
-        name: of the innermost module that has all its parameters.
-        layer: the place in ``graph.layers`` of the (first) layer that it is in.
-        ops: in the graph's order. All but the last are read inside alone.
-        units: it consists of so many equal units, each of which belongs to one part.
-        join: how the values of the parts become that of the last operator.
-        reads: the operators outside whose values every part needs whole.
-        value: the last operator, whose value all who come after read.
-        given: what a part hands out to be joined; where values are put side by side, all parts together.
-        summed: operators whose parts have whole values, of which the sum counts.
-        parameters: which parts need which of them.
+        name: the innermost module that holds all its parameters.
+        layer: the index in ``graph.layers`` of its (first) layer.
+        ops: in the graph's order. Only the last is read outside the region.
+        units: the number of its equal units, each of which belongs to one part.
+        join: how the parts' outputs become the last operator's.
+        reads: the outside operators whose whole outputs every part needs.
+        value: the last operator.
+        given: a part's output before the join; for a concatenation, that of all parts together.
+        summed: operators whose parts produce full-sized partial sums.
+        parameters: its parameters, and how they are sliced.
     """
 
     name: str
@@ -221,13 +218,13 @@ class Region(Cost):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinearMap:
-    """An operator that multiplies by a trained weight [outputs, inputs], which no other uses.
+    """A linear layer with a trainable weight [outputs, inputs] that no other operator uses.
 
     Args:
-        layer: its place in ``graph.layers``.
+        layer: its index in ``graph.layers``.
         weight: as in ``named_parameters()``.
-        reads: a name for what is multiplied, of which a sample has so many `rows`.
-        item_bytes: of an element of the weight.
+        reads: the name of its input, which has `rows` rows per sample.
+        item_bytes: the size of one element of the weight.
     """
 
     op: str
@@ -245,17 +242,17 @@ class LinearMap:
 
     @property
     def input(self) -> tuple[int, str]:
-        """Equal for the maps of a layer that read the same."""
+        """A key that is equal for linear layers with the same layer and input."""
         return self.layer, self.reads
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Of a part of the model that learns by a loss of its own.
+    """The end of a part of the model that trains with a local loss.
 
     Args:
-        loss, weight: as of `OpGraph`, for this part.
-        value: what the part hands on; no gradient comes back for it.
+        loss, weight: as in `OpGraph`, for this part.
+        value: the part's output, which gets no gradient from later parts.
     """
 
     loss: str
@@ -265,17 +262,19 @@ class End:
 
 @dataclass(frozen=True, kw_only=True)
 class OpGraph:
-    """Args:
-    ops: in topological order; every input comes before its users.
-    loss: the operator whose value is summed over micro-batches and differentiated.
-    weight: the operator that counts valid targets.
-    layers: every operator but the placeholders is in exactly one.
-    ends: of all parts but the last, where parts of the model learn by losses of their own.
-    regions: what can be computed in parts; see `shoal.core.graph.splitting`. They share no operator.
-    splits: region → the units of each of its parts, if this graph was rewritten so.
-    cuts: where stages can run the model's own modules; None: nobody has looked.
-    of_modules: its operators are what lies between these cuts, and can be run in no other way. With activation
-        checkpointing a stage then keeps the input of each repeated block, not only its own.
+    """A model's training pass as a graph of operators.
+
+    Args:
+        ops: in topological order.
+        loss: the operator whose value is summed over micro-batches and differentiated.
+        weight: the operator that counts valid targets.
+        layers: every operator but the placeholders is in exactly one.
+        ends: with local losses, the end of each part but the last.
+        regions: the disjoint tensor-parallel regions; see `shoal.core.graph.splitting`.
+        splits: region → the units of each of its parts, if this graph was split.
+        cuts: where stages can run the model's own modules; None: not analysed.
+        of_modules: this is a module graph, whose operators are the intervals between `cuts` and can only run as
+            modules. With activation checkpointing a stage then keeps the input of each repeated block.
     """
 
     ops: tuple[Op, ...]
@@ -290,7 +289,7 @@ class OpGraph:
 
     @property
     def whole(self) -> bool:
-        """Is it the whole model as one operator, which no planner can cut?"""
+        """Whether the whole model is one operator, which no planner can cut."""
         return len(self.ops) == 1
 
     @cached_property
@@ -318,7 +317,7 @@ class OpGraph:
         return tuple(op.name for op in self.ops if op.name in wanted and op.kind != "placeholder")
 
     def frozen_inputs(self, ops: Iterable[str]) -> tuple[str, ...]:
-        """The frozen variables among `incoming`. They never travel: every stage that reads one holds a copy."""
+        """The frozen variables among `incoming`. They are never sent: every stage that reads one holds a copy."""
         values = ((name, self.by_name[name].value) for name in self.incoming(ops))
         return tuple(name for name, value in values if value.per_step and not value.gradient)
 
@@ -333,7 +332,7 @@ class OpGraph:
         return tuple(op.name for op in self.ops if op.name in wanted)
 
     def digest(self) -> str:
-        """Equal for equal graphs: peers that captured different ones must find out."""
+        """A hash that peers compare to detect that they captured different graphs."""
         return hashlib.sha256(json.dumps(self.to_dict(), sort_keys=True).encode()).hexdigest()[:16]
 
     def to_dict(self) -> dict[str, Any]:
@@ -362,10 +361,10 @@ def group(ops: Iterable[Op], name: str) -> Layer:
 
 
 def grouped(runs: Sequence[tuple[str, Sequence[Op]]], ops: Iterable[Op]) -> tuple[Layer, ...]:
-    """A layer of each run of operators, with its name. A variable lives with its first user.
+    """One layer for each named run of operators. A variable goes into the layer of its first user.
 
     Args:
-        ops: all of the graph, among them its variables.
+        ops: all operators of the graph, including its variables.
     """
     first: dict[str, str] = {}
     for _, members in runs:

@@ -1,4 +1,4 @@
-"""A captured pass whose regions are there in parts: the nodes that `shoal.core.graph.splitting` speaks of."""
+"""Rewrite a captured pass's nodes to match a graph that `shoal.core.graph.splitting` has split."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from shoal.core.graph.trace import Shaped, Size, Trace
 
 
 def in_parts(traced: Trace, graph: OpGraph, found: Mapping[str, Found], split: OpGraph) -> Trace:
-    """`traced` as `split` has it, which was made of `graph`, its own.
+    """Rewrite `traced`, whose graph is `graph`, to match `split`.
 
     Args:
         found: the regions of `graph`, by name.
@@ -83,7 +83,7 @@ class _Writer:
             return
         if name in t.parameters:
             self._parameters[name] = t.parameters[name]
-        if name in t.sizes:  # whoever runs it knows them
+        if name in t.sizes:  # the caller provides sizes
             self._add(name, "placeholder", name, **node.meta)
             return
         self._copy(node)
@@ -105,7 +105,7 @@ class _Writer:
         region, cuts, t = found.region, found.cuts, self._trace
         node, name = t.nodes[op], f"{op}/{k}"
         if op not in region.ops:
-            name = f"{op}/{region.name}/{k}"  # several regions may need parts of what is prepared
+            name = f"{op}/{region.name}/{k}"  # several regions may need parts of one prepared node
         which = self._piece(region, k)
         share = partial(_share, which)
         take = partial(self._taken, found, k)
@@ -176,7 +176,7 @@ def _share(which: Piece, size: int) -> int:
 
 
 def _shaped(node: fx.Node, region: Region, cut: Cut, which: Piece) -> Any:
-    """What is known of a part's value."""
+    """The shape and dtype of a part's output."""
     value = node.meta["val"]
     if isinstance(value, list | tuple):
         return None

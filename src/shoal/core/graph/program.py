@@ -1,8 +1,8 @@
-"""Some operators of a captured pass as one callable: what a device computes of a model.
+"""Compile some operators of a captured pass into one callable: a device's part of the model.
 
-Values from other devices, parameters, buffers and the batch are its arguments, so many workers can share one program.
-Every random operator is seeded by its own name first, so a dropout mask depends neither on where the model is cut nor
-on whether it is drawn again for a recomputation.
+Activations from other devices, parameters, buffers and the batch are its arguments, so many workers can share one
+program. Every random operator is first seeded by its own name, so a dropout mask depends neither on where the model is
+cut nor on recomputation.
 """
 
 from __future__ import annotations
@@ -31,10 +31,9 @@ class Pass:
     Args:
         samples: its size.
         seed: called with a random operator's name before it draws.
-        training: if not, dropout is off, and norms use their running statistics and leave them alone.
-        later: the weight gradients of linear maps are not made in the backward pass but put here, to be made later;
-            None makes them at once.
-        factors: ``id`` of the weight of a linear map → who is told its input and the gradient of its output.
+        training: if false, dropout is off and norms use their running statistics without updating them.
+        later: collects the deferred weight gradients of linear layers; None computes them in the backward pass.
+        factors: ``id`` of a linear layer's weight → a callback for its input and its output gradient.
     """
 
     samples: int
@@ -46,12 +45,14 @@ class Pass:
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """Args:
-    inputs: operators outside whose values it needs, variables of other devices included; in the graph's order.
-    outputs: operators inside whose values it hands out.
-    parameters, buffers: names of the model's that it needs; a variable that is computed here is a parameter.
-    batch: places in the batch that it reads.
-    written: the buffers that a training pass writes.
+    """A callable that computes some operators of a graph.
+
+    Args:
+        inputs: the outside operators that it reads, including other devices' variables, in the graph's order.
+        outputs: the operators whose values it returns.
+        parameters, buffers: names of those that it needs; a variable that is computed here is a parameter.
+        batch: indices of the batch's tensors that it reads.
+        written: the buffers that a training pass writes.
     """
 
     inputs: tuple[str, ...]
@@ -87,7 +88,7 @@ class Program:
 
 
 class Compiler:
-    """Makes the program of `ops` (names of `graph`) that hands out `outputs`.
+    """Builds the program that computes `ops` (names in `graph`) and returns `outputs`.
 
     Raises:
         UserError: an operator of another segment writes in place what these read.
@@ -107,7 +108,7 @@ class Compiler:
         self._run: fx.Node | None = None
 
     def _closure(self) -> list[str]:
-        """Everything to compute or to take in, in the order of execution."""
+        """All nodes to compute or to take as inputs, in execution order."""
         needed: set[str] = set()
         for name in self._inside:
             needed |= self._trace.prepared_for[name]
@@ -165,7 +166,7 @@ class Compiler:
         return tuple(op.name for op in self._graph.ops if op.name in wanted)
 
     def _copy(self, node: fx.Node, root: nn.Module) -> None:
-        """Add `node`, as what must be called at run time."""
+        """Add `node` to the program, with the wrapper that it needs at run time."""
         if node.op == "get_attr":
             target = str(node.target)
             setattr(root, target, self._moved(getattr(self._trace.root, target)))
@@ -202,7 +203,7 @@ class Compiler:
         return map_aggregate(args, self._placed), map_aggregate(kwargs, self._placed)
 
     def _placed(self, value: Any) -> Any:
-        """Tensors that the graph makes are made on this device, wherever it was captured."""
+        """Replace a captured device argument by this device."""
         return self._device if isinstance(value, torch.device) else value
 
     def _wrapper(self, node: fx.Node) -> Callable[..., Any] | None:
@@ -221,7 +222,7 @@ class Compiler:
 
 
 class Whole:
-    """A call of what has no operators of its own: a module, seeded like a random operator."""
+    """Calls an opaque operator, seeded like a random one."""
 
     def __init__(self, target: Opaque) -> None:
         self._target = target
@@ -261,7 +262,7 @@ def write(how: Pass, _: str, target: Callable[..., Any], *args: Any, **kwargs: A
 
 
 def linear(how: Pass, _: str, target: Callable[..., Any], x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Any:
-    """A linear map, whose weight gradient may be made later, and whose factors somebody may want."""
+    """A linear layer that may defer its weight gradient, and may report its gradient factors."""
     later = how.later if how.training else None
     made = target(x, weight, bias) if later is None else deferred.linear(x, weight, bias, later)
     if id(weight) not in how.factors or not made.requires_grad:

@@ -1,6 +1,6 @@
-"""Forget what the repeated parts of a model make, and make it again on the way back, for models that are not cut.
+"""Activation checkpointing of a model's repeated layers, for models that are not cut.
 
-Only their inputs are kept. A part draws the same random numbers again, and leaves its running statistics alone.
+Only the layers' inputs are kept. Recomputation draws the same random numbers and does not update running statistics.
 
 Source: Chen, Xu, Zhang and Guestrin, "Training Deep Nets with Sublinear Memory Cost", arXiv 1604.06174.
 """
@@ -20,10 +20,10 @@ from shoal.core.graph.layers import repeated
 
 @contextmanager
 def recomputing(model: nn.Module) -> Iterator[None]:
-    """For a forward pass of `model`."""
-    parts = [part for part in repeated(model) if "forward" not in vars(part)]  # else somebody has put one there
+    """Checkpoint the repeated layers of `model` during a forward pass in this context."""
+    parts = [part for part in repeated(model) if "forward" not in vars(part)]  # skip layers that are already patched
     for part in parts:
-        part.forward = partial(_forgetful, part, part.forward)
+        part.forward = partial(_checkpointed, part, part.forward)
     try:
         yield
     finally:
@@ -31,18 +31,18 @@ def recomputing(model: nn.Module) -> Iterator[None]:
             del part.forward
 
 
-def _forgetful(part: nn.Module, forward: Callable[..., Any], *args: Any, **named: Any) -> Any:
-    return checkpoint(forward, *args, use_reentrant=False, context_fn=partial(_twice, part), **named)
+def _checkpointed(part: nn.Module, forward: Callable[..., Any], *args: Any, **named: Any) -> Any:
+    return checkpoint(forward, *args, use_reentrant=False, context_fn=partial(_contexts, part), **named)
 
 
-def _twice(part: nn.Module) -> tuple[AbstractContextManager[object], AbstractContextManager[object]]:
-    """Entered for the pass, and for the one that is made again."""
+def _contexts(part: nn.Module) -> tuple[AbstractContextManager[object], AbstractContextManager[object]]:
+    """The contexts for the forward pass and for its recomputation."""
     return nullcontext(), own_statistics(part)
 
 
 @contextmanager
 def own_statistics(part: nn.Module) -> Iterator[None]:
-    """What a pass writes into buffers is a copy."""
+    """In this context a pass writes to copies of the buffers."""
     before = [(module._buffers, dict(module._buffers)) for module in part.modules()]
     for buffers, kept in before:
         buffers.update({name: None if b is None else b.clone() for name, b in kept.items()})

@@ -1,7 +1,7 @@
-"""Records one eager training pass: which memory every operator reads and writes, and what each layer costs.
+"""Record one eager training pass: the memory that every operator reads and writes, and the cost of each layer.
 
 The pass is divided into *sections*: a new one begins whenever the model calls one of its layers for the first time.
-Tensors are told apart by their storage, so a view counts as the tensor that it shows.
+Tensors are identified by their storage, so a view counts as its base.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ class Argument:
 
 @dataclass(slots=True)
 class Section:
-    """Costs are of the whole batch. Bytes in the shape of a parameter do not grow with it, and are counted as `fixed`.
+    """Costs are for the whole batch. Parameter-shaped tensors do not grow with it, and are counted as `fixed`.
 
     Args:
         arguments: storage → the argument of the call that holds it.
         recomputed: the model checkpoints the layer itself, so it is called again in the backward pass.
-        peak, fixed_peak: the most that was allocated at a time, beyond what earlier sections held.
+        peak, fixed_peak: the peak allocation, beyond what earlier sections held.
     """
 
     module: str
@@ -81,12 +81,12 @@ class Section:
 
 
 class Recording(FlopCount):
-    """Entered for the forward and the backward pass; `watching` too.
+    """Enter this and `watching` around the forward and the backward pass.
 
     Attributes:
         visible: storages that layers returned.
-        unwritable: those of which autograd allows no view to be written in place.
-        tables: storages that are looked up by the first tensor of the batch: token ids.
+        unwritable: storages whose views autograd forbids writing in place.
+        tables: storages of embeddings that look up the token ids, the batch's first tensor.
     """
 
     def __init__(self, model: nn.Module, batch: Sequence[Tensor], most_flops: float) -> None:
@@ -95,7 +95,7 @@ class Recording(FlopCount):
         self.visible, self.unwritable, self.tables = set[int](), set[int](), set[int]()
         self._numbers, self._next = dict[int, int](), count()
         self._model, self._section, self._backward = model, 0, False
-        self._calls: list[bool] = []  # of the layers that are running: has it parameters?
+        self._calls: list[bool] = []  # for each running layer, whether it has parameters
         self._first_node = [0]  # autograd's sequence number at the start of each section
         self._allocated: dict[int, tuple[bool, int]] = {}
         self._live = [0, 0]  # bytes that grow with the batch, and fixed ones
@@ -106,7 +106,7 @@ class Recording(FlopCount):
         self._lasting = set(self.numbers([*batch, *model.parameters(), *model.buffers()]))
 
     def numbers(self, tensors: Iterable[Tensor]) -> tuple[int, ...]:
-        """Of their storages; no number is used twice."""
+        """The numbers of their storages; numbers are never reused."""
         return tuple(self._number(tensor) for tensor in tensors if tensor.layout == torch.strided)
 
     def _number(self, tensor: Tensor) -> int:
@@ -126,7 +126,7 @@ class Recording(FlopCount):
 
     @contextmanager
     def watching(self, layers: Iterable[str]) -> Iterator[None]:
-        """Hears the calls of these modules, and what autograd saves."""
+        """Record the calls of these modules, and the tensors that autograd saves."""
         with ExitStack() as stack:
             for path in layers:
                 module = self._model.get_submodule(path)
@@ -141,7 +141,7 @@ class Recording(FlopCount):
             yield
 
     def finish_forward(self, results: Iterable[Tensor]) -> None:
-        """What follows is the backward pass."""
+        """Mark the start of the backward pass."""
         self.events.append(Event(self._section, False, self.numbers(results), (), False))
         self._backward = True
 
@@ -180,7 +180,7 @@ class Recording(FlopCount):
         return tensor.detach()
 
     def _accumulated(self, gradient: Tensor | None) -> None:
-        """In training a parameter's gradient is added to one that is there, and freed."""
+        """In training a parameter's gradient is added to a preallocated one, and freed."""
         for number in self.numbers([] if gradient is None else [gradient]):
             self._release(number)
 

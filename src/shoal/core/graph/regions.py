@@ -1,9 +1,10 @@
-"""Finds what of a captured pass can be computed in parts.
+"""Find the tensor-parallel regions of a captured pass, without knowledge of the model's architecture.
 
-A region begins with a linear map, a convolution or an embedding, whose output is cut. The cut is carried on as far as
-units stay apart, and back to whatever must be cut with it: the keys and values of an attention, the other half of a
-gated layer. Where a linear map sums over the units, its parts are added up; where a cross entropy does, its shares are
-joined; where nothing lets the cut through, parts are put side by side.
+A region starts at a linear layer, a convolution or an embedding, whose output is cut. The cut is propagated forward
+while units stay separate, and backward to everything that must be cut with it: an attention's keys and values, the
+other half of a gated layer, LoRA's factors. It ends at a linear layer that sums over the units (the parts are added),
+at a cross entropy (their statistics are combined), or at an operator that needs the whole tensor (they are
+concatenated): a batch norm, a norm over the units, or any operator that `shoal.core.graph.cuts` does not know.
 """
 
 from __future__ import annotations
@@ -28,22 +29,22 @@ _SEEDS = ("linear", "addmm", "conv1d", "conv2d", "conv3d", "embedding")
 _DRAWING = ("dropout", trace.ATTENTION)
 """Random operators whose parts draw what the whole one would have drawn for them."""
 _LINEAR = ("to", "neg", "view", "reshape", "flatten", "unflatten", "transpose", "permute", "contiguous")
-"""Of a sum's parts they make the parts of another one."""
+"""Operators that map partial sums to partial sums."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A region, and the cuts of all that is in it: operators, and what is prepared for them."""
+    """A region, and the cuts of its operators and of their prepared nodes."""
 
     region: Region
     cuts: Mapping[str, Cut]
 
 
 class Regions(Sequence[Region]):
-    """The regions of `graph`, in its order; they share no operator. Looked for when somebody asks.
+    """The disjoint regions of `graph`, in its order, found on first use.
 
     Args:
-        together: pairs of operators that no cut may part.
+        together: pairs of operators that no cut may separate.
     """
 
     def __init__(self, traced: Trace, graph: OpGraph, model: nn.Module, together: Sequence[tuple[str, str]]) -> None:
@@ -81,7 +82,7 @@ class Regions(Sequence[Region]):
 
 @dataclass(slots=True)
 class _Grown:
-    """What belongs to a region so far. `whole`: what its operators read uncut."""
+    """A region under construction. `whole` holds the nodes that its operators read uncut."""
 
     units: int
     cuts: dict[str, Cut] = field(default_factory=dict)
@@ -121,7 +122,7 @@ class _Finder:
         return sum(self._graph.by_name[op].forward_flops for op in self._ops(grown)), grown.units
 
     def _from(self, seed: fx.Node) -> Iterator[tuple[_Grown, str]]:
-        """What can grow from `seed`, with its last operator; each with other units."""
+        """The regions that can grow from `seed`, each with its last operator and a different choice of units."""
         if trace.base_name(seed) == "embedding":
             table = seed.args[0]
             if not isinstance(table, fx.Node) or any(seed.args[3:]):  # gradients by frequency, or sparse ones
@@ -155,8 +156,8 @@ class _Finder:
                 yield last
 
     def _grow(self, grown: _Grown) -> tuple[tuple[_Grown, str] | None, set[int]]:
-        """Takes in whoever reads it, one after the other; returns the last state in which one value alone is read
-        outside, and of how many units one should be made to get further."""
+        """Add consumers one by one. Returns the last state in which only one value is read outside, and the `Coarser`
+        counts that would let it grow further."""
         last, coarser, refused = None, set[int](), set[str]()
         while True:
             open_ = self._open(grown)
@@ -199,7 +200,7 @@ class _Finder:
         return frozenset({t.loss, t.weight, *(name for end in t.ends for name in end)})
 
     def _enter(self, grown: _Grown, node: fx.Node) -> None:
-        """Take in an operator that reads something of the region."""
+        """Add an operator that reads a value of the region."""
         known = {read: grown.cuts[read.name] for read in node.all_input_nodes if read.name in grown.cuts}
         cuts = set[Cut]()
         needs: dict[fx.Node, Cut] = {}
@@ -222,7 +223,7 @@ class _Finder:
         self._member(grown, node, cuts.pop(), needs)
 
     def _added(self, node: fx.Node, known: Mapping[fx.Node, Cut]) -> Collection[fx.Node]:
-        """Those of `known`, which are parts of sums, if `node` makes parts of a sum of them.
+        """The partial sums `known`, if `node` maps them to partial sums.
 
         Raises:
             Whole: it does not.
@@ -259,7 +260,7 @@ class _Finder:
             raise Whole
 
     def _want(self, grown: _Grown, node: fx.Node, cut: Cut) -> None:
-        """`node` is to be cut so."""
+        """Require `node` to have this `cut`."""
         t, name = self._trace, node.name
         if name in grown.cuts:
             if grown.cuts[name] != cut:
@@ -278,7 +279,7 @@ class _Finder:
             grown.cuts[name] = cut
 
     def _apart(self, grown: _Grown, value: str) -> bool:
-        """Can the region be told from what comes before it and after it, in the layers that it is in?"""
+        """Whether the region can be separated from the operators before and after it in its layers."""
         if isinstance(self._trace.nodes[value].meta["val"], list | tuple):
             return False
         graph, ops = self._graph, set(self._ops(grown))
@@ -328,7 +329,7 @@ class _Finder:
         return name if times == 1 else f"{name} ({times})"
 
     def _shares(self, grown: _Grown, value: str) -> Value:
-        """What a part says of each target: the sum of its exponentials, and the target's logit."""
+        """A part's output per target: the log-sum-exp of its logits, and the target's logit."""
         logits = self._graph.by_name[next(read.name for read in self._trace.nodes[value].all_input_nodes)].value
         per_sample, fixed = (2 * n / grown.units for n in (logits.per_sample, logits.fixed))
         dtype = "float32" if ITEM_BYTES[logits.dtype] < 4 else logits.dtype
@@ -354,14 +355,14 @@ class _Finder:
 
 
 def bias_of(node: fx.Node) -> str | None:
-    """What a linear map adds to its products."""
+    """The name of a linear layer's or convolution's bias."""
     place = 0 if trace.base_name(node) == "addmm" else 2
     bias = node.args[place] if trace.base_name(node) in _SEEDS[:-1] and len(node.args) > place else None
     return bias.name if isinstance(bias, fx.Node) else None
 
 
 def _is_plain_loss(node: fx.Node, known: Mapping[fx.Node, Cut]) -> bool:
-    """Is it the sum over targets that are numbers of classes, in the last dimension of two?"""
+    """Whether it is an unweighted, unsmoothed, summed cross entropy of logits [N, classes] and class indices [N]."""
     given: Any = node.args
     logits, targets, weight, reduction, _, smoothing = (*given, *(None, 1, -100, 0.0)[len(given) - 2 :])
     classes = isinstance(logits, fx.Node) and isinstance(targets, fx.Node) and len(shape_of(targets)) == 1

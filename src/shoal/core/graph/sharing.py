@@ -1,7 +1,7 @@
-"""What the parts of a region compute where torch has no operator for it, and what joins them.
+"""Operators for the parts of a tensor-parallel region that torch lacks, and the operators that join the parts.
 
-A part draws the random numbers of the whole operator and takes its own, so that a dropout mask does not depend on the
-cut.
+A part draws the whole operator's random numbers and takes its own slice, so a dropout mask does not depend on the cut.
+The exception is attention on a GPU, whose fused kernel draws differently.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Piece(NamedTuple):
     end: int
 
     def of(self, x: Tensor, cut: Cut) -> Tensor:
-        """The part of a whole `x` that is `cut` so."""
+        """This piece of a whole `x` with the given `cut`."""
         apart = x.unflatten(cut.dim, (cut.outer, self.units, cut.inner))
         return apart.narrow(cut.dim + 1, self.first, self.end - self.first).flatten(cut.dim, cut.dim + 2)
 
@@ -42,7 +42,7 @@ def add(*parts: Tensor) -> Tensor:
 
 
 def beside(cut: Cut, *parts: Tensor) -> Tensor:
-    """The whole value, of parts that are `cut` so."""
+    """Concatenate parts with the given `cut` into the whole tensor."""
     if cut.outer == 1:
         return torch.cat(parts, cut.dim)
     apart = [part.unflatten(cut.dim, (cut.outer, -1)) for part in parts]
@@ -50,7 +50,7 @@ def beside(cut: Cut, *parts: Tensor) -> Tensor:
 
 
 def rows(table: Tensor, ids: Tensor, first: int, padding: int) -> Tensor:
-    """What `table`, which begins with row `first` of a larger one, has for `ids`, and 0 for all others."""
+    """Look up `ids` in `table`, the rows of a larger one from `first` on; zeros for ids outside it."""
     own = (ids >= first) & (ids < first + len(table))
     padding = padding - first if first <= padding < first + len(table) else -1
     found = torch.embedding(table, torch.where(own, ids - first, 0), padding)
@@ -58,8 +58,8 @@ def rows(table: Tensor, ids: Tensor, first: int, padding: int) -> Tensor:
 
 
 def loss_share(logits: Tensor, targets: Tensor, first: int) -> Tensor:
-    """What the logits [N, classes] of a part, from class `first` on, say of targets [N]: the logarithm of their summed
-    exponentials, and the target's own logit, or 0 if another part has it. [N, 2]"""
+    """For a part's logits [N, classes], from class `first` on, and targets [N]: the log-sum-exp of the logits, and the
+    target's logit or 0 if another part has it. [N, 2]"""
     logits = logits.float() if logits.dtype.itemsize < 4 else logits
     own = (targets >= first) & (targets < first + logits.shape[1])
     picked = logits.gather(1, torch.where(own, targets - first, 0)[:, None])[:, 0]
@@ -67,14 +67,14 @@ def loss_share(logits: Tensor, targets: Tensor, first: int) -> Tensor:
 
 
 def loss(targets: Tensor, ignored: int, *shares: Tensor) -> Tensor:
-    """The summed cross entropy, of what `loss_share` gave for each part."""
+    """The summed cross entropy, from each part's `loss_share`."""
     both = torch.stack(shares)
     each = both[..., 0].logsumexp(0) - both[..., 1].sum(0)
     return each.masked_fill(targets == ignored, 0.0).sum()
 
 
 class Dropout(Opaque):
-    """Of a part: (x, p).
+    """Dropout of one part, called with (x, p).
 
     Args:
         seeded: the name of the whole operator.
@@ -106,12 +106,12 @@ class Attention(Opaque):
             mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=q.device).tril()
         if mask is not None:
             scores = scores.masked_fill(~mask, -torch.inf) if mask.dtype == torch.bool else scores + mask
-        weights = torch.ops.aten._safe_softmax.default(scores, -1)  # a row that sees nothing is 0, as in torch's own
+        weights = torch.ops.aten._safe_softmax.default(scores, -1)  # a fully masked row is 0, as in torch's kernel
         return weights * _kept(weights, weights.shape, p, self._which, self._cut) @ v
 
 
 def _kept(like: Tensor, shape: tuple[int, ...], p: float, which: Piece, cut: Cut) -> Tensor:
-    """What a dropout multiplies a part of this shape with."""
+    """The scaled dropout mask for a part of this shape."""
     whole = list(shape)
     whole[cut.dim] = cut.outer * which.units * cut.inner
     return which.of(F.dropout(like.new_ones(whole), p), cut)

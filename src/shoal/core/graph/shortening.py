@@ -1,4 +1,4 @@
-"""A deep model with only a few of its equal blocks, for measurements that hold for each of them."""
+"""Temporarily reduce a deep model to a few of its identical blocks, to measure it quickly."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Run:
 
 @contextmanager
 def shortened(model: nn.Module, keep: int) -> Iterator[list[Run]]:
-    """Meanwhile `model` has only the first `keep` blocks of each run, under their own names. Yields the runs that were
-    longer. A model that looks its blocks up by number cannot be run so."""
+    """In this context `model` has only the first `keep` blocks of each run, under their own names. Yields the runs that
+    were longer. A model that indexes its blocks by number cannot run like this."""
     blocks, runs = {*repeated(model)}, list[Run]()
     parents = {path: m for path, m in model.named_modules() if any(child in blocks for child in m.children())}
     before = {parent: dict(parent._modules) for parent in parents.values()}

@@ -1,4 +1,4 @@
-"""A model whose parameters are slices, for devices that compute parts of a layer. Only programs can run it."""
+"""A model whose parameters are slices, for tensor parallelism. Only a `Program` can run it."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ M = TypeVar("M", bound=nn.Module)
 
 
 def sliced(model: M, names: Collection[str]) -> M:
-    """`model`, which stays as it is, with slices instead of the parameters that `names` has in slices.
+    """A copy of `model` in which the slices in `names` replace their parameters.
 
-    Values are shared; only a frozen slice is a copy, which does not keep the whole parameter's memory.
+    Memory is shared with `model`, except that a frozen slice is copied, so that the whole parameter can be freed.
 
     Args:
-        names: of parameters and slices; slices that are left out are in nobody's memory.
+        names: names of parameters and slices; omitted slices are dropped.
     """
     cut = {id(model.get_parameter(name)): pieces for name, pieces in slices.by_whole(names).items()}
     return _copied(model, cut, {}) if cut else model
 
 
 def _copied(module: M, cut: dict[int, tuple[Slice, ...]], made: dict[int, nn.Module]) -> M:
-    """A copy of `module` and those in it, with tensors of its own where they are cut."""
+    """A shallow copy of `module` and its submodules, with slices for the parameters in `cut`."""
     other = made.get(id(module))
     if other is not None:
         return other  # type: ignore[return-value]
@@ -40,7 +40,7 @@ def _copied(module: M, cut: dict[int, tuple[Slice, ...]], made: dict[int, nn.Mod
             parameters[leaf] = p
             continue
         parameters[leaf] = None
-        for piece in cut[id(p)]:  # a tied parameter is where its first name says
+        for piece in cut[id(p)]:  # a tied parameter is registered under its first name
             parameters[piece.name.rpartition(".")[2]] = _slice(p, piece)
         cut[id(p)] = ()
     vars(other)["_parameters"] = parameters

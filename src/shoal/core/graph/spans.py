@@ -1,9 +1,9 @@
 """Where a model can be cut so that each stage runs the model's own modules, as data.
 
-A *cut* is the moment at which the model calls one of its layers for the first time, provided that everything computed
-from parameters until then, and needed afterwards, is among the arguments of that call. `shoal.core.graph.eager` runs
-what
-lies between two cuts.
+A *cut* is the first call of one of the model's layers, provided that the call's arguments include everything that was
+computed from parameters and is needed later. Masks and positions do not count: every stage computes them from the
+batch. There is no cut at a layer that the model checkpoints itself, nor after code between layers has branched on an
+activation. `shoal.core.graph.eager` runs the code between two cuts.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Span:
     Args:
         cuts: all cuts of the model. Random numbers are seeded there, so they do not depend on the stages.
         before, after: paths of the layers of earlier and of later stages.
-        own: of its own layers.
+        own: paths of its own layers.
         takes, gives: `Interval.inputs` of its first cut, and of the next stage's.
         parameters, buffers: names of those that it holds.
         borrowed: trainable parameter of another stage → all names that the model has for it.
@@ -77,7 +77,7 @@ class Cuts:
     def span(
         self, start: int, stop: int, *, parameters: Sequence[str], borrowed: Iterable[str], by_block: bool
     ) -> Span:
-        """Of the intervals from `start` up to `stop`."""
+        """The span of the intervals from `start` up to `stop`."""
         before, own, after = self.intervals[:start], self.intervals[start:stop], self.intervals[stop:]
         return Span(
             cuts=tuple(interval.cut for interval in self.intervals[1:]),

@@ -1,9 +1,10 @@
-"""A graph rewritten so that regions are there in parts, each with a slice of the parameters.
+"""Rewrite a graph for tensor parallelism: split regions into parts that each have a slice of the parameters.
 
-Part k of operator ``linear_3`` is called ``linear_3/k``, and what joins the parts is ``linear_3``, so whoever reads its
-value goes on doing so. Every part is a layer of its own, as is what comes before the parts, and what comes after them:
-planners give any of them to any device. Parts of parameters are parameters, with the names that checkpoints give them:
-``blocks.0.up.weight[0:0:64]``.
+Part k of operator ``linear_3`` is named ``linear_3/k``. The join keeps the name ``linear_3``, so its consumers are
+unchanged. Each part is a layer, as are the operators before and after the parts, and planners may put any of them on
+any device. Slices are parameters of their own, named as in checkpoints: ``blocks.0.up.weight[0:0:64]``. A tied
+embedding in two regions is sliced at the bounds of both, and a device receives the slices it lacks once per step, so
+both regions should get the same parts.
 
 Source: the parts of a transformer are those of Shoeybi et al., "Megatron-LM", arXiv 1909.08053.
 """
@@ -28,14 +29,14 @@ Splits = Mapping[str, tuple[int, ...]]
 
 
 def split(graph: OpGraph, splits: Splits) -> OpGraph:
-    """`graph` with these regions in parts; it has no regions any more.
+    """`graph` with these regions split into parts. The result has no regions.
 
     Args:
-        splits: unequal parts are fine. Two routes that cut a region differently compute it in the parts that both cuts
-            make together.
+        splits: parts may be unequal. If two pipeline replicas cut a region differently, it is split at the bounds of
+            both.
 
     Raises:
-        UserError: there is no such region, its parts are not all of it, or two regions would cut one parameter along
+        UserError: there is no such region, its parts do not add up to it, or two regions would cut one parameter along
             different dimensions.
     """
     if not splits:
@@ -52,7 +53,7 @@ class Sliced:
     bounds: tuple[int, ...]
 
     def names(self, start: int = 0, stop: int | None = None) -> tuple[str, ...]:
-        """Of the slices from `start` to `stop`."""
+        """The names of the slices from `start` to `stop`."""
         stop = self.bounds[-1] if stop is None else stop
         return tuple(Slice(self.whole.name, self.dim, a, b).name for a, b in pairwise(self.bounds) if start <= a < stop)
 
@@ -77,7 +78,7 @@ def slices(graph: OpGraph, splits: Splits) -> dict[str, Sliced]:
     """Parameter → how it is cut, for all that `splits` cuts.
 
     Raises:
-        UserError: as of `split`.
+        UserError: as `split`.
     """
     found: dict[str, tuple[Shared, set[int]]] = {}
     for region in _regions(graph, splits):
@@ -99,7 +100,7 @@ def parts(sizes: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def needed(shared: Shared, sliced: Mapping[str, Sliced], units: int, part: tuple[int, int]) -> tuple[str, ...]:
-    """The names of all that a part needs of a parameter."""
+    """The names of the slices of a parameter that a part needs, or the parameter's own."""
     if shared.once and part[0] > 0:
         return ()
     cut = sliced.get(shared.name)
@@ -132,13 +133,13 @@ def _regions(graph: OpGraph, splits: Splits) -> list[Region]:
         units = regions[name].units
         if min(sizes, default=0) < 1 or sum(sizes) != units:
             hint = f"give every part one unit or more, {units} together"
-            raise UserError(f"region {name} is not shared out", key=KEY, value=list(sizes), hint=hint)
+            raise UserError(f"the parts of region {name} do not cover it", key=KEY, value=list(sizes), hint=hint)
     return [region for region in graph.regions if region.name in splits]
 
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """Operators that become a layer: its name before it was split, and what it is a part of."""
+    """Operators that become a layer, with the name of their original layer and their region part, if any."""
 
     whole: str
     ops: tuple[str, ...]
@@ -182,7 +183,7 @@ class _Splitter:
         return replace(self._graph, ops=ops, layers=layers, regions=(), splits=splits)
 
     def _take(self, op: Op) -> None:
-        """`op` as it is, or its parts and what joins them."""
+        """Add `op` unchanged, or its parts and their join."""
         region = self._region_of.get(op.name)
         uses = [name for name in (*op.parameters, *op.inputs) if name in op.parameters or self._is_variable(name)]
         if region is None:
@@ -207,7 +208,7 @@ class _Splitter:
         return self._sliced[parameter].names() if parameter in self._sliced else (parameter,)
 
     def _part(self, op: Op, region: Region, k: int, part: tuple[int, int]) -> Op:
-        """Part `k` of `op`. What it reads or makes whole costs as much as before."""
+        """Part `k` of `op`. Inputs and outputs that are not sliced keep their full cost."""
         share = (part[1] - part[0]) / region.units
         outside = [self._graph.by_name[n] for n in op.inputs if n in region.reads]
         summed = op.name in region.summed
@@ -233,11 +234,11 @@ class _Splitter:
             saved_at=f"{op.saved_at}/{k}" if op.saved_at in region.ops else "",
             passing_bytes=_shared(op.passing_bytes, learned + whole, share),
             deferred_bytes=_shared(op.deferred_bytes, read + whole, share),
-            **{name: round(getattr(op, name) * share) for name in _HELD},  # by name it is known exactly
+            **{name: round(getattr(op, name) * share) for name in _HELD},  # `_with_parameters` makes these exact
         )
 
     def _join(self, op: Op, region: Region) -> Op:
-        """What makes the value of `op` of its parts."""
+        """The operator that joins the parts of `op`."""
         count = len(self._splits[region.name])
         given = _size(region.given) * (1 if region.join == "concatenate" else count)
         kept = op.saved_at in region.ops
@@ -298,7 +299,7 @@ _HELD = ("parameter_numel", "parameter_bytes", "trainable_numel", "largest_bytes
 
 
 def held(parameters: Iterable[Shared]) -> dict[str, Any]:
-    """What an operator says of the parameters that are its own."""
+    """The fields of an `Op` that describe its own parameters."""
     sizes = [(math.prod(p.shape), math.prod(p.shape) * ITEM_BYTES[p.dtype], p.trained) for p in parameters]
     return {
         "parameter_numel": sum(numel for numel, _, _ in sizes),
@@ -327,6 +328,6 @@ def _bytes(op: Op) -> float:
 
 
 def _shared(total: float, whole: float, share: float) -> float:
-    """`total` bytes of which `whole` are in every part."""
+    """One part's share of `total` bytes, of which `whole` are replicated in every part."""
     whole = min(total, whole)
     return whole + (total - whole) * share

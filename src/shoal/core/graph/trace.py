@@ -1,8 +1,9 @@
-"""An exported program, sorted: which nodes are operators, and which only prepare others.
+"""Classify the nodes of an exported program as operators or prepared nodes.
 
-A node that depends on the batch and constants alone (masks, positions, tables of angles, a transposed weight) is
-*prepared* by every device that needs it; sending it would cost more. What depends on other operators, draws random
-numbers or writes a buffer is an operator and computed once. Sizes are computed from the number of samples.
+A node that depends only on the batch and constants (masks, positions, rotary tables), or only on parameters (a
+transposed weight), is *prepared*: every device that needs it computes it, which is cheaper than sending it. A node that
+depends on operators, draws random numbers or writes a buffer is an operator, and is computed once. Sizes are computed
+from the number of samples.
 """
 
 from __future__ import annotations
@@ -59,8 +60,7 @@ class Trace:
         ops: the operators.
         after: node → nodes that must have run before it although it does not read their value (they write in place
             what it reads).
-        ends: of each part of the model that learns by a loss of its own, that loss, its weight, and the value that goes
-            on without history.
+        ends: (loss, weight, detached output) of each part of the model that has a local loss.
     """
 
     root: fx.GraphModule
@@ -141,7 +141,7 @@ def sort_nodes(program: ExportedProgram, model: nn.Module) -> Trace:
 
 
 def _cut(node: fx.Node) -> fx.Node:
-    """Where a value's history was cut off, if `node` is that value or has passed it on as it is."""
+    """The ``detach`` node that `node` is, or whose value it passes on unchanged."""
     while node.target is not torch.ops.aten.detach.default:
         node = node.all_input_nodes[0]
     return node
@@ -161,7 +161,7 @@ class _Sorter:
         self._kind = {**dict.fromkeys(parameters, "parameter"), **dict.fromkeys(batch, "batch")}
         self._buffers, self._forced = buffers, forced
         self._needs: dict[str, frozenset[str]] = {}
-        self._base: dict[str, str] = {}  # node → the node whose memory it shows
+        self._base: dict[str, str] = {}  # node → the node of which it is a view
         self._writer: dict[str, str] = {}  # base → the last node that wrote it
         self._place: dict[str, int] = {}
         self.nodes: dict[str, fx.Node] = {}
@@ -239,7 +239,7 @@ def is_training_norm(node: fx.Node) -> bool:
 
 
 def is_random(node: fx.Node) -> bool:
-    """Does it draw random numbers? Nobody knows of a module that is called as a whole."""
+    """Whether it draws random numbers. An opaque operator is assumed to."""
     if isinstance(node.target, Opaque):
         return True
     name = base_name(node)
@@ -263,7 +263,7 @@ def inner_modules(node: fx.Node) -> list[fx.GraphModule]:
 
 
 def _shows_input(node: fx.Node) -> bool:
-    """Is its value a view of its first argument, or that argument itself?"""
+    """Whether its value is its first argument or a view of it."""
     schema = getattr(node.target, "_schema", None)
     if schema is None:
         return base_name(node) == "getitem"
@@ -297,7 +297,7 @@ def _canonical(model: nn.Module) -> dict[str, str]:
 def _stored(program: ExportedProgram, target: str) -> Tensor:
     found = program.constants.get(target, program.state_dict.get(target))
     if not isinstance(found, Tensor):
-        raise UserError("a constant of the model is no tensor", value=target, key="model.factory")
+        raise UserError("a constant of the model is not a tensor", value=target, key="model.factory")
     return found
 
 
@@ -310,13 +310,13 @@ def module_of(node: fx.Node) -> str:
 
 
 def in_model(node: fx.Node) -> bool:
-    """Was it called inside the model, not by the loss?"""
+    """Whether the model called it, rather than the loss function."""
     stack = node.meta.get("nn_module_stack") or {}
     return any(path == "model" or path.startswith(PREFIX) for path, _ in stack.values())
 
 
 def evaluate(value: Any, samples: int) -> Any:
-    """A captured number for this many samples."""
+    """The value of a captured symbolic number for this batch size."""
     if isinstance(value, PerSample):
         return value.slope * samples + value.fixed
     inner = getattr(value, "node", None)

@@ -1,11 +1,13 @@
-"""How long a transfer takes: pure state machines on the caller's clock, without I/O.
+"""Network models for the simulator: pure state machines on the caller's clock that say how long transfers take.
 
-A `Network` is one of three, chosen by its name in `NETWORKS`. `FluidNetwork` shares links and the hosts' up- and
-downlinks max-min fairly among the transfers that cross them. `PacketNetwork` sends packets through queues, as TCP does.
-`AdaptiveNetwork` does so in bursts and streams, which costs little more than a fluid.
+* `FluidNetwork` shares links and hosts' uplinks and downlinks max-min fairly. It has no message order, slow start or
+  packet loss, which suits data parallelism and messages that last much longer than a round trip.
+* `PacketNetwork` sends packets through queues, as TCP does. It is slow, and serves to check the next.
+* `AdaptiveNetwork` models the same in bursts and streams, at little more than the fluid model's cost. It suits
+  pipelines, many small messages and high latencies.
 
-`underlay_of` says which flows share what, for topologies; `ways` what one transfer crosses; `ring_rounds` how
-many latencies a ring all-reduce has.
+`ways` lists the resources that a transfer crosses, `underlay_of` the flows that share each, and `ring_rounds` the
+latencies of a ring all-reduce.
 """
 
 from collections.abc import Callable, Mapping
@@ -37,4 +39,4 @@ NETWORKS: Mapping[str, Callable[[Cluster], Network]] = {
     "packets": PacketNetwork,
     "adaptive": AdaptiveNetwork,
 }
-"""Each kind of network by the name that a job gives it."""
+"""The models by their names in ``simulate.network``."""

@@ -1,11 +1,11 @@
-"""The adaptive network: connections send as in that of packets, but in streams that share links as in the fluid one.
+"""The adaptive network model: TCP windows as in the packet model, over streams that share links as in the fluid model.
 
-A connection that has rested sends a window of packets in one *burst*, waits for the first answer, and sends the next,
-larger one. As soon as its window fills what it gets of the links there is nothing to wait for: messages are *steady*
-streams until somebody else starts or ends. So a message costs a few bursts instead of thousands of packets.
+After an idle period a connection sends a window of packets in one *burst*, waits for the first acknowledgement, and
+sends a larger one. Once its window fills its share of the path, messages are *steady* streams until another flow starts
+or ends. A message thus costs a few bursts to simulate instead of thousands of packets.
 
-Sources: "HyGra" (2026), arXiv 2603.12671, simulates what changes finely and what is steady as a stream; "Wormhole"
-(NSDI 2026), arXiv 2602.10615, finds that training's traffic is steady nearly always.
+Sources: "HyGra" (2026), arXiv 2603.12671, simulates transients in detail and steady phases as streams; "Wormhole"
+(NSDI 2026), arXiv 2602.10615, finds that training traffic is nearly always steady.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ class _Message:
 
 @dataclass(slots=True, eq=False)
 class _Connection:
-    """From one device to another. It sends `messages` one after the other.
+    """A connection from one device to another, which sends its `messages` in order.
 
     Attributes:
-        full: bytes/s that it can carry.
-        trip: seconds from the beginning of a burst to its first answer.
-        flying: bursts without an answer: when it will be there, and their bytes.
-        before: bytes of the last burst that was answered.
-        began: when the present burst did; `sent` bytes of it have left, and `left` may still.
-        heard: when the last answer comes.
-        waits: it sends nothing until an answer comes.
-        stream: number of the stream that it sends, of `size` bytes at `rate`; 0: none.
+        full: its capacity in bytes/s.
+        trip: seconds from the start of a burst to its first acknowledgement.
+        flying: (time of acknowledgement, bytes) of each unacknowledged burst.
+        before: bytes of the last acknowledged burst.
+        began: start of the current burst, which has `sent` bytes and may send `left` more.
+        heard: time of the last acknowledgement.
+        waits: it is blocked until an acknowledgement arrives.
+        stream: number of its current stream, of `size` bytes at `rate`; 0: none.
     """
 
     src: str
@@ -72,14 +72,14 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
     def __init__(self, cluster: Cluster, *, packet: int = PACKET) -> None:
         super().__init__(cluster, packet=packet)
         self.streams = 0
-        """Begun so far."""
+        """The number of streams started so far."""
         self._fluid = FluidNetwork(cluster)
         self._sender: dict[int, _Connection] = {}  # of each stream
-        self._answers: list[tuple[float, int, _Connection]] = []  # heap of what is waited for: (when, number, by whom)
-        self._faster: dict[_Connection, None] = {}  # who sends a steady stream, and gets more than its window fills
+        self._answers: list[tuple[float, int, _Connection]] = []  # heap of awaited acknowledgements, by time
+        self._faster: dict[_Connection, None] = {}  # steady streams whose share has outgrown their window
 
     def cancel(self, flows: Iterable[int], now: float) -> None:
-        """As `Network.cancel`. What has been sent goes on, for nothing."""
+        """As `Network.cancel`. Bytes in flight still use the network."""
         self._move(now)
         for flow in flows:
             connection = self._carrier.pop(flow, None)
@@ -111,11 +111,11 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
                 return when
             self._now = when
             for stream in self._fluid.advance(when):
-                self._through(self._sender[stream])
+                self._stream_done(self._sender[stream])
             while self._answers and self._answers[0][0] == when:
                 connection = heapq.heappop(self._answers)[2]
                 connection.waits = False
-                self._hear(connection)
+                self._process_acks(connection)
                 self._burst(connection)
         return self._now
 
@@ -126,7 +126,7 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
     def _post(self, connection: _Connection, number: int, nbytes: float) -> None:
         connection.messages.append(_Message(number, nbytes))
         if not connection.stream and not connection.waits:
-            self._hear(connection)
+            self._process_acks(connection)
             if self._now > connection.heard:
                 connection.window.rested(self._now - connection.heard)
                 connection.before = 0.0
@@ -158,11 +158,11 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
             self._faster[connection] = None
 
     def _fills(self, connection: _Connection, rate: float) -> bool:
-        """Is the window large enough for this rate?"""
+        """Whether the window is large enough for this rate."""
         return connection.full == math.inf or connection.window.size * self._packet >= rate * connection.trip
 
-    def _through(self, connection: _Connection) -> None:
-        """All of its stream has left."""
+    def _stream_done(self, connection: _Connection) -> None:
+        """Handle a stream that has been sent completely."""
         self._count(connection, connection.size)
         message = connection.messages[0]
         if message.unsent <= 0.0:
@@ -171,14 +171,14 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
         self._send(connection)
 
     def _cut(self, connection: _Connection) -> None:
-        """End its stream, and its burst, here."""
+        """End its stream and its burst early."""
         left = self._fluid.left(connection.stream, self._now)
         self._fluid.cancel([connection.stream], self._now)
         self._count(connection, connection.size - left)
         self._close(connection)
 
     def _count(self, connection: _Connection, sent: float) -> None:
-        """Its stream has ended after so many bytes."""
+        """Account for a stream that ended after `sent` bytes."""
         del self._sender[connection.stream]
         connection.stream = 0
         connection.messages[0].unsent -= sent
@@ -188,7 +188,7 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
     # ------------------------------------------------------------------------------------------------ bursts
 
     def _burst(self, connection: _Connection) -> None:
-        """Begin to send what the window allows, or wait for an answer."""
+        """Start to send what the window allows, or wait for an acknowledgement."""
         flying = connection.flying
         connection.left = connection.window.size * self._packet - sum(sent for _, sent in flying)
         if flying and connection.left < self._packet and not self._fills(connection, connection.full):
@@ -200,19 +200,19 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
         self._send(connection)
 
     def _close(self, connection: _Connection) -> None:
-        """The present burst is over."""
+        """End the current burst."""
         if connection.sent:
             connection.flying.append((connection.began + connection.trip, connection.sent))
             connection.sent = 0.0
-        self._hear(connection)
+        self._process_acks(connection)
 
-    def _hear(self, connection: _Connection) -> None:
-        """Take the answers that have come."""
+    def _process_acks(self, connection: _Connection) -> None:
+        """Process the acknowledgements that have arrived."""
         flying = connection.flying
         while flying and flying[0][0] <= self._now:
             total = sum(sent for _, sent in flying)
             sent = flying.popleft()[1]
-            total = max(total, connection.before + sent / 2.0)  # it left while the one before was being answered
+            total = max(total, connection.before + sent / 2.0)  # it overlapped the previous burst's acknowledgements
             connection.before = sent
             rate = connection.rate / self._packet
             most = rate * (connection.trip + max(SHORTEST * self._packet / connection.full, QUEUE_S))

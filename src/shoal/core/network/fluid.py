@@ -1,14 +1,12 @@
-"""The fluid network: transfers are streams of liquid that share what they cross max-min fairly.
+"""The fluid network model: transfers are continuous flows that share the resources on their path max-min fairly.
 
 A transfer between two hosts crosses the source's uplink, the link's pipe and the destination's downlink; within a host
-it crosses only that host's own link. It lasts until its bytes have left; the latency comes on top, once, and is the
-caller's to add. Transfers of the same way share equally, so they are kept together: a way counts the bytes that each of
-its transfers was served so far, and a transfer ends when that count reaches its own mark.
+it crosses only that host's own link. It ends when its last byte has left; the caller adds the latency. Flows on the
+same path get equal rates, so a path counts the bytes served to each, and a flow ends when that count reaches its mark.
 
-Whenever a transfer starts or ends, rates change only for ways that can feel it: those connected through *contended*
-resources. A resource is contended if the ways that cross it could ask for more than it has (each at most the smallest
-capacity on its way); in real clusters most are not. Rates are computed once per instant, however many transfers start
-or end at it, when the next completion is asked for.
+When a flow starts or ends, rates are recomputed only for paths connected to it through *contended* resources. A
+resource is contended if the paths that cross it could demand more than its capacity (each at most its bottleneck's); in
+real clusters most are not. Rates are computed lazily, once per instant, when the next completion is asked for.
 """
 
 from __future__ import annotations
@@ -29,24 +27,24 @@ _ROUNDING = 1e-9  # relative; demand is a running sum
 @dataclass(slots=True, eq=False)
 class _Resource:
     capacity: float
-    demand: float = 0.0  # what the ways in use could ask for at most
+    demand: float = 0.0  # the most that the paths in use could demand
     contended: bool = False
-    ways: dict[_Way, None] = field(default_factory=dict)  # in use, in the order in which they came into use
+    paths: dict[_Path, None] = field(default_factory=dict)  # in use, in the order in which they came into use
 
-    def enter(self, way: _Way) -> None:
-        self.ways[way] = None
-        self.demand += way.cap
+    def enter(self, path: _Path) -> None:
+        self.paths[path] = None
+        self.demand += path.cap
         self.contended = self.demand > self.capacity * (1.0 + _ROUNDING)
 
-    def leave(self, way: _Way) -> None:
-        del self.ways[way]
-        self.demand = self.demand - way.cap if self.ways else 0.0
+    def leave(self, path: _Path) -> None:
+        del self.paths[path]
+        self.demand = self.demand - path.cap if self.paths else 0.0
         self.contended = self.demand > self.capacity * (1.0 + _ROUNDING)
 
 
 @dataclass(slots=True, eq=False)
-class _Way:
-    """From one host to another, or within one.
+class _Path:
+    """The path from one host to another, or within one.
 
     Each of its flows had sent `served` bytes at time `since` and sends at `rate` from then on; the first ends at `end`.
     """
@@ -55,8 +53,8 @@ class _Way:
     latency: float
     jitter: float
     between: tuple[str, str]  # devices, one on each of its hosts
-    full: float = field(init=False)  # bytes/s that it can carry
-    cap: float = field(init=False)  # and that it may
+    full: float = field(init=False)  # its capacity in bytes/s
+    cap: float = field(init=False)  # the same, after `limit`
     flows: list[tuple[float, int]] = field(default_factory=list)  # heap of (mark on `served`, flow)
     served: float = 0.0
     since: float = 0.0
@@ -71,14 +69,14 @@ class _Way:
 
 @dataclass(slots=True, eq=False)
 class _Component:
-    """Ways that share contended resources, or one that shares none: their rates are computed together."""
+    """Paths that share contended resources, or a single path that shares none. Their rates are computed together."""
 
-    ways: list[_Way]
-    current: bool = True  # until the rates of one of them are computed anew
+    paths: list[_Path]
+    current: bool = True  # until the rate of one of them is recomputed
 
 
 class FluidNetwork:
-    """Transfers on a cluster's links, on the caller's clock: times handed in must not go back.
+    """A `Network` of continuous flows. The times passed in must not decrease.
 
     Flows are numbered by the caller; larger means later. All results are in ascending order of flows.
     """
@@ -86,79 +84,79 @@ class FluidNetwork:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self._resources: dict[str, _Resource] = {}
-        self._ways: dict[tuple[str, ...], _Way] = {}
-        self._of_pair: dict[tuple[str, str], _Way] = {}
-        self._way_of: dict[int, _Way] = {}
+        self._paths: dict[tuple[str, ...], _Path] = {}
+        self._of_pair: dict[tuple[str, str], _Path] = {}
+        self._path_of: dict[int, _Path] = {}
         self._most: Most | None = None
-        self._changed: dict[_Way, None] = {}  # ways with other flows than when rates were last computed
-        self._freed: dict[_Resource, None] = {}  # contended resources that a way has left
+        self._changed: dict[_Path, None] = {}  # paths whose flows have changed since rates were computed
+        self._freed: dict[_Resource, None] = {}  # contended resources that a path has left
         self._now = 0.0
         self._next: list[tuple[float, int, _Component]] = []  # heap of (when its first flow ends, number, component)
         self._computed = 0
 
     def __len__(self) -> int:
-        """Transfers under way."""
-        return len(self._way_of)
+        """The number of active flows."""
+        return len(self._path_of)
 
     def latency(self, src: str, dst: str) -> float:
         """Seconds from the moment the last byte leaves device `src` until it is at device `dst`."""
-        return self._way(src, dst).latency
+        return self._path(src, dst).latency
 
     def jitter(self, src: str, dst: str) -> float:
         """Standard deviation of that latency, from message to message."""
-        return self._way(src, dst).jitter
+        return self._path(src, dst).jitter
 
     def bandwidth(self, src: str, dst: str) -> float:
-        """Bytes/s of a transfer from `src` to `dst` that shares with nobody, and that no `limit` holds up."""
-        return self._way(src, dst).full
+        """Bytes/s of a transfer from `src` to `dst` without competing flows or a `limit`."""
+        return self._path(src, dst).full
 
     def start(self, flow: int, src: str, dst: str, nbytes: float, now: float, watcher: Watcher | None = None) -> None:
         """Flow number `flow` of `nbytes` starts at time `now`. An empty one ends at once."""
         self._move(now)
-        way = self._way(src, dst)
-        self._settle(way)
-        if not way.flows:
-            way.served = 0.0
-            for resource in way.resources:
-                resource.enter(way)
-        heapq.heappush(way.flows, (way.served + nbytes, flow))
-        self._way_of[flow] = way
+        path = self._path(src, dst)
+        self._update_served(path)
+        if not path.flows:
+            path.served = 0.0
+            for resource in path.resources:
+                resource.enter(path)
+        heapq.heappush(path.flows, (path.served + nbytes, flow))
+        self._path_of[flow] = path
         if watcher is not None:
-            way.watchers[flow] = watcher
-        self._changed[way] = None
+            path.watchers[flow] = watcher
+        self._changed[path] = None
 
     def cancel(self, flows: Iterable[int], now: float) -> None:
-        """These flows are broken off; ones that have ended are ignored."""
+        """Abort these flows; finished ones are ignored."""
         self._move(now)
         for flow in flows:
-            way = self._way_of.pop(flow, None)
-            if way is not None:
-                self._settle(way)
-                way.flows = [entry for entry in way.flows if entry[1] != flow]
-                heapq.heapify(way.flows)
-                way.watchers.pop(flow, None)
-                self._touch(way)
+            path = self._path_of.pop(flow, None)
+            if path is not None:
+                self._update_served(path)
+                path.flows = [entry for entry in path.flows if entry[1] != flow]
+                heapq.heapify(path.flows)
+                path.watchers.pop(flow, None)
+                self._touch(path)
 
     def limit(self, most: Most | None, now: float) -> None:
-        """From `now` on no way carries more than `most` says for its ends; where that is 0, its flows wait.
+        """From `now` on, cap each path at `most` of its endpoints; at 0 its flows stall.
 
-        Devices on the same two hosts have the same way: `most` is asked for one pair of them.
+        Devices on the same two hosts share a path, and `most` is called for one pair of them.
         """
         self._move(now)
         self._most = most
-        for way in tuple(self._ways.values()):
-            cap = self._allowed(way)
-            if cap == way.cap:
+        for path in tuple(self._paths.values()):
+            cap = self._allowed(path)
+            if cap == path.cap:
                 continue
-            if not way.flows:
-                way.cap = cap
+            if not path.flows:
+                path.cap = cap
                 continue
-            self._settle(way)
-            self._leave(way)
-            way.cap = cap
-            for resource in way.resources:
-                resource.enter(way)
-            self._changed[way] = None
+            self._update_served(path)
+            self._leave(path)
+            path.cap = cap
+            for resource in path.resources:
+                resource.enter(path)
+            self._changed[path] = None
 
     def next_completion(self, until: float = math.inf) -> float:
         """When the next flow will end if none is added, or infinity, whatever `until` is."""
@@ -179,149 +177,149 @@ class FluidNetwork:
             while self._next and self._next[0][0] == at:
                 component = heapq.heappop(self._next)[2]
                 if component.current:
-                    for way in component.ways:
-                        if way.end == at:
-                            self._finish(way, ended)
+                    for path in component.paths:
+                        if path.end == at:
+                            self._finish(path, ended)
         self._now = now
         ended.sort()
         return ended
 
     def left(self, flow: int, now: float) -> float:
-        """Bytes of a flow under way that have not left yet."""
+        """The unsent bytes of an active flow."""
         self._move(now)
-        way = self._way_of[flow]
-        self._settle(way)
-        return max(0.0, next(mark for mark, number in way.flows if number == flow) - way.served)
+        path = self._path_of[flow]
+        self._update_served(path)
+        return max(0.0, next(mark for mark, number in path.flows if number == flow) - path.served)
 
     def rates(self) -> dict[int, float]:
-        """Bytes/s of each flow under way."""
+        """Bytes/s of each active flow."""
         self.next_completion()
-        return {flow: self._way_of[flow].rate for flow in sorted(self._way_of)}
+        return {flow: self._path_of[flow].rate for flow in sorted(self._path_of)}
 
     def crossing(self) -> dict[str, tuple[float, list[int]]]:
         """Resources in use: name → (capacity in bytes/s, flows that cross it)."""
         return {
-            name: (resource.capacity, sorted(flow for way in resource.ways for _, flow in way.flows))
+            name: (resource.capacity, sorted(flow for path in resource.paths for _, flow in path.flows))
             for name, resource in sorted(self._resources.items())
-            if resource.ways
+            if resource.paths
         }
 
-    # ------------------------------------------------------------------------------------------------- ways
+    # ------------------------------------------------------------------------------------------------ paths
 
-    def _way(self, src: str, dst: str) -> _Way:
-        way = self._of_pair.get((src, dst))
-        if way is None:
+    def _path(self, src: str, dst: str) -> _Path:
+        path = self._of_pair.get((src, dst))
+        if path is None:
             link = self.cluster.link(src, dst)
             crossed = ways(self.cluster, src, dst)
             key = (*crossed, self.cluster.host_of(src).name, self.cluster.host_of(dst).name)
-            if key not in self._ways:
+            if key not in self._paths:
                 shared = [self._resources.setdefault(name, _Resource(rate)) for name, rate in crossed.items()]
-                self._ways[key] = _Way(tuple(shared), link.latency_s, link.jitter_s, (src, dst))
-                self._ways[key].cap = self._allowed(self._ways[key])
-            way = self._of_pair[src, dst] = self._ways[key]
-        return way
+                self._paths[key] = _Path(tuple(shared), link.latency_s, link.jitter_s, (src, dst))
+                self._paths[key].cap = self._allowed(self._paths[key])
+            path = self._of_pair[src, dst] = self._paths[key]
+        return path
 
-    def _allowed(self, way: _Way) -> float:
-        return way.full if self._most is None else min(way.full, self._most(*way.between))
+    def _allowed(self, path: _Path) -> float:
+        return path.full if self._most is None else min(path.full, self._most(*path.between))
 
     # ------------------------------------------------------------------------------------------------- time
 
     def _move(self, now: float) -> None:
-        """Time has passed and nothing has happened in it."""
+        """Move the clock to `now`, before which no flow may end."""
         if now > self._now:
             if self.next_completion() < now:
                 raise ValueError(f"a transfer ends at {self._next[0][0]} s: advance to {now} s before changing flows")
             self._now = now
 
-    def _settle(self, way: _Way) -> None:
-        """Count what `way` has served until now."""
-        if way.flows and self._now > way.since:
-            way.served += way.rate * (self._now - way.since)
-        way.since = self._now
+    def _update_served(self, path: _Path) -> None:
+        """Count what `path` has served until now."""
+        if path.flows and self._now > path.since:
+            path.served += path.rate * (self._now - path.since)
+        path.since = self._now
 
-    def _finish(self, way: _Way, ended: list[int]) -> None:
-        """The first flow of `way` ends now, and with it all that are served as much."""
-        way.served, way.since = way.flows[0][0], self._now
-        while way.flows and way.flows[0][0] <= way.served:
-            flow = heapq.heappop(way.flows)[1]
-            del self._way_of[flow]
-            way.watchers.pop(flow, None)
+    def _finish(self, path: _Path, ended: list[int]) -> None:
+        """End the first flow of `path`, and all with the same mark."""
+        path.served, path.since = path.flows[0][0], self._now
+        while path.flows and path.flows[0][0] <= path.served:
+            flow = heapq.heappop(path.flows)[1]
+            del self._path_of[flow]
+            path.watchers.pop(flow, None)
             ended.append(flow)
-        self._touch(way)
+        self._touch(path)
 
-    def _touch(self, way: _Way) -> None:
-        """`way` has fewer flows than before."""
-        if way.flows:
-            self._changed[way] = None
+    def _touch(self, path: _Path) -> None:
+        """Update `path` after it has lost flows."""
+        if path.flows:
+            self._changed[path] = None
             return
-        self._changed.pop(way, None)
-        if way.component is not None:
-            way.component.current = False
-            way.component = None
-        way.rate = 0.0
-        self._leave(way)
+        self._changed.pop(path, None)
+        if path.component is not None:
+            path.component.current = False
+            path.component = None
+        path.rate = 0.0
+        self._leave(path)
 
-    def _leave(self, way: _Way) -> None:
-        """`way` asks for nothing: others may get more."""
-        for resource in way.resources:
+    def _leave(self, path: _Path) -> None:
+        """Withdraw the demand of `path`, so that others may get more."""
+        for resource in path.resources:
             if resource.contended:
                 self._freed[resource] = None
-            resource.leave(way)
+            resource.leave(path)
 
     # ------------------------------------------------------------------------------------------------ rates
 
     def _share(self) -> None:
-        """New rates for every way that can feel the changes, component by component."""
-        seen: set[_Way] = set()
-        for way in self._changed:
-            if way not in seen:
-                self._share_component(way, seen)
-        for resource in self._freed:  # the ways that are left may lie in several components
-            for way in resource.ways:
-                if way not in seen:
-                    self._share_component(way, seen)
+        """Recompute the rates of all affected paths, component by component."""
+        seen: set[_Path] = set()
+        for path in self._changed:
+            if path not in seen:
+                self._share_component(path, seen)
+        for resource in self._freed:  # the remaining paths may lie in several components
+            for path in resource.paths:
+                if path not in seen:
+                    self._share_component(path, seen)
         self._changed.clear()
         self._freed.clear()
 
-    def _share_component(self, first: _Way, seen: set[_Way]) -> None:
-        """Rates of all ways that are connected with `first` through contended resources."""
+    def _share_component(self, first: _Path, seen: set[_Path]) -> None:
+        """Compute the rates of all paths that contended resources connect to `first`."""
         seen.add(first)
-        ways = [first]
+        paths = [first]
         index: dict[_Resource, int] = {}
         streams: list[tuple[int, float, list[int]]] = []
-        for way in ways:  # grows as it goes
+        for path in paths:  # grows as it goes
             crossed: list[int] = []
-            for resource in way.resources:
+            for resource in path.resources:
                 if resource.contended:
                     if resource not in index:
                         index[resource] = len(index)
-                        fresh = [other for other in resource.ways if other not in seen]
+                        fresh = [other for other in resource.paths if other not in seen]
                         seen.update(fresh)
-                        ways += fresh
+                        paths += fresh
                     crossed.append(index[resource])
-            streams.append((len(way.flows), way.cap, crossed))
+            streams.append((len(path.flows), path.cap, crossed))
         if index:
             rates = fill([resource.capacity for resource in index], streams)
         else:
             rates = [first.cap / len(first.flows)]
-        component = _Component(ways)
-        for way, rate in zip(ways, rates, strict=True):
-            if way.component is not None:
-                way.component.current = False
-            way.component = component
-            self._flow_at(way, rate)
+        component = _Component(paths)
+        for path, rate in zip(paths, rates, strict=True):
+            if path.component is not None:
+                path.component.current = False
+            path.component = component
+            self._flow_at(path, rate)
         self._computed += 1
-        heapq.heappush(self._next, (min(way.end for way in ways), self._computed, component))
+        heapq.heappush(self._next, (min(path.end for path in paths), self._computed, component))
 
-    def _flow_at(self, way: _Way, rate: float) -> None:
-        """From now on each flow of `way` gets `rate`; predict when its first one ends."""
+    def _flow_at(self, path: _Path, rate: float) -> None:
+        """From now on each flow of `path` gets `rate`; predict when its first one ends."""
         now = self._now
-        self._settle(way)
-        way.rate = rate
-        left = way.flows[0][0] - way.served
+        self._update_served(path)
+        path.rate = rate
+        left = path.flows[0][0] - path.served
         if rate == 0.0:
-            way.end = math.inf
+            path.end = math.inf
         else:
-            way.end = now if left <= 0.0 or rate == math.inf else now + left / rate
-        for flow, watcher in way.watchers.items():
+            path.end = now if left <= 0.0 or rate == math.inf else now + left / rate
+        for flow, watcher in path.watchers.items():
             watcher(flow, rate)

@@ -1,4 +1,4 @@
-"""What every model of a network can do, whatever it takes transfers for."""
+"""The interface of all network models."""
 
 from __future__ import annotations
 
@@ -9,23 +9,22 @@ from typing import Protocol
 from shoal.cluster import Cluster
 
 Watcher = Callable[[int, float], None]
-"""Told a flow's number and its rate in bytes/s whenever the rate was computed anew."""
+"""Called with a flow's number and its rate in bytes/s whenever the rate is recomputed."""
 
 Most = Callable[[str, str], float]
-"""What the way from one device to another carries at most, in bytes/s."""
+"""(source device, destination device) → the most bytes/s that their path may carry."""
 
 
 class Network(Protocol):
-    """Transfers on a cluster's links, on the caller's clock: times handed in must not go back.
+    """Transfers on a cluster's links, on the caller's clock; the times passed in must not decrease.
 
-    Flows are numbered by the caller; larger means later. A flow ends when its last byte has left; the latency comes on
-    top, once, and is the caller's to add.
+    The caller numbers flows in ascending order. A flow ends when its last byte has left; the caller adds the latency.
     """
 
     cluster: Cluster
 
     def __len__(self) -> int:
-        """Transfers under way."""
+        """The number of active flows."""
         ...
 
     def latency(self, src: str, dst: str) -> float:
@@ -37,7 +36,7 @@ class Network(Protocol):
         ...
 
     def bandwidth(self, src: str, dst: str) -> float:
-        """Bytes/s of a transfer from `src` to `dst` that shares with nobody, and that no `limit` holds up."""
+        """Bytes/s of a transfer from `src` to `dst` without competing flows or a `limit`."""
         ...
 
     def start(self, flow: int, src: str, dst: str, nbytes: float, now: float, watcher: Watcher | None = None) -> None:
@@ -45,11 +44,11 @@ class Network(Protocol):
         ...
 
     def cancel(self, flows: Iterable[int], now: float) -> None:
-        """These flows are broken off; ones that have ended are ignored."""
+        """Abort these flows; finished ones are ignored."""
         ...
 
     def limit(self, most: Most | None, now: float) -> None:
-        """From `now` on no way carries more than `most` says for its ends; where that is 0, its flows wait."""
+        """From `now` on, cap each path at `most` of its endpoints; at 0 its flows stall."""
         ...
 
     def next_completion(self, until: float = math.inf) -> float:

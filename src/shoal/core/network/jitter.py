@@ -1,11 +1,11 @@
-"""How latencies vary: log-normal, which is never negative and has the heavy tail of real ones."""
+"""Latency jitter. It is log-normal, which is never negative and has the heavy tail of real latencies."""
 
 from __future__ import annotations
 
 import math
 
 MOST = 1e6
-"""Jitter over latency, for which the numbers are still numbers."""
+"""The cap on jitter ÷ latency, which prevents overflow."""
 
 
 def jittered(latency_s: float, jitter_s: float, normal: float) -> float:

@@ -4,7 +4,7 @@ All rates grow together until a resource is full; the flows that cross it keep t
 (Bertsekas and Gallager, "Data Networks", 2nd ed., section 6.5.2). The result is the only allocation in which no flow
 can get more without taking from one that has no more than it.
 
-Flows with the same way are one *stream*: they have the same rate, so what counts is how many there are.
+Flows on the same path form one *stream*: they have the same rate, so only their number matters.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ def fill(capacities: Sequence[float], streams: Sequence[tuple[int, float, Sequen
             active[r] += count
             crossing[r].append(s)
     rates = [-1.0] * len(streams)
-    # Levels at which something is full: streams' own caps by ~index, resources by index. A resource's level only grows
-    # while others are filled, so the heap may hold levels that are too low; they are put right when they come up.
+    # Saturation levels: streams' own caps by ~index, resources by index. A resource's level only grows while others
+    # are filled, so the heap may hold levels that are too low; they are corrected when they are popped.
     heap = [(cap / count, ~s) for s, (count, cap, _) in enumerate(streams)]
     heap += [(left[r] / active[r], r) for r in range(len(left)) if active[r]]
     heapq.heapify(heap)

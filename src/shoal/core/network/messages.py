@@ -1,4 +1,4 @@
-"""What the networks of packets and of bursts have in common: connections that send messages one after the other."""
+"""The base of the packet and adaptive models: connections that send their messages in order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ QUEUE_S = 0.2
 """Seconds that a full queue takes to empty, as in the lab."""
 
 SHORTEST = 64
-"""Packets for which every queue has room."""
+"""The minimum capacity of a queue, in packets."""
 
 C = TypeVar("C")
 
@@ -34,11 +34,11 @@ class MessageNetwork(ABC, Generic[C]):
         self._packet = packet
         self._now = 0.0
         self._connections: dict[tuple[str, str], C] = {}
-        self._carrier: dict[int, C] = {}  # of each message under way
-        self._ended: list[int] = []  # not yet told
+        self._carrier: dict[int, C] = {}  # the connection of each active message
+        self._ended: list[int] = []  # not yet returned by `advance`
 
     def __len__(self) -> int:
-        """Transfers under way."""
+        """The number of active messages."""
         return len(self._carrier)
 
     def latency(self, src: str, dst: str) -> float:
@@ -54,7 +54,7 @@ class MessageNetwork(ABC, Generic[C]):
         return min(ways(self.cluster, src, dst).values(), default=math.inf)
 
     def start(self, flow: int, src: str, dst: str, nbytes: float, now: float, watcher: Watcher | None = None) -> None:
-        """As `Network.start`. Messages have no rates that a watcher could be told."""
+        """As `Network.start`, but without a watcher: messages have no rates."""
         if watcher is not None:
             raise ValueError("messages have no rates to watch: send those of a collective one by one")
         self._move(now)
@@ -82,10 +82,10 @@ class MessageNetwork(ABC, Generic[C]):
 
     @abstractmethod
     def _post(self, connection: C, number: int, nbytes: float) -> None:
-        """`connection` has another message to send."""
+        """Queue a message on `connection`."""
 
     def _end(self, number: int) -> None:
-        """A message has left."""
+        """Record that a message has been sent completely."""
         del self._carrier[number]
         self._ended.append(number)
 

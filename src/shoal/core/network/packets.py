@@ -1,13 +1,12 @@
-"""The network by packets: queues that fill and overflow, and senders that find out how much they may send.
+"""The packet network model: finite queues, and senders with TCP congestion control.
 
-There is one connection from each device to each other one. It sends messages one after the other, and its window
-(`shoal.core.network.window`) lasts from one to the next. Packets go through the source's uplink, the link's pipe and
-the
-destination's downlink. Connections that wait for one of these take turns, as in Linux's fair queues and in the lab, and
-what finds no room is dropped from the longest line. What has come through is acknowledged a round trip later; a loss is
-noticed when its acknowledgement would have come, and holds up all that was sent after it.
+Each ordered pair of devices has one connection, which sends its messages in order and keeps its congestion window
+(`shoal.core.network.window`) between them. Packets pass the source's uplink, the link's pipe and the destination's
+downlink. Each serves waiting connections round-robin, like Linux's fair queueing and the lab, and when full drops from
+the longest backlog. A packet is acknowledged a round trip later. A loss is noticed when its acknowledgement would have
+arrived, and delays everything sent after it.
 
-Acknowledgements need no bandwidth, there are no headers, and no loss but by full queues.
+Not modelled: headers, the bandwidth of acknowledgements, timeouts, and losses other than by full queues.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ _ALONG = ("up", "pipe", "down")  # in the order in which a packet meets them
 
 @dataclass(slots=True, eq=False)
 class _Message:
-    """`unsent` bytes have not left yet, or were lost; `flying` packets are not through, as far as is known. All have
-    been `through` since then."""
+    """`unsent` bytes are not yet sent, or were lost; `flying` packets are not known to have passed all queues.
+    `through` is the time when the last one has."""
 
     number: int
     unsent: float
@@ -41,13 +40,13 @@ class _Message:
 
 @dataclass(slots=True, eq=False)
 class _Connection:
-    """From one device to another.
+    """A connection from one device to another.
 
     Attributes:
-        path: the queues that a packet goes through; the first of them is a gate while the way is limited to `most`.
-        flying: packets without an answer.
-        messages: under way, in order; those in `unsent` have something to send.
-        heard: when the last answer came.
+        path: the queues that a packet passes; the first is a rate limiter while the path is capped at `most`.
+        flying: unacknowledged packets.
+        messages: active messages, in order; those in `unsent` have bytes left to send.
+        heard: time of the last acknowledgement.
     """
 
     queues: tuple[_Queue, ...]
@@ -62,13 +61,13 @@ class _Connection:
 
 
 _Packet = tuple[_Connection, _Message, int, float, float]
-"""Whose it is, queues that it has still to go through, its bytes, and when the last of them is there."""
+"""Connection, message, queues left to pass, bytes, and the arrival time of the last byte."""
 
 
 @dataclass(slots=True, eq=False)
 class _Queue:
-    """Sends `capacity` bytes/s, and is busy until `free`. It has `room` for so many bytes; `held` are in the lines of
-    connections, which are in the order of their turns."""
+    """Sends `capacity` bytes/s and is busy until `free`. It holds `held` of at most `room` bytes, in one backlog per
+    connection; `lines` is in round-robin order."""
 
     capacity: float
     room: float
@@ -87,14 +86,14 @@ class PacketNetwork(MessageNetwork[_Connection]):
     def __init__(self, cluster: Cluster, *, packet: int = PACKET) -> None:
         super().__init__(cluster, packet=packet)
         self.packets = 0
-        """Sent so far."""
+        """The number of packets sent so far."""
         self._queues: dict[str, _Queue] = {}
         self._most: Most | None = None
-        self._agenda: list[tuple[float, int, Callable[[Any], None], Any]] = []  # heap of (when, number, what, to what)
+        self._agenda: list[tuple[float, int, Callable[[Any], None], Any]] = []  # heap of (time, number, handler, arg)
         self._count = 0
 
     def cancel(self, flows: Iterable[int], now: float) -> None:
-        """As `Network.cancel`. Packets on their way go on, for nothing."""
+        """As `Network.cancel`. Packets in flight still use the network."""
         self._move(now)
         for flow in flows:
             connection = self._carrier.pop(flow, None)
@@ -106,7 +105,7 @@ class PacketNetwork(MessageNetwork[_Connection]):
                 self._push(now, self._arrive, connection)  # others may have waited for it
 
     def limit(self, most: Most | None, now: float) -> None:
-        """As `Network.limit`. What has been sent goes on as it was."""
+        """As `Network.limit`. Packets in flight are unaffected."""
         self._move(now)
         self._most = most
         for (src, dst), connection in self._connections.items():
@@ -154,14 +153,14 @@ class PacketNetwork(MessageNetwork[_Connection]):
         return _Queue(capacity, max(SHORTEST * self._packet, QUEUE_S * capacity))
 
     def _gate(self, connection: _Connection, src: str, dst: str) -> None:
-        """Let `connection` carry no more than it may."""
+        """Apply the current `limit` to `connection`."""
         most = math.inf if self._most is None else self._most(src, dst)
         if most != connection.most or not connection.path:
             gate = (self._queue(most),) if 0.0 < most < math.inf else ()
             connection.most, connection.path = most, (*gate, *connection.queues)
 
     def _begin(self, connection: _Connection) -> None:
-        """There is more to send, or the way is another."""
+        """Resume sending after a new message or a change of limit."""
         if not connection.flying and self._now > connection.heard and connection.unsent and connection.most:
             connection.window.rested(self._now - connection.heard)
             connection.heard = self._now
@@ -181,10 +180,10 @@ class PacketNetwork(MessageNetwork[_Connection]):
             connection.flying += 1
             message.flying += 1
             self.packets += 1
-            self._go_on((connection, message, len(connection.path), size, self._now))
+            self._forward((connection, message, len(connection.path), size, self._now))
 
-    def _answered(self, connection: _Connection) -> None:
-        """A packet's acknowledgement is back."""
+    def _acknowledged(self, connection: _Connection) -> None:
+        """Handle an acknowledgement."""
         connection.window.acknowledged(self._now, connection.flying)
         connection.flying -= 1
         connection.heard = self._now
@@ -192,7 +191,7 @@ class PacketNetwork(MessageNetwork[_Connection]):
             self._send(connection)
 
     def _lost(self, packet: _Packet) -> None:
-        """The acknowledgement of `packet` would be back."""
+        """Handle the loss of `packet`, at the time when its acknowledgement was due."""
         connection, message, _, size, _ = packet
         connection.window.lost(self._now, connection.flying)
         connection.flying -= 1
@@ -205,15 +204,15 @@ class PacketNetwork(MessageNetwork[_Connection]):
         self._send(connection)
 
     def _arrive(self, connection: _Connection) -> None:
-        """The first messages are through, and maybe more that have waited for them."""
+        """End the delivered messages at the head of the connection."""
         messages = connection.messages
         while messages and messages[0].through <= self._now:
             self._end(messages.popleft().number)
 
     # ------------------------------------------------------------------------------------------------ queues
 
-    def _go_on(self, packet: _Packet) -> None:
-        """The first byte of `packet` has come to a queue. It passes those at once where nobody is."""
+    def _forward(self, packet: _Packet) -> None:
+        """Forward `packet` through idle queues, until it is delivered or has to wait."""
         now = self._now
         connection, message, hops, size, whole = packet
         while hops:
@@ -225,7 +224,7 @@ class PacketNetwork(MessageNetwork[_Connection]):
             if free > whole:
                 whole = free
             hops -= 1
-        self._push(whole + connection.round_trip, self._answered, connection)
+        self._push(whole + connection.round_trip, self._acknowledged, connection)
         message.flying -= 1
         if not message.flying and not message.unsent:
             message.through = whole
@@ -251,7 +250,7 @@ class PacketNetwork(MessageNetwork[_Connection]):
                 del lines[longest]
 
     def _next(self, queue: _Queue) -> None:
-        """`queue` is free for the connection whose turn it is."""
+        """Send a packet of the next connection in `queue`."""
         lines = queue.lines
         turn = next(iter(lines))
         line = lines.pop(turn)
@@ -262,4 +261,4 @@ class PacketNetwork(MessageNetwork[_Connection]):
             lines[turn] = line
         if lines:
             self._push(free, self._next, queue)
-        self._go_on((connection, message, hops - 1, size, max(whole, free)))
+        self._forward((connection, message, hops - 1, size, max(whole, free)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def ring_rounds(n: int) -> int:
-    """Messages that each of n peers sends one after the other: a chunk at a time around the ring and back out.
+    """The sequential messages per peer in a ring of `n`: a reduce-scatter, then an all-gather.
 
     Two peers swap the whole vector at once, which is as many bytes and the same sum.
     """

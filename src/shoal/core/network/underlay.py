@@ -1,4 +1,4 @@
-"""A cluster as its links share it: which flows between devices cross the same up- or downlink or pipe."""
+"""Which flows between a cluster's devices share an uplink, a downlink or a pipe."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.topology import Category, Underlay
 
 
 def underlay_of(cluster: Cluster, peers: Sequence[str] | None = None) -> Underlay:
-    """The categories of all flows among `peers` (by default all devices), the same as `FluidNetwork` shares fairly."""
+    """The flows among `peers` (default: all devices), grouped by the resources that they share in `FluidNetwork`."""
     peers = cluster.peers if peers is None else peers
     flows: dict[str, set[tuple[str, str]]] = {}
     capacity: dict[str, float] = {}
@@ -26,7 +26,7 @@ def underlay_of(cluster: Cluster, peers: Sequence[str] | None = None) -> Underla
 
 
 def ways(cluster: Cluster, src: str, dst: str) -> dict[str, float]:
-    """What a transfer from device `src` to device `dst` crosses: name → bytes/s, those without a limit left out."""
+    """The finite resources on the path from device `src` to device `dst`: name → bytes/s."""
     link = cluster.link(src, dst)
     source, target = cluster.host_of(src), cluster.host_of(dst)
     crossed = {f"pipe {link.pipe}": link.bandwidth_bytes_per_s}

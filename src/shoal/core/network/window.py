@@ -1,4 +1,4 @@
-"""How many packets a connection may have on their way: CUBIC with HyStart, as Linux's TCP does it.
+"""The TCP congestion window: CUBIC with HyStart, as in Linux.
 
 Sources: Ha, Rhee and Xu, "CUBIC: a new TCP-friendly high-speed TCP variant" (2008), and RFC 9438; Ha and Rhee, "Taming
 the elephants: new TCP slow start" (2011), and RFC 9406.
@@ -9,20 +9,20 @@ from __future__ import annotations
 import math
 
 FIRST = 10.0
-"""Packets that a new connection sends before it has heard anything (RFC 6928)."""
+"""The initial window, in packets (RFC 6928)."""
 
-_SURE = 16.0  # packets below which slow start goes on in any case
-_TRAIN = 0.5  # of a round trip: answers that come one after another for so long fill the way
-_GAP = 0.25  # of a round trip between two answers, after which they do not
-_LEFT = 0.7  # of the window after a loss
-_STEEP = 0.4  # packets/s³
-_FRIENDLY = 3.0 * (1.0 - _LEFT) / (1.0 + _LEFT)  # packets a round trip, with which Reno would have the same mean
-_PATIENCE = 0.2  # seconds beyond a round trip after which an idle connection trusts its window less
+_SURE = 16.0  # packets below which HyStart never ends slow start
+_TRAIN = 0.5  # round trips: a train of acknowledgements this long means that the path is full
+_GAP = 0.25  # round trips between two acknowledgements that break the train
+_LEFT = 0.7  # fraction of the window left after a loss (CUBIC's β)
+_STEEP = 0.4  # packets/s³ (CUBIC's C)
+_FRIENDLY = 3.0 * (1.0 - _LEFT) / (1.0 + _LEFT)  # growth in packets per round trip that matches Reno's mean window
+_PATIENCE = 0.2  # seconds beyond a round trip after which an idle connection shrinks its window
 
 
 class Window:
-    """Slow start until packets fill the way, or until a loss; then a cubic that is flat where the last loss was, and
-    never slower than Reno. Several losses within one window are one.
+    """Slow start until the path is full or a packet is lost; then a cubic that is flat at the window of the last loss,
+    and never slower than Reno. Several losses within one window count as one.
 
     Args:
         round_trip: seconds, without queues.
@@ -48,14 +48,14 @@ class Window:
         self._threshold = math.inf  # slow start below it
         self._trip = max(round_trip, 1e-4)
         self._epoch = math.inf  # when growth along the cubic began
-        self._start = self._peak = self._flat = 0.0  # the window then; the one to come back to, and seconds until then
-        self._answers = 0  # awaited for what was on its way at the last loss
-        self._used = 0.0  # the most that was on its way since the last rest or loss
-        self._round = 0  # answers awaited for what was on its way when this round of slow start began
-        self._began = self._last = 0.0  # when its first answer came, and the last one without a gap
+        self._start = self._peak = self._flat = 0.0  # the window then; the window to regain; the seconds to regain it
+        self._answers = 0  # acknowledgements outstanding from before the last loss
+        self._used = 0.0  # the most packets in flight since the last idle period or loss
+        self._round = 0  # acknowledgements outstanding from before this round of slow start
+        self._began = self._last = 0.0  # times of the first and the last acknowledgement of the round's train
 
     def acknowledged(self, now: float, flying: int) -> None:
-        """A packet has arrived; `flying` were on their way, this one among them."""
+        """Handle an acknowledgement; `flying` counts the packets in flight, including this one."""
         self._used = max(self._used, flying)
         if self._answers:
             self._answers -= 1
@@ -69,7 +69,7 @@ class Window:
                 self._last = now
                 if now - self._began > _TRAIN * self._trip and self.size >= _SURE:
                     self._threshold = self.size
-        elif flying + 1 > self.size:  # else something else than the window holds the connection up
+        elif flying + 1 > self.size:  # otherwise the window is not the bottleneck
             aim = self._aim(now)
             if aim > self.size:
                 self.size += min(aim / self.size - 1.0, 0.5)
@@ -79,7 +79,7 @@ class Window:
 
         Args:
             rate: packets/s.
-            most: packets that fit into the way and its queues.
+            most: packets that fit into the path and its queues.
         """
         self._used = max(self._used, flying)
         if self.size < self._threshold:
@@ -94,7 +94,7 @@ class Window:
                 self.lost(now, 1)
 
     def lost(self, now: float, flying: int) -> None:
-        """A packet has not arrived; `flying` were on their way, this one among them."""
+        """Handle a loss; `flying` counts the packets in flight, including this one."""
         if self._answers:
             self._answers -= 1
             return
@@ -103,10 +103,8 @@ class Window:
         self._flat = ((self._peak - self.size) / _STEEP) ** (1.0 / 3.0)
 
     def rested(self, seconds: float) -> None:
-        """Nothing was on its way for this long: the curve stands still.
-
-        After a long rest that is half, and half again, and slow start brings it back.
-        """
+        """Handle an idle period. The cubic pauses; a long period halves the window repeatedly, until slow start
+        restores it."""
         self._used, self._round = 0.0, 0
         times = int(seconds / (self._trip + _PATIENCE))
         if times and self.size > FIRST:
@@ -115,7 +113,7 @@ class Window:
         self._epoch += seconds
 
     def _aim(self, now: float) -> float:
-        """Where the curve is, a round trip from now."""
+        """The target window one round trip from now."""
         if self._epoch == math.inf:
             self._epoch, self._start, self._peak, self._flat = now, self.size, self.size, 0.0
         passed = now - self._epoch

@@ -1,4 +1,4 @@
-"""What a peer owns: blocks (flat pieces of parameters, their gradients and optimizer), the gate, and checkpoints."""
+"""A worker's training state: parameter buckets with their gradients and optimizers, clipping, and checkpoints."""
 
 from shoal.core.state.block import Block
 from shoal.core.state.construction import make_blocks

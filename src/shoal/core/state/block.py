@@ -1,9 +1,12 @@
-"""A block: the flat piece of parameters that becomes ready, is agreed on, updated, sent and stored together.
+"""Parameter buckets: flat groups of parameters that become ready, are synchronised, updated and stored together.
 
-Each block has one base tensor for its parameters and one for its gradient, and the model's parameters are views into
-the first, so an update, a message or an average of the whole block is one operation. Views hide writes from autograd:
-changing `x` between a forward and its backward pass would give wrong gradients without a word. So a block is *closed*
-while passes may read it and *open* for its one writer afterwards, and it refuses to be stepped while closed.
+A bucket has one flat tensor for its parameters and one for its gradient. The model's parameters are views of the first,
+so updating, sending or averaging a bucket is one operation. Autograd does not see such writes: changing `x` between a
+forward and its backward pass would silently give wrong gradients. A bucket is therefore *closed* while passes may read
+it, and can only be stepped while it is *open*.
+
+Gradients are sent as sums together with their weight, and divided after the reduction. Unequal batch shares, a short
+last micro-batch and masked tokens are thus weighted correctly, and a worker without targets contributes 0, not NaN.
 """
 
 from __future__ import annotations
@@ -30,28 +33,27 @@ UPDATE_BYTES_PER_ELEMENT = 32.0
 
 
 class Block:
-    """Handed to a mixing. Tensors are touched only inside `World.run`, by one writer at a time.
+    """A parameter bucket. Its tensors are accessed only inside `World.run`, by one writer at a time.
 
-    `x` holds the parameters and is what the next forward pass reads. `g` holds the sum of gradients over this worker's
-    samples, scaled by a constant that is the same on all peers; `wire` is `g` followed by what must be summed with it:
-    the weight (this worker's share of the step's samples, about 1.0) and, per parameter, the weight that used it, so
-    that all leave alone what none of them used. After `wire` was summed over peers, ``g / weight()`` is the mean
-    gradient over all their samples.
+    `x` holds the parameters that the next forward pass reads. `g` holds the sum of gradients over this worker's
+    samples, scaled by a constant that is the same on all peers. `wire` is `g` followed by the values that are reduced
+    with it: the weight (this worker's share of the step's samples, about 1.0) and, per parameter, the weight that used
+    it, so that a parameter that no worker used is not updated. After `wire` is summed over peers, ``g / weight()`` is
+    the mean gradient over all their samples.
 
-    `g` has the parameters' dtype, or float32 where that has 16 bits. `mixing_state` is for vectors [numel], and
-    0-dimensional tensors, that a mixing must find again after a resume; they go into the checkpoint with the
-    optimizer's. What a vector holds in the padding between parameters is not kept.
+    `g` has the parameters' dtype, or float32 if that has 16 bits. `mixing_state` holds the synchronisation algorithm's
+    vectors [numel] and 0-dimensional tensors, which are checkpointed with the optimizer state, except for the padding
+    between parameters.
 
-    `owners` may be replaced between steps: nothing else of a block knows who has copies of it.
+    `owners` may be replaced between steps; nothing else in a bucket depends on which peers hold it.
 
     Args:
-        params: the parameters of ``spec.slices``, in that order. None of them in timing mode: then there are sizes and
-            meta tensors, and no values.
-        optimizer: builds the optimizer of the flat vector. None: a training loop of one's own lends the parameters and
-            steps them; gradients stay where autograd and that loop put them, and `wire` holds what is copied into it.
-        home: where the parameters live between uses; None: see `home_of`. Strides are kept.
-        update_bytes_per_element: memory traffic of one update, for the time it takes.
-        hidden: names of parameters that are hidden matrices, for an optimizer that treats those in its own way.
+        params: the parameters of ``spec.slices``, in order. Empty in timing mode, which uses meta tensors.
+        optimizer: builds the optimizer of the flat vector. None: the user's training loop owns and steps the
+            parameters; gradients stay where autograd and that loop put them, and are copied into `wire`.
+        home: where the parameters are stored between uses; None: see `home_of`. Strides are kept.
+        update_bytes_per_element: memory traffic of one update, which determines its modelled duration.
+        hidden: names of the hidden matrices, for an optimizer that treats them specially.
 
     Raises:
         UserError: a parameter differs from its slice in shape, dtype or device.
@@ -85,13 +87,13 @@ class Block:
         self.update_bytes = self.numel * update_bytes_per_element
         self.mixing_state: dict[str, Tensor] = Vectors(self._home.keep)
         self.met = 0
-        """How often what all owners hold alike has changed; its mixing counts. Equal numbers mean equal bits."""
+        """The version of the state that all owners share, counted by the algorithm. Equal versions mean equal bits."""
         self.merged: dict[Peer, int] = {}
-        """Worker → its steps that are in what others hold, where its mixing has to remember them."""
+        """Worker → how many of its steps the others' state includes, for algorithms that track this."""
         self.stepped_here = True
-        """If not, another owner steps it for all, and no optimizer state is loaded; its mixing says so."""
+        """False if the algorithm has another owner step this bucket; no optimizer state is loaded then."""
         self._factors: list[list[tuple[Tensor, Tensor]]] = [[] for _ in params]
-        self.heard: Callable[[Block, int], None] | None = None  # told of every gradient; see `Watch`
+        self.heard: Callable[[Block, int], None] | None = None  # called for every gradient; see `Watch`
         self.params = tuple(params)
         self._strides = [_strides(part) for part in parts]
         self._used = [False] * len(params)
@@ -103,7 +105,7 @@ class Block:
         self.stepper: LocalOptimizer | None = None
         options: dict[str, Any] = {}
         self.group: Callable[[], dict[str, Any]] = lambda: options
-        """Gives the optimizer's own options, as they are now; whose optimizer it is sets this."""
+        """Returns the optimizer's current parameter group; set by the optimizer's owner."""
         if optimizer is not None:
             self.make_room()
             for k, p in enumerate(params):
@@ -118,15 +120,15 @@ class Block:
     def shape_only(
         cls, spec: BlockSpec, owners: Owners, *, update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT
     ) -> Block:
-        """A block for timing mode: sizes and meta tensors, no values, no optimizer."""
+        """A bucket for timing mode, with meta tensors and no optimizer."""
         return cls(spec, owners, (), None, update_bytes_per_element=update_bytes_per_element)
 
     def fetch(self) -> None:
-        """`x` is to hold the parameters, which somebody has written in their home."""
+        """Refresh `x` from the bucket's home, after the parameters were written there."""
         self._home.fetch(self._places)
 
     def make_room(self) -> None:
-        """Give `wire` memory of its own, if it has none yet."""
+        """Allocate `wire`, if that has not happened yet."""
         if not self.wire.stride(0):
             self.wire = self._home.zeros(len(self.wire), self.wire.dtype, self.wire.device)
             self.g = self.wire[: self.numel]
@@ -136,9 +138,9 @@ class Block:
         return flat.as_strided(local_shape(self.spec.slices[k]), self._strides[k], self.layout.starts[k])
 
     def _accept(self, k: int, gradient: Tensor, p: Tensor) -> None:
-        """Autograd has added to ``p.grad``. Bring it home if it is not the block's own memory, and note the use."""
+        """Autograd's hook: add ``p.grad`` to the bucket unless it is already the bucket's memory, and note the use."""
         found = p.grad
-        if found is None or found is gradient:  # None: it is made later; see `shoal.core.graph.deferred`
+        if found is None or found is gradient:  # None: it is computed later; see `shoal.core.graph.deferred`
             self._note(k)
             return
         if found.grad_fn is not None:
@@ -151,30 +153,30 @@ class Block:
         self._home.add(gradient, found, partial(self._note, k))
 
     def _note(self, k: int) -> None:
-        """The block has a gradient of parameter `k`."""
+        """Record that parameter `k` has a gradient."""
         self._used[k] = True
         if self.heard is not None:
             self.heard(self, k)
 
     def note_factors(self, k: int, x: Tensor, g: Tensor) -> None:
-        """Weight `k` gets the gradient ``gᵀ x``, of g [..., out] and x [..., in]; only where the spec has `rows`."""
+        """Record factors g [..., out] and x [..., in] of weight `k`'s gradient ``gᵀ x``; needs ``spec.rows``."""
         self._factors[k].append((x.reshape(-1, x.shape[-1]), g.reshape(-1, g.shape[-1])))
 
     def take_factors(self) -> list[list[tuple[Tensor, Tensor]]]:
-        """What was noted of each weight, which the block forgets."""
+        """Return and clear the recorded factors of each weight."""
         found, self._factors = self._factors, [[] for _ in self._factors]
         return found
 
     def close(self) -> None:
-        """From now on forward and backward passes may read `x`; nobody writes it until `seal`."""
+        """Let forward and backward passes read `x`, which must not be written until `seal`."""
         self._open = False
         self._version = self.x._version
 
     def seal(self, weight: float) -> None:
-        """The gradient is complete: write the weight and the use counts into `wire`, and open the block.
+        """Finish the gradient: write the weight and the use counts into `wire`, and open the bucket.
 
         Raises:
-            Race: somebody wrote `x` while passes could read it.
+            Race: `x` was written while passes could read it.
         """
         if not self._open and self.x._version != self._version:
             raise Race(f"{self.spec.name}: parameters were written during a forward or backward pass")
@@ -185,7 +187,7 @@ class Block:
         self._open = True
 
     def count(self, weight: float, used: Sequence[bool]) -> None:
-        """Write into `wire` what is summed with the gradient, which holds something of the parameters `used`."""
+        """Write the weight, and the use count of each parameter, into `wire`."""
         start = self.numel
         for value, group in groupby((weight, *(weight if is_used else 0.0 for is_used in used))):
             stop = start + sum(1 for _ in group)
@@ -193,7 +195,7 @@ class Block:
             start = stop
 
     def weight(self) -> float:
-        """The weight in `wire`: mine after `seal`, the sum over peers after a reduction."""
+        """The weight in `wire`: this worker's after `seal`, the sum over peers after a reduction."""
         return float(self.wire[self.numel])
 
     def square_norm(self) -> float:
@@ -208,26 +210,26 @@ class Block:
         return mean * mean
 
     def own_gradient_finite(self) -> bool:
-        """Was this worker's own gradient finite when it was sealed, whatever a reduction added to it since?"""
+        """Whether this worker's own gradient was finite at `seal`, before any reduction."""
         return bool(self.own_sum.isfinite())
 
     def step(self, base: Tensor | None = None, scale: float = 1.0, only: Tensor | None = None) -> None:
         """``x <- base`` (if given), then the local optimizer's step with gradient ``scale * g / weight()``, in place;
-        then `wire` is zero. A scale of 0.0 means: leave the gradient out (``x <- base`` only).
+        then `wire` is zeroed. A scale of 0.0 skips the optimizer (``x <- base`` only).
 
-        A parameter that nobody used keeps its value and its optimizer state, weight decay and momentum included; so do
-        elements where `only` [numel], of bools, is false.
+        A parameter that no worker used keeps its value and optimizer state, without weight decay or momentum; so do
+        elements where the mask `only` [numel] is false.
 
         Raises:
-            Race: the block is closed.
+            Race: the bucket is closed.
         """
         self._step(base, scale, None if self.stepper is None else partial(self.stepper.step, only=only))
 
     def try_step(self, scale: float = 1.0) -> None:
-        """Move `x` as `step` would, and forget it: the optimizer's state stays as it is.
+        """Update `x` as `step` would, but leave the optimizer state unchanged.
 
         Raises:
-            Race: the block is closed.
+            Race: the bucket is closed.
         """
         self._step(None, scale, None if self.stepper is None else self.stepper.try_step)
 
@@ -250,7 +252,7 @@ class Block:
             self._home.store(self._places)
 
     def drop(self) -> None:
-        """The step is broken off: forget what there is of its gradient."""
+        """Discard the partial gradient of an aborted step."""
         if self.wire.stride(0):
             self.wire.zero_()
         self.take_factors()
@@ -258,13 +260,13 @@ class Block:
         self._open = True
 
     def take_back(self, sealed: Tensor) -> None:
-        """My gradient is again what it was when `sealed` was copied from `wire`, and more may be added."""
+        """Restore this worker's gradient from `sealed`, a copy of `wire`, so that more can be accumulated."""
         self.wire.copy_(sealed)
         self._used = [use > 0.0 for use in sealed[self.numel + 1 :].tolist()]
         self._open = True
 
     def forget(self) -> None:
-        """The local optimizer starts anew, with the learning rate that it has."""
+        """Reset the optimizer state, keeping the learning rate."""
         if self.stepper is not None:
             self.stepper.restore([{} for _ in self.spec.slices])
 
@@ -279,15 +281,15 @@ class Block:
 
     @property
     def optimizer_options(self) -> Mapping[str, Any]:
-        """The optimizer's options (``betas``, ``weight_decay`` …), for a mixing that takes its place."""
+        """The optimizer's options (``betas``, ``weight_decay`` …), for an algorithm that replaces it."""
         return {name: value for name, value in self.group().items() if name != "params"}
 
     def state(self) -> dict[str, dict[str, Value]]:
-        """What must be kept, per parameter: slice name → field → value.
+        """The state to checkpoint: slice name → field → value.
 
-        Fields are ``"model"``, ``"optimizer.NAME"``, ``"mixing.NAME"`` and, for a mixing's 0-dimensional tensors,
+        Fields are ``"model"``, ``"optimizer.NAME"``, ``"mixing.NAME"`` and, for the algorithm's 0-dimensional tensors,
         ``"mixing-number.NAME"``. Vectors have the parameter's shape, so that another layout, bucket size or memory
-        format can read them. Views, not copies: use them before the next step.
+        format can read them. They are views: use them before the next step.
         """
         out: dict[str, dict[str, Value]] = {}
         states = [{}] * len(self.spec.slices) if self.stepper is None else self.stepper.export()
@@ -309,10 +311,10 @@ class Block:
             yield piece.name, self._view(flat, k)
 
     def load(self, state: Mapping[str, Mapping[str, Value]]) -> None:
-        """Take over what `state` gave, for any of this block's slices. Values are copied.
+        """Copy in the result of `state`, for any of this bucket's slices.
 
         Raises:
-            UserError: a field is missing for one parameter, has another shape, or is not a block's.
+            UserError: a field is unknown, has another shape, or is missing for one parameter.
         """
         local: list[dict[str, Value]] = [{} for _ in self.spec.slices]
         mixing: dict[str, Tensor] = Vectors(self._home.keep)
@@ -342,12 +344,12 @@ class Block:
         self.mixing_state = mixing
 
     def _shaped(self, k: int, vector: Value) -> Tensor:
-        """A state vector [size] in the shape of parameter `k`; a number's has shape (1,), to tell it from a scalar."""
+        """A state vector in the shape of parameter `k`; (1,) for a scalar parameter, to tell it from a step count."""
         assert isinstance(vector, Tensor)
         return vector.as_strided(local_shape(self.spec.slices[k]) or (1,), self._strides[k] or (1,))
 
     def _flattened(self, k: int, value: Value) -> Tensor:
-        """The vector of parameter `k` in the block's memory order."""
+        """The vector of parameter `k` in the bucket's memory order."""
         assert isinstance(value, Tensor)
         self._check_shape(k, value, local_shape(self.spec.slices[k]) or (1,))
         out = torch.empty(self.layout.sizes[k], dtype=value.dtype, device=self.x.device)
@@ -372,12 +374,12 @@ def _check_params(spec: BlockSpec, params: Sequence[Tensor]) -> None:
         if tuple(p.shape) != local_shape(piece) or p.dtype != DTYPES[piece.dtype] or piece.dtype != spec.dtype:
             raise UserError(
                 f"parameter {piece.name!r} is {tuple(p.shape)} {p.dtype}; "
-                f"the plan says {local_shape(piece)} {piece.dtype} in a block of {spec.dtype}",
+                f"the plan says {local_shape(piece)} {piece.dtype} in a bucket of {spec.dtype}",
                 hint="make the plan from this model",
             )
         if p.device != params[0].device:
             raise UserError(
-                f"parameter {piece.name!r} is on {p.device}, others of its block on {params[0].device}",
+                f"parameter {piece.name!r} is on {p.device}, others of its bucket on {params[0].device}",
                 hint="put the model on one device",
             )
 
@@ -392,7 +394,7 @@ def _check_fields(spec: BlockSpec, states: Sequence[Mapping[str, Value]]) -> Non
 
 
 def _strides(p: Tensor) -> tuple[int, ...]:
-    """The strides that `p` keeps inside a block: its own if it is dense in memory, else contiguous ones."""
+    """The strides that `p` keeps inside a bucket: its own if it is dense in memory, else contiguous ones."""
     return torch.empty_like(p, device="meta", memory_format=torch.preserve_format).stride()
 
 

@@ -1,13 +1,12 @@
-"""Checkpoints on disk: whole or absent, whatever the power does.
+"""Atomic checkpoints on disk: each is complete or absent, even after a power loss.
 
     checkpoints/step-00000100/
       PEER.safetensors      one shard per peer: tensors, and scalars in the file's metadata
       manifest.json         written last: what the checkpoint consists of, with sizes and digests
 
-Every peer writes its own shard aside, flushes it to the disk and renames it (`write_shard`). When all of them have
-told the leader that theirs is on disk, the leader writes the manifest in the same way (`commit`). A folder without a
-manifest is no checkpoint; one whose files differ from its manifest is damaged, and `latest` falls back to the one
-before. The folder is shared by all peers. Nothing is ever unpickled.
+Every peer writes its shard to a temporary file, syncs it and renames it (`write_shard`). When all have confirmed, the
+leader writes the manifest in the same way (`commit`). A folder without a manifest is not a checkpoint. One whose files
+differ from its manifest is damaged, and `latest` falls back to the previous one. Nothing is ever unpickled.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ Scalar = int | float
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardInfo:
-    """One peer's file, as the peer found it on disk. It travels to the leader as the peer's confirmation."""
+    """One peer's file, as the peer found it on disk. The peer sends this to the leader as its confirmation."""
 
     peer: Peer
     file: str
@@ -64,7 +63,7 @@ class Found:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shard:
-    """What one peer had written."""
+    """The content of one peer's shard."""
 
     tensors: dict[str, Tensor]
     scalars: dict[str, Scalar]
@@ -91,9 +90,11 @@ class Copy:
         self._file, self._info, self._digest, self._nbytes = folder / info.file, info, hashlib.sha256(), 0
 
     def append(self, piece: Tensor) -> None:
-        """Raises:
-        OSError: it cannot be written.
-        DamagedError: the shard has another digest.
+        """Append the next bytes.
+
+        Raises:
+            OSError: the file cannot be written.
+            DamagedError: the complete shard has another digest.
         """
         aside, raw = self._file.with_name(f".{self._file.name}.part"), piece.cpu().numpy().data
         aside.parent.mkdir(parents=True, exist_ok=True)
@@ -108,7 +109,7 @@ class Copy:
 
 
 def scalars_in(file: Path) -> dict[str, Scalar]:
-    """Those of a verified shard, without mapping its tensors."""
+    """The scalars of a verified shard, without mapping its tensors."""
     with file.open("rb") as content:
         header = content.read(int.from_bytes(content.read(8), "little"))
     return json.loads(json.loads(header)["__metadata__"]["scalars"])
@@ -147,7 +148,7 @@ def write_shard(
 
 
 def commit(folder: Path, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path:
-    """Make the checkpoint of `step` exist: write its manifest. Called by the leader when every peer has confirmed.
+    """Write the manifest of `step`, which commits the checkpoint. The leader calls this when all peers have confirmed.
 
     Returns:
         The checkpoint's own folder.
@@ -160,7 +161,7 @@ def commit(folder: Path, step: int, infos: Sequence[ShardInfo], meta: Mapping[st
 
 
 def latest(folder: Path, *, peers: Sequence[Peer]) -> Found | None:
-    """The newest whole checkpoint of `folder`: every shard is there with the size and digest of the manifest.
+    """The newest intact checkpoint in `folder`: every shard has the size and digest that the manifest lists.
 
     Unfinished checkpoints count as absent, damaged ones are passed over with a note.
 
@@ -168,7 +169,7 @@ def latest(folder: Path, *, peers: Sequence[Peer]) -> Found | None:
         None if no checkpoint was ever committed.
 
     Raises:
-        UserError: checkpoints were committed but all are damaged, or the newest whole one is of other peers.
+        UserError: all committed checkpoints are damaged, or other peers wrote the newest intact one.
     """
     notes: list[str] = []
     for step in reversed(_steps(folder)):
@@ -185,7 +186,7 @@ def latest(folder: Path, *, peers: Sequence[Peer]) -> Found | None:
         if sorted(found.shards) != sorted(peers):
             theirs, ours = ", ".join(sorted(found.shards)), ", ".join(sorted(peers))
             raise UserError(
-                f"checkpoint {path.name} is of {theirs}; this run has {ours}",
+                f"checkpoint {path.name} was written by {theirs}; this run has {ours}",
                 file=str(path),
                 hint="resume on the same devices",
             )
@@ -196,7 +197,7 @@ def latest(folder: Path, *, peers: Sequence[Peer]) -> Found | None:
 
 
 def newest(folder: Path) -> Found | None:
-    """The newest committed checkpoint, whoever its peers are; its shards are verified when they are read.
+    """The newest committed checkpoint, from any peers; its shards are verified when they are read.
 
     Raises:
         UserError: its manifest is damaged.
@@ -211,10 +212,10 @@ def committed(folder: Path) -> list[int]:
 
 
 def offers(folder: Path, *, peers: Sequence[Peer], mine: Peer) -> list[int]:
-    """Steps that `mine` can go on from, oldest first: all whose manifest and shards are undamaged.
+    """The steps that peer `mine` can resume from, oldest first: those with an undamaged manifest and shards.
 
-    Of a checkpoint of these peers only the shard of `mine` is looked at. Where they do not share a disk, each vouches
-    for its own; they resume from the newest step that all offer.
+    If the same `peers` wrote a checkpoint, only the shard of `mine` is checked, since they may not share a disk. They
+    resume from the newest step that all of them offer.
     """
     steps: list[int] = []
     for step in _steps(folder):
@@ -262,8 +263,7 @@ def find(folder: Path, step: int) -> Found:
 
 
 def read_shard(found: Found, peer: Peer) -> Shard:
-    """`peer`'s shard, verified. Its tensors are mapped from the file: they take memory as they are read, and what has
-    been read may leave it again.
+    """`peer`'s shard, verified. Its tensors are memory-mapped, so they are paged in on use and can be evicted.
 
     Raises:
         UserError: `peer` has no shard here, or it is damaged.
@@ -288,11 +288,11 @@ def shard_file(found: Found, peer: Peer) -> Path:
 def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
     """Delete all but the newest `keep` committed checkpoints, and unfinished ones older than the newest whole one.
 
-    Steps are ordered as numbers. The newest whole checkpoint stays whatever `keep` says; files that are not ours stay.
+    The newest intact checkpoint stays whatever `keep` says, and so do files that Shoal did not write.
 
     Args:
-        mine: the peer that asks. Where peers do not share a disk, a checkpoint is whole here if its shard is, and all
-            others that are here; and two are kept at least, since another may not have heard of the newest yet.
+        mine: the calling peer. If peers do not share a disk, a checkpoint counts as intact when this peer's shard and
+            all other local ones are; at least two are kept then, since another peer may not know of the newest yet.
 
     Returns:
         The steps deleted, oldest first.
@@ -313,9 +313,7 @@ def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
 
 
 def withdraw(folder: Path, step: int) -> None:
-    """Delete what there is of the checkpoint of `step`: its manifest first, so that what is left of an interrupted
-    deletion is no checkpoint.
-    """
+    """Delete the checkpoint of `step`, manifest first, so that an interrupted deletion leaves no checkpoint."""
     path = step_folder(folder, step)
     try:
         ours = {info.file for info in find(folder, step).shards.values()}
@@ -330,7 +328,7 @@ def withdraw(folder: Path, step: int) -> None:
 
 
 def _own(t: Tensor) -> Tensor:
-    """As a file wants it: contiguous, with nothing put off, and no step count shared by several parameters."""
+    """`t` as safetensors needs it: contiguous, resolved by `plain`, and not a step count that parameters share."""
     t = plain(t).contiguous()
     return t if t.ndim else t.clone()
 
@@ -345,12 +343,12 @@ def _is_whole(folder: Path, step: int, mine: Peer | None) -> bool:
 
 
 def _here(found: Found) -> list[Peer]:
-    """Whose shards are on this disk."""
+    """The peers whose shards are on this disk."""
     return [peer for peer, info in found.shards.items() if (found.path / info.file).exists()]
 
 
 def _steps(folder: Path) -> list[int]:
-    """Of all folders that may hold a checkpoint, the newest last."""
+    """The steps of all checkpoint folders, committed or not, in ascending order."""
     found = [path for path in folder.iterdir() if path.is_dir()] if folder.is_dir() else []
     steps = sorted({int(match[1]) for path in found if (match := _STEP.fullmatch(path.name))})
     return [step for step in steps if step_folder(folder, step) in found]

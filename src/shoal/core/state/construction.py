@@ -1,4 +1,4 @@
-"""From a model and the blocks of a plan to blocks that hold the model's parameters."""
+"""Build a plan's parameter buckets around a model's parameters."""
 
 from __future__ import annotations
 
@@ -26,29 +26,29 @@ def make_blocks(
     update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
     home: Callable[[BlockSpec], Home | None] = lambda spec: None,
 ) -> list[Block]:
-    """Move the trainable parameters of `model` into blocks, one per spec, in that order.
+    """Move the trainable parameters of `model` into buckets, one per spec, in that order.
 
     A parameter that is a slice of a larger one must have the slice's shape here. Gradients of
     ``nn.Embedding(sparse=True)`` are accumulated densely.
 
     Args:
-        owners: of all blocks, or by ``BlockSpec.owners``.
-        optimizer: ``optimizer(flat, decay)`` builds a block's optimizer, with weight decay if `decay`.
-        home: of a block, as `Block` takes it.
+        owners: the same for all buckets, or a mapping from ``BlockSpec.owners``.
+        optimizer: ``optimizer(flat, decay)`` builds a bucket's optimizer, with weight decay if `decay`.
+        home: gives each bucket's `Home`.
 
     Raises:
-        UserError: the specs do not cover the trainable parameters exactly once, or differ from them; or something else
-            of the model lies in their memory.
+        UserError: the specs do not cover the trainable parameters exactly once, or differ from them; or another tensor
+            of the model shares their memory.
     """
     trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
     named = Counter(piece.name for spec in specs for piece in spec.slices)
     for name, times in named.items():
         if name not in trainable or times > 1:
-            why = "more than one block holds parameter" if name in trainable else "the plan holds an unknown parameter"
+            why = "more than one bucket holds parameter" if name in trainable else "the plan holds an unknown parameter"
             raise UserError(why, value=name, hint="make the plan from this model")
     for name in trainable:
         if name not in named:
-            raise UserError("no block holds parameter", value=name, hint="make the plan from this model")
+            raise UserError("no bucket holds parameter", value=name, hint="make the plan from this model")
     refuse_shared(model, trainable, key="model.factory")
     hidden = hidden_matrices(model)
     return [

@@ -1,7 +1,8 @@
-"""The gate: what needs the gradients of all blocks at once (clipping by the global norm, refusal of NaN), and who sent
-something that no block can use.
+"""Gradient clipping by the global norm and the finiteness check, which both need the gradients of all buckets.
 
-With a gate in use no update starts before the last block of the step has its gradient; traffic may travel meanwhile.
+With either in use, no update starts before the step's last bucket has its gradient; communication still overlaps with
+the backward pass. Under all-reduce the norm is that of the mean gradient, so all workers clip or skip alike. Under
+gossip it is each worker's own.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ DEADLINE_S = 600.0
 
 @dataclass(slots=True)
 class _Round:
-    """One step's blocks on their way through the gate."""
+    """The state of one step's decision."""
 
     squares: dict[Key, float] = field(default_factory=dict)
     opened: asyncio.Event = field(default_factory=asyncio.Event)
@@ -34,22 +35,21 @@ class _Round:
 
 
 class Gate:
-    """Decides, once per step and for all `blocks` alike, the factor of their gradients.
+    """Gradient clipping and finiteness check: decides one scale per step for the gradients of all `blocks`.
 
-    The norm is over the mean gradients of all blocks of this worker; squares are added in the order of `blocks`, so
-    neither arrival order nor bucket size decides who is clipped. Steps are never mixed: each has its own sum.
+    The norm covers the mean gradients of all this worker's buckets. Squares are added in the order of `blocks`, so the
+    result does not depend on the order of arrival. Each step has its own sum.
 
     Args:
-        blocks: all blocks of this worker; each asks once per step.
-        clip: the largest allowed norm; longer gradients are scaled by ``clip / (norm + 1e-6)``, as
-            `torch.nn.utils.clip_grad_norm_` does. None: no clipping.
-        refuse_nonfinite: a step whose gradients hold NaN or infinity is left out for all blocks, with an event
-            ``nonfinite(step, mine)``; `mine` says that this worker's own gradient was at fault, not only the sum.
-        max_bad_steps: after so many refused steps in a row the run has diverged.
-        deadline_s: how long a block waits without any other block of its step coming in.
-        route: the devices that hold the other blocks of the same model, me included; the norm is over all of theirs,
-            and all of them decide alike.
-        copies: all owners of a block are in `route`, and hold the same gradient: only the first one's counts.
+        blocks: all of this worker's buckets; each calls `scale` once per step.
+        clip: the largest allowed norm; larger gradients are scaled by ``clip / (norm + 1e-6)``, as in
+            `torch.nn.utils.clip_grad_norm_`. None: no clipping.
+        refuse_nonfinite: skip a step whose gradients hold NaN or infinity, with an event ``nonfinite(step, mine)``;
+            `mine` says that this worker's own gradient was at fault, not only the sum.
+        max_bad_steps: after this many skipped steps in a row the run has diverged.
+        deadline_s: how long a bucket waits for the next bucket of its step.
+        route: the devices that hold the model's buckets, including this one. The norm covers all of them.
+        copies: all owners of a bucket are in `route` and hold the same gradient, so only the first one counts it.
     """
 
     def __init__(
@@ -72,12 +72,12 @@ class Gate:
         self._rounds: dict[int, _Round] = {}
         self._bad_steps = 0
         self.refused: dict[Peer, str] = {}
-        """Whose contributions a mixing has left out, and why the first of them."""
+        """Peer whose contribution the synchronisation algorithm rejected → the first reason."""
         self.decided: tuple[int, float] | None = None
-        """The last step that all blocks have asked about, and the factor of its gradients."""
+        """The last decided step, and the scale of its gradients."""
 
     def refuse(self, peer: Peer, t: int, why: str) -> None:
-        """What `peer` has sent for step `t` cannot be used: log it, once for each peer."""
+        """Log, once per peer, that the contribution of `peer` to step `t` is unusable."""
         if peer not in self.refused:
             self.refused[peer] = why
             self._world.event("refused", step=t, source=peer, why=why)
@@ -85,15 +85,15 @@ class Gate:
     async def scale(self, block: Block, t: int, *, square: float | None = None) -> float:
         """The factor for `block`'s gradient at step `t`: 1.0, a clipping factor, or 0.0 if the step must be skipped.
 
-        Returns when all blocks of the step have asked, if the gate needs them all; at once otherwise. A mixing that
-        steps with the workers' summed gradient asks when `block` has it: the norm is to be that of what is applied.
+        Waits for all buckets of the step, unless both checks are off. An algorithm that steps with the summed gradient
+        calls this after the reduction, so that the norm is that of the applied gradient.
 
         Args:
-            square: `Block.square_norm` of that, if it is known already, or only somebody else has the sum.
+            square: that gradient's `Block.square_norm`, if it is already known or only another peer has the sum.
 
         Raises:
-            Diverged: too many steps in a row were refused.
-            Late: the other blocks of the step do not come.
+            Diverged: too many steps in a row were skipped.
+            Late: the step's other buckets did not arrive in time.
         """
         if self._clip is None and not self._refuse:
             return 1.0
@@ -118,12 +118,12 @@ class Gate:
         return round_.scale
 
     async def attend(self, t: int) -> None:
-        """Take part in the decision of step `t` for the route's sake, without a block of my own."""
+        """Take part in the pipeline's decision for step `t` on a device that has no buckets."""
         if self._clip is not None or self._refuse:
             await self._close(_Round(), t)
 
     async def _close(self, round_: _Round, t: int) -> None:
-        """All blocks have asked."""
+        """Decide the step, once all buckets have arrived."""
         square = sum(round_.squares[key] for key in self._counted)
         try:
             self._decide(round_, t, math.sqrt(await self._over_route(square, t)))

@@ -1,7 +1,7 @@
-"""Hears which gradients are there, so that a block can travel while the backward pass still works on the next one.
+"""Detect when a bucket's gradients are complete, so that its communication overlaps with the rest of the backward pass.
 
-Autograd's hooks cannot await, so they only count; when a block's last parameter has its gradient, the caller's `ready`
-is told, which seals the block and marks its key for the world.
+Autograd's hooks cannot await, so they only count. When a bucket's last gradient arrives they call the caller's `ready`,
+which seals the bucket and marks its key for `World.reach`.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from shoal.errors import UserError
 
 
 class Watch:
-    """Watches the blocks of one model. The worker calls, inside computations, for every step::
+    """Tracks the gradients of one model's buckets. In every step the worker calls, inside computations::
 
-        watch.begin()        # before the first forward pass: blocks are closed
+        watch.begin()        # before the first forward pass: closes the buckets
         ...                  # all micro-batches but the last: gradients accumulate
         watch.arm(ready)     # before the last micro-batch
-        loss.backward()      # calls ready(block) as each block completes
-        watch.flush()        # calls it for blocks with parameters that this micro-batch did not use
+        loss.backward()      # calls ready(block) as each bucket completes
+        watch.flush()        # calls it for buckets with parameters that this micro-batch did not use
 
-    A parameter that is used twice in a pass, a tied one for example, is heard once, when both gradients are in.
+    A parameter that is used twice in a pass, such as a tied one, is reported once, when both gradients are in.
     """
 
     def __init__(self, blocks: Sequence[Block]) -> None:
@@ -38,12 +38,12 @@ class Watch:
             block.close()
 
     def arm(self, ready: Callable[[Block], None]) -> None:
-        """The next backward pass is the step's last: call `ready` with each block whose gradient is complete."""
+        """The next backward pass is the step's last: call `ready` with each bucket whose gradient is complete."""
         self._ready = ready
         self._heard = {block: set() for block in self.blocks}
 
     def flush(self) -> None:
-        """The backward pass is over: call `ready` with the blocks that are left, in their order, and disarm."""
+        """After the backward pass, call `ready` with the remaining buckets, in order, and disarm."""
         ready = self._ready
         if ready is None:
             raise ValueError("flush() before arm()")
@@ -53,7 +53,7 @@ class Watch:
                 ready(block)
 
     def hear(self, block: Block, k: int) -> None:
-        """The gradient of the block's parameter `k` is there."""
+        """Record that the bucket's parameter `k` has its gradient."""
         if self._ready is None:
             return
         heard = self._heard[block]

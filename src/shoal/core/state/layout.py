@@ -1,8 +1,11 @@
-"""How parameters become blocks, and where each parameter lies inside its block.
+"""Group parameters into buckets, and lay them out inside a bucket.
 
-`plan_blocks` cuts a model's trainable parameters into blocks in the order in which their gradients become ready, so
-that a block's traffic can start while the backward pass still works on the next one. `Layout` places the parameters of
-one block in a flat vector; every parameter starts at a multiple of 64 bytes, which keeps vector instructions aligned.
+`plan_blocks` groups trainable parameters in the order in which their gradients become ready, so that a bucket's
+communication overlaps with the rest of the backward pass. `Layout` places a bucket's parameters in a flat vector, each
+at a multiple of 64 bytes to keep vector instructions aligned.
+
+Bucket sizes change results only by rounding: a ring of more than two workers adds in an order that depends on an
+element's position in its bucket, and the clipping norm is summed bucket by bucket.
 """
 
 from __future__ import annotations
@@ -29,12 +32,12 @@ DTYPES: dict[str, torch.dtype] = {
     "float16": torch.float16,
     "bfloat16": torch.bfloat16,
 }
-"""What a block can hold, by the name that a plan writes."""
+"""The dtypes that a bucket can hold, by their names in a plan."""
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Where the slices of a block lie: `starts[k]` and `sizes[k]` in elements, `numel` with the padding."""
+    """The offsets and sizes of a bucket's slices, in elements; `numel` includes the padding."""
 
     starts: tuple[int, ...]
     sizes: tuple[int, ...]
@@ -48,7 +51,7 @@ class Layout:
         return cls(tuple(starts), sizes, numel)
 
     def clear_padding(self, flat: Tensor) -> Tensor:
-        """`flat` [numel] with zeros between the slices, in place: no checkpoint holds what stands there."""
+        """Zero the padding of `flat` [numel] in place, since checkpoints do not store it."""
         stops = [start + size for start, size in zip(self.starts, self.sizes, strict=True)]
         for stop, start in zip(stops, (*self.starts[1:], self.numel), strict=True):
             if stop < start:
@@ -85,22 +88,21 @@ def plan_blocks(
     group_of: Callable[[str], Hashable] = lambda name: None,
     held: Callable[[nn.Parameter], Tensor] = lambda p: p,
 ) -> tuple[BlockSpec, ...]:
-    """Cut the trainable parameters of `model` into blocks of about `bucket_bytes`.
+    """Group the trainable parameters of `model` into buckets of about `bucket_bytes`.
 
-    A block holds parameters of one dtype that agree on weight decay. Walking through `ready_order`, a parameter joins
-    the open block of its kind, or a new one if it would grow beyond `bucket_bytes` (a parameter larger than that has a
-    block of its own). Blocks come in the order in which they become ready. Frozen parameters are in no block; tied ones
-    are one parameter under their first name.
+    A bucket holds parameters with the same dtype and weight decay setting. In `ready_order`, each parameter joins the
+    open bucket of its kind, or starts a new one if that would exceed `bucket_bytes`; a larger parameter gets its own.
+    Buckets are returned in order of readiness. Frozen parameters are in none; tied ones count once, under their first
+    name.
 
-    Several sizes are for one new block after the other, the last for all that follow.
-
-    `BlockSpec.ready` is the share of a micro-batch's computation after which the block is complete, taking FLOPs as
-    proportional to elements: a third for the forward pass, then two thirds spread over the elements in ready order.
+    `BlockSpec.ready` takes FLOPs as proportional to elements: a third for the forward pass, then two thirds spread
+    over the elements in ready order.
 
     Args:
         ready_order: parameter names, first gradient first. Trainable parameters that it leaves out come last.
-        decay_of: does this parameter get weight decay?
-        group_of: parameters of different groups are in different blocks (other devices hold them).
+        bucket_bytes: one size, or the sizes of successive buckets, the last of which repeats.
+        decay_of: whether a parameter gets weight decay.
+        group_of: parameters of different groups, which different devices hold, go into different buckets.
         held: the part of a parameter that is in this process.
 
     Raises:
@@ -111,7 +113,7 @@ def plan_blocks(
     dtypes = {name: _dtype_name(name, trainable[name]) for name in order}
     parts = {name: held(trainable[name]) for name in order}
     total = sum(part.numel() for part in parts.values()) or 1
-    ready = accumulate(part.numel() for part in parts.values())  # elements that are then
+    ready = accumulate(part.numel() for part in parts.values())  # elements that are ready by then
     singles = [
         BlockSpec(
             name=name,
@@ -127,7 +129,7 @@ def plan_blocks(
 def join_blocks(
     singles: Sequence[BlockSpec], bucket_bytes: int | Sequence[int], *, group_of: Callable[[BlockSpec], Hashable]
 ) -> tuple[BlockSpec, ...]:
-    """Blocks of a parameter each, in ready order, joined as `plan_blocks` says."""
+    """Merge one-parameter buckets, given in ready order, as `plan_blocks` describes."""
     sizes = [bucket_bytes] if isinstance(bucket_bytes, int) else bucket_bytes
     following = chain(sizes, repeat(sizes[-1]))
     open_: dict[Hashable, list[BlockSpec]] = {}
@@ -150,7 +152,7 @@ def join_blocks(
 
 
 def block_bytes(spec: BlockSpec) -> int:
-    """Of a block's parameters."""
+    """The size of a bucket's parameters."""
     return sum(piece.numel for piece in spec.slices) * DTYPES[spec.dtype].itemsize
 
 

@@ -1,7 +1,7 @@
-"""What goes to and fro between the parameters that a loop lends and the blocks that mixings know.
+"""Buckets around parameters that the user's training loop owns.
 
-Gradients stay where autograd and the loop put them, so ``zero_grad``, clipping, scaling and accumulation mean what they
-mean in a plain loop; a mixing that exchanges gradients gets a copy.
+Gradients stay where autograd and the loop put them, so ``zero_grad``, clipping, scaling and accumulation work as in a
+plain loop. A synchronisation algorithm that exchanges gradients gets a copy.
 """
 
 from __future__ import annotations
@@ -20,15 +20,14 @@ from shoal.errors import UserError
 from shoal.utils.tensors import held
 
 lent = WeakTensorKeyDictionary()
-"""The parameters of wrappers that are open; nobody else may train them."""
+"""The parameters of all open wrappers; no other wrapper may train them."""
 
 
 @torch.no_grad()
 def gather(block: Block, weight: float) -> None:
     """Copy the loop's gradients into ``block.g``, times `weight`, and write the weight and the uses into its `wire`.
 
-    A parameter without gradient is not used; with a weight of 0 none is, whatever its gradient (a mean over no samples
-    is NaN).
+    A parameter without a gradient counts as unused. With a weight of 0 all do, because a mean over no samples is NaN.
     """
     block.make_room()
     used = [p.grad is not None and weight > 0.0 for p in block.params]
@@ -45,12 +44,12 @@ def gather(block: Block, weight: float) -> None:
 
 @torch.no_grad()
 def scatter(block: Block, *, sparse: bool) -> None:
-    """Hand the mean gradient ``g / weight()`` to the parameters that anybody used; others have none.
+    """Set ``p.grad`` to the mean gradient ``g / weight()``, or to None for parameters that no worker used.
 
-    Where mine is sparse, so is the mean: it has the rows that are not zero.
+    If the local gradient is sparse, the mean is stored sparsely too, as its non-zero rows.
 
     Args:
-        sparse: it is to be in any case.
+        sparse: store it sparsely in any case.
     """
     weight, *uses = block.wire[block.numel :].tolist()
     factor = 1.0 / (weight or 1.0)
@@ -66,7 +65,7 @@ def scatter(block: Block, *, sparse: bool) -> None:
 
 
 class LentBlock(Block):
-    """``Block(spec, owners, params, None)``, with memory for gradients from the beginning if `gradients`."""
+    """A bucket without an optimizer, for the user's own loop. With `gradients`, `wire` is allocated at once."""
 
     sparse = False
     """Whether the loop's optimizer takes sparse gradients only."""
@@ -78,11 +77,11 @@ class LentBlock(Block):
             self.make_room()
 
     def gather(self, weight: float) -> None:
-        """See the function `gather`, which takes any block."""
+        """See the function `gather`."""
         gather(self, weight)
 
     def scatter(self) -> None:
-        """See the function `scatter`, which takes any block."""
+        """See the function `scatter`."""
         scatter(self, sparse=self.sparse)
 
     def give_back(self) -> None:
@@ -91,7 +90,7 @@ class LentBlock(Block):
             lent.pop(p, None)
 
     def check_lent(self) -> None:
-        """Check that the parameters are still in the memory that the block knows.
+        """Check that the parameters are still in the bucket's memory.
 
         Raises:
             UserError: one was moved or cast.
@@ -105,7 +104,7 @@ class LentBlock(Block):
 
 
 class ShardBlock(LentBlock):
-    """The same of parameters that stay where they are; `shards` are their parts in this process."""
+    """A `LentBlock` whose parameters stay in place, as with FSDP2; `shards` are their parts in this process."""
 
     def __init__(
         self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], shards: Sequence[Tensor]

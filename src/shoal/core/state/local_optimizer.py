@@ -1,9 +1,8 @@
-"""The optimizer of one block: over the flat vector, and over single parameters once one of them must be left alone.
+"""A bucket's optimizer: over the flat vector, or over single parameters once one of them has to be skipped.
 
-A block steps as one vector, which is what makes updates cheap. When a parameter had no gradient in a step, an optimizer
-over the whole vector would decay it and move it by its momentum, so from that step on the optimizer sees one tensor per
-parameter, each with its own state and step count, exactly as it would in an ordinary training loop. For elementwise
-optimizers the two give the same values.
+Stepping a bucket as one vector makes updates cheap. But it would apply weight decay and momentum to a parameter that
+had no gradient, so from the first such step on the optimizer gets one tensor per parameter, each with its own state and
+step count, as in an ordinary training loop. For elementwise optimizers both give the same values.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ class LocalOptimizer:
     Args:
         matrices: rows and columns of each parameter that is a hidden matrix, for an optimizer that has a ``lay_out``
             (`shoal.optim.muon`), else None.
-        keep: gives a vector of the optimizer's state the place where it stays.
+        keep: moves a state vector to where it is stored.
 
     Raises:
         UserError: the factory's optimizer does not hold exactly the parameter that it was given.
@@ -60,7 +59,7 @@ class LocalOptimizer:
         self._lay_out()
 
     def _lay_out(self) -> None:
-        """Say where matrices lie, if the optimizer wants to know."""
+        """Give the positions of the matrices to an optimizer that has a ``lay_out``."""
         lay_out = getattr(self._optimizer, "lay_out", None)
         if lay_out is None:
             return
@@ -80,11 +79,11 @@ class LocalOptimizer:
         """One step with gradient `g` [numel]; parameters with ``used[k]`` false keep their value and state.
 
         Args:
-            only: bools [numel]: so do all elements where it is false.
+            only: a mask [numel]; elements where it is false also keep their value and state.
         """
         if only is not None:
             if not all(used):
-                self._split()  # before they are looked at
+                self._split()  # before the vectors are saved
             before = {where: vector.clone() for where, vector in self._vectors().items()}
             self.step(g, used)
             for where, vector in self._vectors().items():
@@ -96,7 +95,7 @@ class LocalOptimizer:
             self._flat.grad = g
             self._optimizer.step()
             self._flat.grad = None
-            self._settle()
+            self._store_state()
             return
         parts = self._split()
         for part, piece, wanted in zip(parts, self._pieces(g), used, strict=True):
@@ -104,17 +103,17 @@ class LocalOptimizer:
         self._optimizer.step()
         for part in parts:
             part.grad = None
-        self._settle()
+        self._store_state()
 
-    def _settle(self) -> None:
-        """Vectors that the optimizer has made go where they stay."""
+    def _store_state(self) -> None:
+        """Move new state vectors to where they are stored."""
         for state in self._optimizer.state.values():
             for name, value in state.items():
                 if isinstance(value, Tensor) and value.ndim:
                     state[name] = self._keep(value)
 
     def try_step(self, g: Tensor, used: Sequence[bool]) -> None:
-        """Move the parameters as `step` would, and forget it: the optimizer's state stays as it is."""
+        """Update the parameters as `step` would, but leave the optimizer state unchanged."""
         parts, state = [self._flat] if self._parts is None and all(used) else self._split(), self._optimizer.state
         before: dict[Tensor, Any] = {part: state[part] for part in parts if part in state}
         state.update({part: copy.deepcopy(held) for part, held in before.items()})
@@ -133,19 +132,19 @@ class LocalOptimizer:
         ]
 
     def restore(self, states: Sequence[Mapping[str, Value]]) -> None:
-        """Take over what `export` gave, from any layout. Vectors are copied; an empty state is a fresh start."""
+        """Load the result of `export`, from any layout. Vectors are copied; an empty state resets the optimizer."""
         self._optimizer.state.clear()
         if _alike(states):
             self._parts = None
             self.group["params"] = [self._flat]
             if states and states[0]:
                 self._optimizer.state[self._flat] = self._join(states)
-                self._settle()
+                self._store_state()
             return
         for part, state in zip(self._split(), states, strict=True):
             if state:
                 self._optimizer.state[part] = {key: self._place(value) for key, value in state.items()}
-        self._settle()
+        self._store_state()
 
     def _vectors(self) -> dict[tuple[int, int, str], Tensor]:
         """(Start, stop, name) → every vector of the parameters and of their state."""
@@ -163,7 +162,7 @@ class LocalOptimizer:
         ]
 
     def _split(self) -> list[nn.Parameter]:
-        """One tensor per parameter from now on, with the state that the whole had."""
+        """Switch to one tensor per parameter, dividing the state among them."""
         if self._parts is None:
             states = self._cut(self._optimizer.state.pop(self._flat, {}))
             self._parts = [nn.Parameter(piece) for piece in self._pieces(self._x)]
@@ -197,7 +196,7 @@ class LocalOptimizer:
         return out
 
     def _join(self, states: Sequence[Mapping[str, Value]]) -> dict[str, Value]:
-        """One state for the whole vector from states that are alike. The padding is zero, as it began."""
+        """Merge per-parameter states that are `_alike` into one for the flat vector. The padding is zero."""
         out: dict[str, Value] = {}
         for key, first in states[0].items():
             if isinstance(first, Tensor) and first.ndim:
@@ -218,7 +217,7 @@ class LocalOptimizer:
 
 
 def _alike(states: Sequence[Mapping[str, Value]]) -> bool:
-    """Can one optimizer over the whole vector stand for these: the same keys and the same scalars?"""
+    """Whether these states have the same keys and scalars, so that one flat state can represent them."""
     return all(
         state.keys() == states[0].keys() and all(_same_scalar(value, states[0][key]) for key, value in state.items())
         for state in states

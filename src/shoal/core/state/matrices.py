@@ -1,4 +1,4 @@
-"""Which parameters are hidden matrices: an optimizer for those has to know, since a block is a flat vector."""
+"""Find a model's hidden matrices, for optimizers such as Muon, which cannot see them in a flat bucket."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ LAYERS = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d
 def hidden_matrices(model: nn.Module) -> frozenset[str]:
     """Names of the weights of linear and convolutional layers that lie between a model's input and its output.
 
-    What an embedding holds is not among them, also if a layer uses it too, nor is a layer that is as wide as a
-    vocabulary: it is the output.
+    Embedding weights are excluded, even if tied to a layer. So is a layer as wide as a vocabulary: the output head.
     """
     tables = [module for module in model.modules() if isinstance(module, nn.Embedding)]
     sizes = {table.num_embeddings for table in tables}
@@ -26,7 +25,7 @@ def hidden_matrices(model: nn.Module) -> frozenset[str]:
 
 
 def as_matrix(held: Tensor) -> tuple[int, int] | None:
-    """Rows and columns of `held` as its memory has them, where that is one matrix: perhaps the transposed one."""
+    """Rows and columns of `held` in memory order, which may be transposed; None if it is not stored as a matrix."""
     if held.ndim < 2:
         return None
     if held.is_contiguous():
@@ -35,5 +34,5 @@ def as_matrix(held: Tensor) -> tuple[int, int] | None:
 
 
 def _weight(module: nn.Module) -> Any:
-    """None where it is computed from other parameters, which another stage may hold."""
+    """The module's weight; None if it is computed from other parameters, which another stage may hold."""
     return None if is_parametrized(module, "weight") else module.weight

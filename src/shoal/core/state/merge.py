@@ -1,9 +1,9 @@
-"""A checkpoint for other devices than wrote it: other cuts, another number of workers, another mixing.
+"""Read a checkpoint under another plan: other cuts, another number of workers or another synchronisation algorithm.
 
-Shards name everything by parameter, so a device finds what it needs wherever it was written. Of parameters, buffers and
-the optimizer's vectors that several devices hold it takes what their `Role` says, as the mean model does: replicas that
-were equal stay as they are, to the bit. What a mixing keeps is about peers and steps of the old plan, and begins anew.
-Parameters that were written in slices are put together, and cut again where other slices are wanted.
+Shards are keyed by parameter name, so a device finds its part in any of them; all must be on its disk. Parameters,
+buffers and optimizer vectors that several devices held are combined by their `Role`: floats are averaged, equal
+replicas stay bit-identical, and counters take the maximum. The synchronisation algorithm's state refers to the old
+plan's peers and steps, so it is reset. Sliced parameters are joined, and sliced again as the new plan needs.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from shoal.utils import placeholders, slices
 from shoal.utils.tensors import Role, role_of
 
 KEPT = (snapshot.MODEL, "optimizer")
-"""What the fields begin with that another plan goes on with."""
+"""The prefixes of the fields that carry over to another plan."""
 
 
 def names_of(tensors: Mapping[str, Tensor]) -> set[str]:
@@ -48,11 +48,11 @@ def merged(
 
     Args:
         names: None: all that were written, whole.
-        peers: whose shards count; None: all.
+        peers: the peers whose shards are read; None: all.
 
     Raises:
-        UserError: a shard is damaged or not on this disk, nobody has written one of `names`, or peers have written
-            unlike shapes of it.
+        UserError: a shard is damaged or not on this disk, no shard has one of `names`, or its shapes differ between
+            shards.
     """
     shards = ((peer, checkpoint.read_shard(found, peer)) for peer in sorted(found.shards if peers is None else peers))
     return _combined(str(found.path), shards, names, fields)
@@ -88,7 +88,7 @@ def model_placeholders(found: Found, peers: Collection[Peer]) -> dict[str, nn.Pa
 
 
 def combined(pieces: Iterable[Mapping[str, Tensor | Scalar]], names: Collection[str]) -> dict[str, Tensor | Scalar]:
-    """As `merged`, of what several shards have of `names`."""
+    """As `merged`, from in-memory pieces of several shards."""
 
     def shard(piece: Mapping[str, Tensor | Scalar]) -> Shard:
         tensors = {key: value.cpu() for key, value in piece.items() if isinstance(value, Tensor)}
@@ -103,7 +103,7 @@ def _combined(
 ) -> tuple[dict[str, Tensor], dict[str, Scalar]]:
     wanted = None if names is None else {*names, *map(slices.whole, names)}
     means: dict[str, Tensor] = {}
-    apart: dict[str, Tensor] = {}  # the sum of what others differ by from the first, so the mean of equal ones is these
+    apart: dict[str, Tensor] = {}  # sums of differences from the first, so that equal replicas stay exact
     counts = Counter[str]()
     scalars: dict[str, Scalar] = {}
     for peer, shard in shards:
@@ -117,9 +117,9 @@ def _combined(
             if tensor.shape != first.shape:
                 raise UserError(
                     f"checkpoint: {key.partition('/')[2]} is {tuple(tensor.shape)} at {peer} and {tuple(first.shape)} "
-                    "at others: there is no mean of them",
+                    "at others, so they cannot be averaged",
                     file=where,
-                    hint="go on with the devices that wrote it",
+                    hint="resume on the devices that wrote it",
                 )
             role = role_of(tensor)
             if role is Role.AVERAGED:
@@ -135,7 +135,7 @@ def _combined(
     for name in sorted(names or ()):
         if f"{snapshot.MODEL}/{name}" not in means:
             hint = "resume with the model that was saved"
-            raise UserError(f"checkpoint: nobody has written {name}", file=where, hint=hint)
+            raise UserError(f"checkpoint: no shard has {name}", file=where, hint=hint)
     return means, scalars
 
 
@@ -144,7 +144,7 @@ def _cut(tensors: dict[str, Tensor], names: Collection[str] | None) -> dict[str,
     for key, pieces in slices.by_whole(tensors).items():
         parts = [tensors.pop(piece.name) for piece in pieces]
         ends = [0, *(piece.stop for piece in pieces)]
-        if [piece.start for piece in pieces] == ends[:-1]:  # else somebody's part is missing
+        if [piece.start for piece in pieces] == ends[:-1]:  # otherwise a slice is missing
             tensors[key] = torch.cat(parts, pieces[0].dim) if parts[0].ndim else torch.stack(parts).amax()
     for piece in filter(None, map(slices.parse, names or ())):
         for key in [key for key in tensors if key.partition("/")[2] == piece.whole]:
@@ -155,7 +155,7 @@ def _cut(tensors: dict[str, Tensor], names: Collection[str] | None) -> dict[str,
 
 
 def _cut_scalars(scalars: Mapping[str, Scalar], names: Collection[str] | None) -> dict[str, Scalar]:
-    """A slice's numbers are its parameter's."""
+    """A slice has the same scalars as its whole parameter."""
     found: dict[str, Scalar] = {}
     for key, number in scalars.items():
         found[slices.whole(key)] = max(number, found.get(slices.whole(key), number))

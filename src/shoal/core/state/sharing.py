@@ -1,4 +1,4 @@
-"""Which tensors of a model lie in one memory: a block moves its parameters, and whatever shared theirs would stay."""
+"""Find tensors of a model that share memory. Moving one of them into a bucket would silently separate them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class _Span:
         return self.stop - self.start == self.tensor.numel() * self.tensor.element_size()
 
     def marks(self, start: int, stop: int) -> Tensor:
-        """Which of the bytes from `start` to `stop` are an element's; both ends are outside of the span or its own."""
+        """A mask of the bytes from `start` to `stop` that its elements occupy; the range must cover the span."""
         size, found = self.tensor.element_size(), torch.zeros(stop - start, dtype=torch.bool)
         strides = [stride * size for stride in self.tensor.stride()]
         found.as_strided((*self.tensor.shape, size), (*strides, 1), self.start - start).fill_(True)
@@ -33,13 +33,13 @@ class _Span:
 
 
 def refuse_shared(model: nn.Module, moved: Collection[str], *, key: str | None = None) -> None:
-    """Look whether anything else of `model` lies in the memory of the parameters `moved`.
+    """Check that no other tensor of `model` shares memory with the parameters `moved`.
 
     Args:
-        key: of a job, that the error is to name.
+        key: the job's key, for the error.
 
     Raises:
-        UserError: names the first two.
+        UserError: names the first such pair.
     """
     buffers = {name for name, _ in model.named_buffers()}
     for one, other in _overlapping(model):
@@ -48,7 +48,7 @@ def refuse_shared(model: nn.Module, moved: Collection[str], *, key: str | None =
             kind, hint = "parameter", "make them one parameter, as in head.weight = embed.weight"
             if shared in buffers:
                 kind, hint = "buffer", "compute it from the parameter in forward(), or register a .clone()"
-            raise UserError(f"{kind} {shared!r} lies in the memory of parameter {trained!r}", key=key, hint=hint)
+            raise UserError(f"{kind} {shared!r} shares memory with parameter {trained!r}", key=key, hint=hint)
 
 
 def _overlapping(model: nn.Module) -> Iterator[tuple[str, str]]:
@@ -72,7 +72,7 @@ def _spans(model: nn.Module) -> Iterator[_Span]:
 
 
 def _meet(one: _Span, other: _Span) -> bool:
-    """`other`, which does not begin before `one`, begins before its end: have they an element in common?"""
+    """Whether the two share an element, given that `other` starts within `one`."""
     if one.tensor.device != other.tensor.device:
         return False
     if one.start == other.start or one.dense:

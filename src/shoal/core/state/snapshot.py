@@ -1,7 +1,7 @@
-"""From a model and its blocks to the named tensors of a checkpoint, and back.
+"""Convert between a model with its buckets and the named tensors of a checkpoint.
 
 Keys are ``"FIELD/NAME"`` with the parameter's or buffer's own name: ``"model/head.weight"``,
-``"optimizer.exp_avg/head.weight"``. They know nothing of blocks, so a checkpoint can be read with another bucket size
+``"optimizer.exp_avg/head.weight"``. They do not mention buckets, so a checkpoint can be read with another bucket size
 or memory format, and ``model/`` is a plain state dict.
 """
 
@@ -23,10 +23,10 @@ MODEL = "model"
 
 
 def capture(model: nn.Module, blocks: Sequence[Block]) -> tuple[dict[str, Tensor], dict[str, int | float]]:
-    """Parameters, persistent buffers, and the optimizer's and mixing's state, as tensors and scalars. Frozen
-    parameters, too, unless they are given.
+    """Parameters, persistent buffers, and the state of the optimizer and the synchronisation algorithm, as tensors and
+    scalars. Frozen parameters are included, except for base weights that the job's files provide.
 
-    Tensors are views of live ones: write them before training goes on.
+    The tensors are views: write them before training continues.
 
     Raises:
         UserError: the model has extra state, or a kind of tensor, that a checkpoint cannot hold.
@@ -46,11 +46,11 @@ def capture(model: nn.Module, blocks: Sequence[Block]) -> tuple[dict[str, Tensor
 def restore(
     model: nn.Module, blocks: Sequence[Block], tensors: Mapping[str, Tensor], scalars: Mapping[str, Scalar]
 ) -> None:
-    """Take over what `capture` gave. Names, shapes and dtypes are compared before anything is changed; a buffer that is
+    """Load the result of `capture`. Names, shapes and dtypes are checked before anything is changed; a buffer that is
     empty here may have grown.
 
     Raises:
-        UserError: it is of another model: the first name, shape or dtype that differs; or a key that nobody reads.
+        UserError: names the first name, shape or dtype that differs from this model's, or an unexpected key.
     """
     others = outside(model, blocks)
     inside = {slice_key(piece) for block in blocks for piece in block.spec.slices}
@@ -64,7 +64,7 @@ def restore(
         if name in inside:
             fields[name][field] = value
         elif field != MODEL:
-            raise UserError("checkpoint: nobody reads this key", value=key, hint="resume with the job that was saved")
+            raise UserError("checkpoint: unexpected key", value=key, hint="resume with the job that was saved")
     with torch.no_grad():
         for name, tensor in others.items():
             if name not in grown:
@@ -87,7 +87,7 @@ def _empty(model: nn.Module) -> list[str]:
 
 
 def outside(model: nn.Module, blocks: Sequence[Block]) -> dict[str, Tensor]:
-    """Parameters in no block (frozen ones, but for given ones) and persistent buffers, each under its first name."""
+    """Persistent buffers, and frozen parameters other than base weights, each under its first name."""
     inside = {piece.name for block in blocks for piece in block.spec.slices}
     kept = model.state_dict(keep_vars=True)
     parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())

@@ -1,7 +1,7 @@
-"""Where the parameters of a block live between uses: in the block itself, or in memory that somebody else owns.
+"""Where a bucket's parameters are stored between uses: in the bucket, offloaded, or in memory that FSDP2 owns.
 
-A block computes with `Block.x`. Whoever has let the parameters change in their home calls `Block.fetch` before that;
-the block itself stores what it has written.
+A bucket computes with `Block.x`. Code that changes the parameters in their home must call `Block.fetch`; the bucket
+stores its own writes.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from shoal.utils.tensors import held, is_shard
 
 
 class Home:
-    """The block's own memory, where nothing is to be copied. `pieces` are the parameters' places in `Block.x`, in their
-    own shapes."""
+    """A bucket's storage. This default is the bucket's own memory, so nothing is copied. `pieces` are the parameters'
+    views of `Block.x`."""
 
     def zeros(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Memory for a vector of the block, whose parameters are on `device` when it is made."""
+        """Allocate a vector for a bucket whose parameters are initially on `device`."""
         return torch.zeros(numel, dtype=dtype, device=device)
 
     def keep(self, vector: Tensor) -> Tensor:
-        """Where a vector is kept that an optimizer or a mixing has made; what is written to it is written there."""
+        """Move a state vector of an optimizer or algorithm to this storage; returns the tensor to use from now on."""
         return vector
 
     def take_in(self, params: Sequence[nn.Parameter], pieces: Sequence[Tensor], *, lent: bool) -> None:
-        """The parameters move into the block.
+        """Move the parameters into the bucket.
 
         Args:
-            lent: by a loop of one's own, which may save its model in any way.
+            lent: the user's loop owns them, and may save its model in any way.
         """
         with torch.no_grad():
             for p, piece in zip(params, pieces, strict=True):
@@ -39,26 +39,26 @@ class Home:
                 p.data = _alone(piece) if lent else piece
 
     def fetch(self, pieces: Sequence[Tensor]) -> None:
-        """`pieces` are to hold the parameters."""
+        """Copy the parameters into `pieces`."""
 
     def store(self, pieces: Sequence[Tensor]) -> None:
-        """The parameters are to be what `pieces` hold."""
+        """Copy `pieces` into the parameters."""
 
     def grad(self, p: Tensor, total: Tensor) -> Tensor | None:
-        """What autograd is to add the gradients of `p` to: `total`, its part of the block's; None: to nothing."""
+        """The value for ``p.grad``: `total`, its view of the bucket's gradient, or None to accumulate through `add`."""
         return total if p.dtype == total.dtype else None
 
     def add(self, total: Tensor, found: Tensor, then: Callable[[], None]) -> None:
-        """Autograd has `found` a gradient outside of the block: add it to `total`, and then call `then`."""
+        """Add a gradient that autograd put outside the bucket to `total`, and call `then`."""
         total.add_(found.to_dense() if found.is_sparse else found)
         then()
 
 
 class Below(Home):
-    """One level below the device that computes. Parameters go there for a pass, and gradients come back.
+    """Offloaded storage. Parameters are copied to the device for a pass, and gradients are copied back.
 
     Args:
-        note_writing: told when the block has written its parameters, with one of them.
+        note_writing: called with one of the bucket's parameters after they have been written.
     """
 
     def __init__(self, place: Place, gradients: Gradients, note_writing: Callable[[Tensor], None]) -> None:
@@ -81,7 +81,7 @@ class Below(Home):
 
 
 class Shards(Home):
-    """Memory whose storage somebody else owns, as FSDP2 does, whose all-gathers read it.
+    """Storage that another library owns, such as the shards that FSDP2's all-gathers read.
 
     Args:
         shards: the parameters' parts in this process, as views of that memory.
@@ -91,7 +91,7 @@ class Shards(Home):
         self._shards = tuple(shards)
 
     def take_in(self, params: Sequence[nn.Parameter], pieces: Sequence[Tensor], *, lent: bool) -> None:
-        """They stay."""
+        """The parameters stay in place."""
 
     @torch.no_grad()
     def fetch(self, pieces: Sequence[Tensor]) -> None:
@@ -105,23 +105,23 @@ class Shards(Home):
 
 
 def home_of(params: Sequence[nn.Parameter]) -> Home:
-    """Shards of larger parameters stay where they are; all others move into the block."""
+    """DTensor shards stay in place; other parameters move into the bucket."""
     return Shards([held(p) for p in params]) if any(map(is_shard, params)) else Home()
 
 
 def _alone(view: Tensor) -> Tensor:
-    """`view`, in the same memory, as a tensor that shares its storage with no other.
+    """`view`, in the same memory, with a storage object of its own.
 
-    What shares one is tied to whoever saves models, so of a block only the first parameter would be written.
+    Libraries that save models treat tensors with one storage as tied, and would write only a bucket's first parameter.
     """
     try:
         return torch.from_dlpack(view).as_strided(view.size(), view.stride())  # it forgets strides of a single element
-    except (BufferError, RuntimeError, TypeError, ValueError):  # a device or dtype that cannot
+    except (BufferError, RuntimeError, TypeError, ValueError):  # DLPack lacks this device or dtype
         return view
 
 
 class Vectors(dict[str, Tensor]):
-    """What a mixing keeps of a block, where `keep` puts it; numbers stay as they are."""
+    """An algorithm's state for a bucket. Vectors are stored through `keep`; scalars are stored as they are."""
 
     def __init__(self, keep: Callable[[Tensor], Tensor]) -> None:
         super().__init__()

@@ -1,7 +1,7 @@
-"""Several devices that are one worker to everybody outside.
+"""A group of devices that acts as one worker towards the others.
 
-What leaves a team, or comes to it, is carried by one of its members, who shares it with the others. They take turns
-over its parts, which may be blocks or messages, so that every device's way out is used.
+One member carries each part (a bucket or a message) into or out of the group, and shares it with the rest. Parts are
+assigned round-robin, so that every device's external link is used.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ MemberT = TypeVar("MemberT")
 
 
 class Team(Generic[MemberT]):
-    """Args:
-    members: what they are called, in one order at all of them.
-    me: which of them this device is.
+    """A group of devices that acts as one worker.
+
+    Args:
+        members: their names, in the same order on all of them.
+        me: this device's name.
     """
 
     def __init__(self, members: Sequence[MemberT], me: MemberT) -> None:
@@ -23,13 +25,13 @@ class Team(Generic[MemberT]):
 
     @property
     def leads(self) -> bool:
-        """Does this device speak for the team?"""
+        """Whether this device represents the group."""
         return self.me == self.members[0]
 
     def carrier(self, part: int) -> MemberT:
-        """Whose turn it is with the part of this number."""
+        """The member that carries part number `part`."""
         return self.members[part % len(self.members)]
 
     def carries(self, part: int) -> bool:
-        """Is it this device's turn?"""
+        """Whether this device carries it."""
         return self.carrier(part) == self.me

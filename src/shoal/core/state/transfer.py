@@ -1,7 +1,7 @@
-"""What one owner of a block hands to another, who has missed it or is new.
+"""Transfer a bucket's state to an owner that is new or has fallen behind.
 
-It names everything by parameter, as a checkpoint does, and travels as the bytes of a safetensors file. Of what several
-hand over, the mean is taken: as `shoal.core.state.merge` does, but weighted.
+State is keyed by parameter name, as in a checkpoint, and sent as the bytes of a safetensors file. States from several
+senders are averaged as in `shoal.core.state.merge`, but with weights.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from shoal.utils.tensors import Role, fill, is_dense, plain, role_of
 
 OPTIMIZER = "optimizer."
 State = Mapping[str, Value]
-"""``"FIELD/NAME"`` → value, as of `snapshot.capture`."""
+"""``"FIELD/NAME"`` → value, as in `snapshot.capture`."""
 
 
 def told(block: Block, common: Sequence[str], *, equal: bool, whole: bool) -> dict[str, Value]:
-    """What of `block` another one needs. These are views: use them before the next step.
+    """The state of `block` that another owner needs. These are views: use them before the next step.
 
     Args:
-        common: keys of its mixing state that all hold alike; parameters go on from the first of them that it has.
-        equal: all hold the same parameters and optimizer state.
-        whole: for somebody who has nothing.
+        common: keys of `Block.mixing_state` that all owners share; parameters continue from the first that exists.
+        equal: all owners hold the same parameters and optimizer state.
+        whole: the receiver has no state yet.
     """
     known = [key for key in common if key in block.mixing_state]
     wanted = {f"{kind}.{key}" for key in known for kind in ("mixing", "mixing-number")}
@@ -48,13 +48,13 @@ def told(block: Block, common: Sequence[str], *, equal: bool, whole: bool) -> di
 
 
 def buffers(model: nn.Module) -> dict[str, Value]:
-    """Its persistent ones."""
+    """The model's persistent buffers."""
     kept = model.state_dict(keep_vars=True)
     return {f"{snapshot.MODEL}/{name}": b.detach() for name, b in model.named_buffers() if name in kept and is_dense(b)}
 
 
 def pack(state: State) -> Payload:
-    """`state` on its way, in memory of its own."""
+    """A payload with a copy of `state`."""
     tensors = {key: _own(value) for key, value in state.items() if isinstance(value, Tensor)}
     scalars = {key: value for key, value in state.items() if not isinstance(value, Tensor)}
     raw = safetensors.torch.save(tensors, metadata={"scalars": json.dumps(scalars)})
@@ -62,10 +62,10 @@ def pack(state: State) -> Payload:
 
 
 def unpack(message: Message) -> dict[str, Value]:
-    """What `pack` was given.
+    """The inverse of `pack`.
 
     Raises:
-        BadMessage: it is something else.
+        BadMessage: the message is malformed.
     """
     try:
         (flat,) = message.body.tensors
@@ -74,23 +74,23 @@ def unpack(message: Message) -> dict[str, Value]:
         header = json.loads(raw[8 : 8 + int.from_bytes(raw[:8], "little")])
         scalars = json.loads(header["__metadata__"]["scalars"])
         if not all(isinstance(value, int | float) for value in scalars.values()):
-            raise ValueError("a scalar is no number")
+            raise ValueError("a scalar is not a number")
         return found | scalars
     except (safetensors.SafetensorError, ValueError, TypeError, KeyError, AttributeError) as error:
         raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not readable ({error})") from error
 
 
 def mean(states: Sequence[tuple[float, State]]) -> dict[str, Value]:
-    """The mean of several, in their order; of counts and numbers the largest.
+    """The weighted mean of several states, summed in order; counters and scalars take the maximum.
 
-    An optimizer's state is that of the one with the most weight: what it has accumulated belongs to its own count. What
-    only some mixings hold, an exchange that was under way, is left out.
+    The optimizer state is taken from the state with the largest weight, since its moments belong to its own step count.
+    Algorithm state that only some have, from an exchange in flight, is dropped.
 
     Args:
         states: with weights that sum to 1.
 
     Raises:
-        ValueError: they hold unlike things.
+        ValueError: their keys or shapes differ.
     """
     if len(states) == 1:
         return dict(states[0][1])
@@ -112,7 +112,7 @@ def _mean(key: str, values: Sequence[Value], weights: Sequence[float]) -> Value:
         return max(value for value in values if not isinstance(value, Tensor))
     like = parts[0]
     if len(parts) < len(values) or any(part.shape != like.shape for part in parts):
-        raise ValueError(f"{key} has unlike shapes")
+        raise ValueError(f"{key} has different shapes")
     if like.ndim == 0 or role_of(like) is Role.LARGEST:
         return torch.stack([part.to(like) for part in parts]).amax(0)
     if role_of(like) is not Role.AVERAGED:
@@ -124,14 +124,14 @@ def _mean(key: str, values: Sequence[Value], weights: Sequence[float]) -> Value:
 
 
 def take(block: Block, state: State, common: Sequence[str], *, goes_on: bool) -> None:
-    """`block` goes on with `state`; what that does not say stays.
+    """Load `state` into `block`; fields that it lacks are kept.
 
     Args:
-        common: as of `told`. Where all hold them alike, the parameters follow the first of them.
-        goes_on: and keep the way that they have gone from there; else they are there.
+        common: as for `told`. If `state` has no parameters, they are set from the first of these.
+        goes_on: add this worker's local progress since its own copy of that vector.
 
     Raises:
-        UserError: it is of another model.
+        UserError: the state belongs to another model.
     """
     mine = block.state()
     origin = next((key for key in common if any(k.startswith(f"mixing.{key}/") for k in state)), None)
@@ -152,7 +152,7 @@ def take(block: Block, state: State, common: Sequence[str], *, goes_on: bool) ->
 
 
 def take_buffers(model: nn.Module, state: State) -> None:
-    """The buffers of `model` become what `buffers` gave; so do frozen parameters that `state` has."""
+    """Load the result of `buffers` into `model`, and any frozen parameters that `state` has."""
     mine = {**{name: p.detach() for name, p in model.named_parameters()}, **dict(model.named_buffers())}
     for key, value in state.items():
         name = key.partition("/")[2]
@@ -161,7 +161,7 @@ def take_buffers(model: nn.Module, state: State) -> None:
         if mine[name].shape == value.shape:
             fill(mine[name], value)
             continue
-        path, _, leaf = name.rpartition(".")  # one that grows
+        path, _, leaf = name.rpartition(".")  # a buffer that grows
         model.get_submodule(path)._buffers[leaf] = value.to(mine[name].device, copy=True)
 
 
