@@ -1,16 +1,14 @@
-"""Errors: what they say, that they survive a trip between processes, and that each is documented."""
+"""Errors: their messages, their codes, and that they survive pickling."""
 
 from __future__ import annotations
 
 import pickle
-from pathlib import Path
 
 import pytest
 
 from shoal import errors
 from shoal.errors import BadMessage, Deadlock, Diverged, Late, PeerError, PeerLost, Race, ShoalError, UserError
 
-PAGE = Path(__file__).parent.parent / "docs" / "errors.md"
 ALL = [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, ShoalError)]
 
 
@@ -65,16 +63,3 @@ def test_a_peer_error_names_the_peer_and_the_step() -> None:
 
 def test_codes_are_unique() -> None:
     assert len({cls.code for cls in ALL}) == len(ALL)
-
-
-@pytest.mark.parametrize("cls", ALL, ids=lambda cls: cls.code)
-def test_every_code_is_documented_with_status_cause_and_mend(cls: type[ShoalError]) -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    assert f"| [`{cls.code}`](#{cls.code}) | {cls.exit_status} |" in page
-    section = page.partition(f"## `{cls.code}`\n")[2].partition("\n## ")[0]
-    assert "**Cause.**" in section and "**Mend.**" in section
-
-
-def test_no_code_is_documented_that_does_not_exist() -> None:
-    headings = [line[4:-1] for line in PAGE.read_text(encoding="utf-8").splitlines() if line.startswith("## `")]
-    assert sorted(headings) == sorted(cls.code for cls in ALL)

@@ -1,9 +1,9 @@
-"""A small GPT learns Python and is saved as published models are; then three unlike workers adapt it to English.
+"""Pretrain a small GPT on Python, export it for Hugging Face, and adapt it to English on three heterogeneous workers.
 
     python examples/adapt/adapt.py          # or: make adapt
     python examples/adapt/adapt.py --steps 20
 
-Two folders come of it: ``adapter``, for `peft`, and ``merged``, for transformers.
+It writes two folders: ``adapter``, for `peft`, and ``merged``, for transformers.
 """
 
 from __future__ import annotations

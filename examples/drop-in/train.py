@@ -1,4 +1,4 @@
-"""A training loop of one's own on scikit-learn's digits, made decentralised by one wrapper.
+"""A custom training loop on scikit-learn's digits, made decentralised by one wrapper.
 
     torchrun --nproc-per-node 2 examples/drop-in/train.py
     torchrun --nproc-per-node 2 examples/drop-in/train.py --mixing all-reduce
@@ -21,7 +21,7 @@ import shoal  # 1
 
 
 def digits(rank: int, size: int) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """My share of the training images, and all held-out ones: pixels [N, 64], labels [N]."""
+    """This rank's share of the training images, and all held-out ones: pixels [N, 64], labels [N]."""
     pixels, targets = load_digits(return_X_y=True)
     images, labels = torch.as_tensor(pixels, dtype=torch.float32) / 16, torch.as_tensor(targets)
     order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
@@ -43,14 +43,14 @@ def main() -> None:
     model = nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, weight_decay=0.01)
     (images, labels), (held_images, held_labels) = digits(rank, size)
-    steps = 1437 // size // 32  # as many for every process
+    steps = 1437 // size // 32  # the same on every rank
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, asked.epochs)
     ddp = shoal.DecentralizedDataParallel(model, optimizer, mixing=asked.mixing)  # 2
 
     first = 0
     if asked.resume:
         saved = torch.load(asked.checkpoint, weights_only=True)
-        if saved["training"]["peers"] == list(ddp.peers):  # as many as before: each goes on where it was
+        if saved["training"]["peers"] == list(ddp.peers):  # same world size: each rank resumes its own state
             saved = torch.load(own, weights_only=True)
         ddp.load_state_dict(saved["model"])
         optimizer.load_state_dict(saved["optimizer"])

@@ -1,4 +1,4 @@
-"""A small generative adversarial net, and points around eight places on a circle for it to imitate."""
+"""A small GAN, and its target distribution: eight Gaussian modes on a circle."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def places() -> Tensor:
 
 
 class Points:
-    """Sample k is a point near a place, and noise for the generator; both depend on k alone."""
+    """Sample k is a point near one mode, and noise for the generator; both depend only on k."""
 
     def __init__(self, count: int, seed: int) -> None:
         draw = torch.Generator().manual_seed(seed)

@@ -1,4 +1,4 @@
-"""How well a trained generator imitates: how many of the eight places it reaches, and how many points are near one.
+"""Evaluate a trained generator: how many of the eight modes it covers, and how many of its points are near one.
 
 python examples/gan/look.py runs/gan/1
 """
@@ -18,7 +18,7 @@ NEAR = 4 * SPREAD
 
 
 def look(model: Gan, count: int = 4096) -> tuple[int, float]:
-    """(places that get at least a quarter of their share of points, share of points near a place)."""
+    """(modes that get at least a quarter of their share of points, fraction of points near a mode)."""
     with torch.no_grad():
         made = model.generator(torch.randn(count, NOISE, generator=torch.Generator().manual_seed(3)))
     distance, nearest = torch.cdist(made, places()).min(1)

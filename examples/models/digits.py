@@ -1,4 +1,4 @@
-"""Handwritten digits: a source of data that is not text, a residual CNN and an MLP; any ``nn.Module`` trains this way.
+"""Handwritten digits: a non-text data source, a residual CNN and an MLP. Any ``nn.Module`` trains this way.
 
     shoal train examples/digits/job.toml
 
@@ -52,7 +52,7 @@ class Digits(Corpus):
 
 
 def corpus(held_out: float = 0.2) -> Digits:
-    """The digits, with about the share `held_out` (spread evenly over the images) kept for evaluation.
+    """The digits, with about the fraction `held_out` (spread evenly over the images) reserved for evaluation.
 
     Raises:
         UserError: scikit-learn is not installed.
@@ -70,9 +70,9 @@ def corpus(held_out: float = 0.2) -> Digits:
 
 
 class ResidualCNN(nn.Module):
-    """Images [B, 1, 8, 8] → logits [B, classes]: a stem, residual blocks, the mean over all places, a linear map.
+    """Images [B, 1, 8, 8] → logits [B, classes]: a stem, residual blocks, global average pooling and a linear layer.
 
-    Its batch norms have buffers (running means, a counter) that are no parameters: workers agree on those, too.
+    Workers also synchronise the buffers of its batch norms (running statistics and a counter).
     """
 
     def __init__(self, channels: int = 16, blocks: int = 2, classes: int = 10) -> None:

@@ -1,6 +1,6 @@
-"""Made images: every class is a coloured grating of its own direction and wavelength, under noise.
+"""Synthetic images: each class is a noisy grating with its own colour and direction.
 
-There is nothing to download, and a small ResNet learns them in a minute. Image k of a seed is always the same.
+There is nothing to download, and a small ResNet learns them in a minute. Image k depends only on k and the seed.
 """
 
 from __future__ import annotations
@@ -50,5 +50,5 @@ class Gratings(Corpus):
 
 
 def gratings(count: int = 4096, size: int = 32, classes: int = 10, noise: float = 1.0) -> Corpus:
-    """A `shoal.data.Corpus` of made images."""
+    """A `shoal.data.Corpus` of synthetic images."""
     return Gratings(count, size, classes, noise)

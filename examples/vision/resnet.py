@@ -22,7 +22,7 @@ GROUPS = {
 
 class ResNet(nn.Module):
     """Args:
-    depth: layers with weights along the way, one of `GROUPS`.
+    depth: number of weighted layers, one of `GROUPS`.
     width: channels of the first group; they double with every group.
     """
 

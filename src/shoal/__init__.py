@@ -1,6 +1,6 @@
-"""Shoal trains one model on machines that are far apart, unequal and unreliable.
+"""Shoal trains one PyTorch model on distant, heterogeneous and unreliable machines.
 
-Importing this package is instant: torch is loaded by the rooms that compute.
+Importing this package does not import torch.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ compat.install()
 __version__ = "0.2.0"
 
 PROTOCOL = 2
-"""Peers train together if this is equal, whatever their `__version__`. Raise it when a message, a job or a plan that
-one peer gives another changes its form or meaning. Shoal 0.1.0 has protocol 1."""
+"""Peers with the same protocol can train together, whatever their `__version__`. Increase it when a message, job or
+plan that peers exchange changes its format or meaning. Shoal 0.1.0 has protocol 1."""
 
 WINDOWS = "Shoal runs on Linux; on Windows use WSL: type wsl --install, and install Shoal there"
-"""Said before anything is imported that Windows does not have."""
+"""Shown before importing modules that Windows lacks."""
 
 
 def __getattr__(name: str) -> Any:

@@ -1,38 +1,37 @@
-"""Every error a person or a peer can cause, each with a code that ``docs/errors.md`` explains.
+"""Errors that a user or a peer can cause. ``docs/troubleshooting.md`` explains their codes.
 
-A `UserError` names the file, the key, the value and the mend and ends a command with exit status 2.
-An error from a peer names the peer and the step. Anything else that escapes is a defect of Shoal itself.
+Any other exception that escapes is a bug in Shoal or in the model's own code.
 """
 
 from __future__ import annotations
 
 
 class ShoalError(Exception):
-    """Base of all expected errors. `code` is stable and documented; `exit_status` is what a command ends with."""
+    """Base class of expected errors. `code` is stable and documented; a command exits with `exit_status`."""
 
     code: str = "error"
     exit_status: int = 1
 
 
 class Notice(UserWarning):
-    """What a person should know, in one line; nothing is stopped for it."""
+    """A one-line warning for the user."""
 
 
 class Replaced(Notice):
-    """What a person has asked for is gone, and something else is used."""
+    """A requested feature was removed, and its successor is used instead."""
 
 
 class UserError(ShoalError):
-    """Something a person wrote cannot be used.
+    """A file, key or option is invalid.
 
     Args:
-        problem: what is wrong, one sentence without a full stop.
-        hint: what to write instead.
+        problem: what is wrong, as one sentence without a full stop.
+        hint: how to fix it.
         file: path of the file, if the problem is in a file.
         key: dotted key inside the file (``"run.steps"``).
         value: the offending value, shown with `repr`.
         line: line number in `file`, if known.
-        mend: another name of `hint`, also as an attribute.
+        mend: alias of `hint`, also available as an attribute.
     """
 
     code = "user"
@@ -60,7 +59,7 @@ class UserError(ShoalError):
 
 
 class PeerError(ShoalError):
-    """Something went wrong with a peer: `peer` is its name, `step` the training step of the wait that noticed."""
+    """Communication with `peer` failed. `step` is the training step at which the failure was noticed."""
 
     code = "peer"
     exit_status = 3
@@ -74,44 +73,44 @@ class PeerError(ShoalError):
 
 
 class PeerLost(PeerError):
-    """The peer is gone: its connection closed, it went silent past the deadline, or it reported its own failure."""
+    """The peer closed its connection, stayed silent past the deadline, or reported its own failure."""
 
     code = "peer-lost"
 
 
 class BadMessage(PeerError):
-    """The peer sent something that cannot be used: a wrong shape or dtype, NaN, or another model's blocks."""
+    """The peer sent an unusable message: a wrong shape or dtype, NaN, or another model's parameters."""
 
     code = "bad-message"
 
 
 class Late(PeerError):
-    """The peer is alive, but what was waited for did not arrive within the deadline."""
+    """The peer is alive, but an expected message did not arrive before the deadline."""
 
     code = "late"
 
 
 class LabGone(ShoalError):
-    """The switch of a lab has ended, or does not answer."""
+    """The process that emulates a lab's network has exited or does not respond."""
 
     code = "lab-gone"
     exit_status = 3
 
 
 class Deadlock(ShoalError):
-    """In a virtual world nothing is ready and no timer is set: nobody can ever go on. Lists who waits for what."""
+    """A simulation has no runnable task and no pending timer. The message lists what each worker is waiting for."""
 
     code = "deadlock"
 
 
 class Race(ShoalError):
-    """A tensor changed while it was being sent, or a block was written by two writers."""
+    """A tensor changed while it was being sent, or a parameter bucket had two writers."""
 
     code = "race"
 
 
 class Diverged(ShoalError):
-    """Gradients or parameters are not finite, step after step."""
+    """Gradients or parameters were NaN or infinite for several consecutive steps."""
 
     code = "diverged"
     exit_status = 4

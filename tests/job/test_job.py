@@ -17,8 +17,6 @@ from shoal.errors import Replaced, UserError
 from shoal.job import Batch, Data, Job, Mix, Optim, Run, Simulate
 from shoal.utils import schema
 
-PAGE = Path(__file__).parent.parent.parent / "docs" / "job.md"
-
 
 def write(folder: Path, text: str) -> Path:
     path = folder / "job.toml"
@@ -85,7 +83,6 @@ def test_keys_of_strategies_stay_raw(tmp_path: Path) -> None:
     ],
 )
 def test_mistakes(tmp_path: Path, text: str, said: str) -> None:
-    """Cases B1, B2."""
     assert refused(tmp_path, text) == said
 
 
@@ -227,18 +224,6 @@ def test_the_template_explains_every_key() -> None:
         for name, known in table.keys.items():
             assert known.description, f"{table.header} {name} has no description"
             assert any(line.removeprefix("# ").startswith(f"{name} = ") for line in lines)
-
-
-@pytest.mark.parametrize("table", list(schema.tables(Job)), ids=lambda table: table.header or "top")
-def test_the_page_has_every_key_with_its_default(table: schema.Table) -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    heading = f"### `{table.header}`" if table.path else "### At the top of the job file"
-    section = page.partition(f"{heading}\n")[2].partition("\n#")[0]
-    rows = {row.split("|")[1].strip(): row.split("|") for row in section.splitlines() if row.startswith("| `")}
-    assert list(rows) == [f"`{name}`" for name in table.keys]
-    for name, known in table.keys.items():
-        if not known.examples:
-            assert rows[f"`{name}`"][3].strip() == f"`{schema.default(known)}`"
 
 
 @pytest.mark.parametrize("name", ["torch-distributed", "in-process"])

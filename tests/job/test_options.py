@@ -115,7 +115,7 @@ def test_good_options_are_returned_validated(tmp_path: Path) -> None:
     ],
 )
 def test_mistakes(tmp_path: Path, text: str, said: str) -> None:
-    """Case B2, for keys that only the strategy knows."""
+    """Misspelt keys that only the strategy knows."""
     assert refused(tmp_path, text) == said
 
 

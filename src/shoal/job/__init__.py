@@ -1,4 +1,4 @@
-"""What to train: the `Job`, as a person writes it in ``job.toml``."""
+"""The job file, ``job.toml``: model, data, optimizer and training strategies."""
 
 from shoal.job.data import Data
 from shoal.job.job import Job, dump, load, validate_options

@@ -12,67 +12,68 @@ from shoal.utils.units import Share, WrongValueError
 
 
 class Data(Table):
-    """What it is trained on."""
+    """The training data."""
 
     source: str = Field(
         default="stdlib",
-        description='"stdlib" (the source code of Python itself), "files" of text, "records" (JSON Lines, CSV, Parquet,'
-        ' a datasets folder), "tokens" (a file that Shoal made of them), or your own package.module:callable.',
+        description='Kind of data: "stdlib" (Python\'s own source code), "files" (plain text), "records" (JSON Lines,'
+        ' CSV, Parquet or a datasets folder), "tokens" (a token file written by Shoal), or your own'
+        " package.module:callable.",
     )
     files: list[str] = Field(
         default_factory=list,
         examples=[["corpus/*.txt"]],
-        description='Paths, folders or globs, for source = "files" and "records"; relative to the job\'s folder.',
+        description='Paths, folders or globs for "files", "records" and "tokens", relative to the job\'s folder.',
     )
     encoding: str | None = Field(
         default=None,
         min_length=1,
         examples=["cp1252"],
-        description="Of files that are no UTF-8 and do not say what they are, by Python's name of it"
-        ' ("cp1252": Windows in Western Europe); "bytes" takes every file as it is, text or not.',
+        description="Python's name for the encoding of files that are not UTF-8 and do not declare their encoding"
+        ' ("cp1252" for Windows in Western Europe). "bytes" reads every file undecoded, whether text or not.',
     )
     tokenizer: str = Field(
         default="bytes",
         min_length=1,
         examples=["bytes"],
-        description='"bytes" (256 tokens), or the path of a tokenizer.json, or of a folder with one and its'
-        " special tokens, or a name on the Hugging Face Hub (needs shoal[hf]). Default: that of model.pretrained,"
-        " else bytes.",
+        description='"bytes" (256 tokens), the path of a tokenizer.json or of a folder that contains one, or a name on'
+        " the Hugging Face Hub (needs shoal[hf]). A folder also provides the special tokens. Default: the tokenizer of"
+        " model.pretrained, else bytes.",
     )
     sequence: int = Field(
         default=128,
         ge=2,
-        description="Tokens per sample. Lower it if memory runs out; raise it if the model forgets context.",
+        description="Sequence length in tokens. Lower it if memory runs out; raise it for a longer context.",
     )
     held_out: Share = Field(
-        default=0.05, ge=0, lt=1, description='Share of the data kept for evaluation, never trained on: "5 %" or 0.05.'
+        default=0.05, ge=0, lt=1, description='Fraction of the data reserved for evaluation: "5 %" or 0.05.'
     )
     fields: list[str] | None = Field(
         default=None,
         min_length=1,
         examples=[["question", "answer"]],
-        description='For source = "records": the field with the text or the messages, or those of questions and, last,'
-        " the answer (default: found by their names).",
+        description='For source = "records": the field that holds the text or the chat messages, or the prompt fields'
+        " followed by the answer field (default: recognised by their names).",
     )
     template: Literal["plain", "none"] | None = Field(
         default=None,
         examples=["plain"],
-        description='For source = "records": how a conversation becomes text. "plain": turns below their roles; "none":'
-        " texts one behind the other (default: the tokenizer's chat template, else plain).",
+        description='For source = "records": how a conversation is rendered as text. "plain" puts each message below'
+        ' its role; "none" concatenates the messages (default: the tokenizer\'s chat template, else "plain").',
     )
     pack: bool = Field(
         default=True,
-        description="Whether short records share a window, without attention from one to another. Switch it off for"
-        " models that take no position_ids: each is padded then.",
+        description="Pack several short records into one sequence, with no attention between them. Turn it off for"
+        " models that do not accept position_ids; each record is then padded.",
     )
     collate: str | None = Field(
         default=None,
         pattern=ATTRIBUTE,
         examples=["my_module:collate"],
-        description="For your own source of a torch Dataset: what makes a tuple of tensors of a list of samples, as"
-        " package.module:callable (default: as a DataLoader does).",
+        description="For your own source that returns a torch Dataset: the function that turns a list of samples into a"
+        " tuple of tensors, as package.module:callable (default: that of a DataLoader).",
     )
-    args: dict[str, Any] = Field(default_factory=dict, description="Keyword arguments of your own source.")
+    args: dict[str, Any] = Field(default_factory=dict, description="Keyword arguments passed to your own source.")
 
     @model_validator(mode="after")
     def _files_fit_source(self) -> Data:

@@ -1,7 +1,7 @@
-"""The job file as types. Unknown keys are refused; quantities carry units.
+"""The job's schema, loading and validation. Unknown keys are rejected; quantities carry units.
 
-A strategy's own options stay raw in its table (`extra`) and are validated by the strategy's ``Options`` when a run is
-built (`Job.options`), so reading a job never imports torch.
+Strategy options stay unvalidated in their table (`extra`) until a run is built (`Job.options`), so that loading a job
+never imports torch.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
     folder: str = Field(
         default_factory=os.getcwd,
         examples=["."],
-        description="Where relative paths and your own modules start from (default: the folder of this file).",
+        description="Base folder for relative paths and your own modules (default: the folder of this file).",
     )
     cluster: str | None = Field(
         default=None,
         examples=["cluster.toml"],
-        description="Path of the cluster file; without it, or --cluster, the run is on this machine alone.",
+        description="Path of the cluster file. Without this key or --cluster, the job runs on this machine alone.",
     )
     model: Model = Field(default_factory=Model)
     data: Data = Field(default_factory=Data)
@@ -72,8 +72,8 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
 
     @model_validator(mode="before")
     @classmethod
-    def _reads_as_the_model_does(cls, given: Any) -> Any:
-        """A pretrained model's own tokenizer, if no other is named."""
+    def _default_tokenizer(cls, given: Any) -> Any:
+        """Default to a pretrained model's own tokenizer."""
         model, data = (given.get(name, {}) for name in ("model", "data")) if isinstance(given, dict) else ({}, {})
         folder = model.get("pretrained") if isinstance(model, dict) else getattr(model, "pretrained", None)
         if folder is None or not isinstance(data, dict) or "tokenizer" in data:
@@ -82,7 +82,7 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
 
     @model_validator(mode="before")
     @classmethod
-    def _compresses_as_the_model_tolerates(cls, given: Any) -> Any:
+    def _default_codec(cls, given: Any) -> Any:
         """The default codec of a pretrained model, whose activations have outliers that other codecs destroy."""
         model, table = (given.get(name, {}) for name in ("model", "compress")) if isinstance(given, dict) else ({}, {})
         pretrained = model.get("pretrained") if isinstance(model, dict) else getattr(model, "pretrained", None)
@@ -98,29 +98,28 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         if self.mixing.name != AUTO:
             if self.plan.objective != "time":
                 raise WrongValueError(
-                    "only a mixing is chosen by it", 'write mixing.name = "auto"', key="plan.objective"
+                    'only used with mixing.name = "auto"', "set that, or leave this key out", key="plan.objective"
                 )
             return self
         if self.plan.name != "data-parallel":
             hint = 'write one of `shoal list mixing`, or plan.name = "data-parallel"'
-            raise WrongValueError(f"{self.plan.name} does not choose one", hint, key="mixing.name")
+            raise WrongValueError(f'the planner {self.plan.name} does not support "auto"', hint, key="mixing.name")
         for key in self.mixing.extra:
-            raise WrongValueError("an option of which mixing?", "name the mixing", key=f"mixing.{key}")
+            raise WrongValueError('"auto" takes no options', "name the algorithm in mixing.name", key=f"mixing.{key}")
         return self
 
     def __eq__(self, other: object) -> bool:
-        """Equal content; which file it came from does not matter."""
+        """Compare content, ignoring the file that it came from."""
         return isinstance(other, Job) and self.model_dump() == other.model_dump()
 
     @property
     def base(self) -> Path:
-        """The folder that relative paths and the person's own modules start from (absolute)."""
+        """Absolute base folder for relative paths and the user's modules."""
         return Path(self.folder)
 
     @property
     def options(self) -> Mapping[str, BaseModel]:
-        """Seam → the options of the strategy that the job names there; made and checked when first asked for, see
-        `validate_options`."""
+        """Extension point → validated options of the job's strategy. Cached; see `validate_options`."""
         if self._options is None:
             self._options = validate_options(self)
             for part in self.by_mixing[:-1]:
@@ -129,15 +128,15 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
 
     @property
     def by_mixing(self) -> Sequence[Job]:
-        """This job under each of its mixings alone: those of ``mixing.group`` in their order, then the one for the rest
-        of the parameters. Itself, where there is but one."""
+        """One copy of this job per synchronisation algorithm: each of ``mixing.group`` in order, then the one for the
+        remaining parameters. Just the job itself if there are no groups."""
         if not self.mixing.group:
             return (self,)
         if self._by_mixing is None:
             parts = list[Job]()
             for k, group in enumerate(self.mixing.group):
-                told = {"name": group.name, "topology": group.topology, "bucket": self.mixing.bucket, **group.extra}
-                parts.append(self.model_copy(update={"mixing": Mix.model_validate(told)}))
+                table = {"name": group.name, "topology": group.topology, "bucket": self.mixing.bucket, **group.extra}
+                parts.append(self.model_copy(update={"mixing": Mix.model_validate(table)}))
                 parts[-1]._mixing_at = ("mixing", "group", k)
             rest = self.mixing.model_copy(update={"group": None})
             self._by_mixing = (*parts, self.model_copy(update={"mixing": rest}))
@@ -150,20 +149,20 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
 
     @property
     def source(self) -> Source:
-        """Where each key stands in the file."""
+        """The parsed file, with the position of each key."""
         return self._source or Source(raw=self.model_dump(context=FILE))
 
     def error(self, key: str, problem: str, *, hint: str = "", shown: bool = True, mend: str = "") -> UserError:
-        """An error about `key` (``"run.steps"``) with its file, line and value. `mend` is another name of `hint`."""
+        """An error about `key` (``"run.steps"``) with its file, line and value. `mend` is an alias of `hint`."""
         at = self.place(tuple(key.split("."))) if key.startswith("mixing.") else key
         return self.source.error(at, problem, hint=hint or mend, shown=shown)
 
     def place(self, path: KeyPath) -> KeyPath:
-        """Where the key at `path` stands in the file: what is said of a group's mixing is in the group's table."""
+        """The file path of the key `path`. For a job of `by_mixing`, mixing keys are in their group's table."""
         return (*self._mixing_at, *path[1:]) if path[0] == "mixing" else path
 
     def check_peers(self, peers: Sequence[str]) -> None:
-        """Check what the job says about devices against those that there are.
+        """Check the device names in the job against the cluster's.
 
         Raises:
             UserError: no device has the straggler's name.
@@ -174,19 +173,19 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
 
 
 def load(path: str | Path, overrides: Sequence[str] = ()) -> Job:
-    """The job in the file at `path`.
+    """Load the job file at `path`.
 
     Args:
         overrides: ``"run.steps=20"``, as given to ``--set``.
 
     Raises:
-        UserError: names file, line, key, value and mend of every problem.
+        UserError: lists every problem with its file, line, key, value and hint.
     """
     return from_source(Source.read(path, overrides=overrides))
 
 
 def from_source(source: Source) -> Job:
-    """The job in a file that has been read. Errors as for `load`."""
+    """Build the job from a parsed file. Errors as for `load`."""
     job = source.validate(Job)
     folder = Path(source.file).parent / (job.folder if "folder" in job.model_fields_set else ".")
     placed = job.model_copy(update={"folder": str(folder.resolve())})
@@ -201,15 +200,15 @@ def dump(job: Job) -> str:
 
 
 def validate_options(job: Job) -> dict[str, BaseModel]:
-    """Check the names and options of all strategies of `job`. `Job.options` keeps what comes of it.
+    """Validate the names and options of all strategies of `job`. `Job.options` caches the result.
 
     Called when a run is built, since it imports the strategies, and torch with them.
 
     Returns:
-        Seam → the validated options, for each strategy that has an ``Options`` model.
+        Extension point → the validated options, for each strategy that has an ``Options`` model.
 
     Raises:
-        UserError: an unknown strategy, an unknown option or a value that cannot be used; with file, line and mend.
+        UserError: an unknown strategy, an unknown option or an invalid value.
     """
     problems = _name_problems(job, "transport", "run.transport", job.run.transport)
     problems += _name_problems(job, "schedule", "plan.schedule", job.plan.schedule)
@@ -240,7 +239,7 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
 
 
 def _name_problems(job: Job, seam: str, key: str, name: str) -> list[UserError]:
-    """What is wrong with the name of a strategy: nothing, or one problem."""
+    """The error in a strategy's name, as a list of at most one."""
     known = registry.names(seam)
     if name in known:
         return []

@@ -1,4 +1,4 @@
-"""The ``[model]`` table of a job file, and how a trained model is adapted."""
+"""The ``[model]`` table of a job file, with ``[model.adapt]`` and ``[model.local]``."""
 
 from __future__ import annotations
 
@@ -11,67 +11,69 @@ from shoal.utils.units import WrongValueError
 
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
-"""The factory where a folder is named, and no other factory."""
+"""The default factory when ``model.pretrained`` is set."""
 
 
 class Adapt(Table):
-    """Train small adapters beside the model's frozen weights. Only adapters travel and are stored."""
+    """Parameter-efficient fine-tuning. The base weights are frozen; only adapters are synchronised and saved."""
 
     name: Literal["none", "lora"] = Field(
-        default="none", description='"lora": low-rank factors beside matrices, by peft (needs shoal[hf]).'
+        default="none", description='"lora" trains low-rank adapters with peft (needs shoal[hf]).'
     )
-    rank: int = Field(default=8, ge=1, description="Of the factors. Raise it if the adapted model learns too little.")
-    alpha: float = Field(default=16.0, gt=0, description="What the factors add is multiplied by alpha / rank.")
-    dropout: float = Field(default=0.0, ge=0, lt=1, description="Probability of dropping what goes into the factors.")
+    rank: int = Field(default=8, ge=1, description="LoRA rank. Raise it if the model underfits.")
+    alpha: float = Field(default=16.0, gt=0, description="LoRA scaling: adapter outputs are scaled by alpha / rank.")
+    dropout: float = Field(default=0.0, ge=0, lt=1, description="Dropout probability on the adapters' inputs.")
     targets: list[str] | None = Field(
         default=None,
         min_length=1,
         examples=[["q_proj", "v_proj"]],
-        description="Modules that get adapters, by the ends of their names (default: all linear ones but the last).",
+        description="Name suffixes of the modules that get adapters (default: all linear layers except the last).",
     )
     frozen: Literal["published", "float32", "bfloat16", "int8", "nf4"] = Field(
         default="published",
-        description='How frozen matrices are stored. "published": in the dtype of the files of model.pretrained, with'
-        ' the results of float32. "bfloat16", "int8" and "nf4" take a half, a quarter and an eighth of the memory of'
-        ' "float32". Lower it if the model does not fit; "nf4" costs some of the loss.',
+        description='Storage format of the frozen weights. "published" keeps the dtype of the pretrained files and'
+        ' gives the same results as "float32". "bfloat16", "int8" and "nf4" take a half, a quarter and an eighth of the'
+        ' memory of "float32". Choose a smaller one if the model does not fit; "nf4" raises the loss somewhat.',
     )
     average: Literal["alternate", "frozen-a", "plain"] = Field(
         default="alternate",
-        description='Where workers average parameters: "alternate" trains one factor at a time and is exact; "frozen-a"'
-        ' trains the second factor only, is exact and sends half; "plain" trains both and is not exact.',
+        description='How LoRA factors are trained when workers average parameters. "alternate" trains one factor at a'
+        ' time, so that averaging is exact; "frozen-a" trains only B, is exact and halves the traffic; "plain" trains'
+        " both, and averaging is approximate.",
     )
     turn: int = Field(
         default=32,
         ge=1,
-        description='Steps for which "alternate" trains one factor.',
+        description='For average = "alternate": steps before switching to the other factor.',
     )
 
     @model_validator(mode="after")
     def _has_a_name(self) -> Adapt:
         if self.model_fields_set and "name" not in self.model_fields_set:
-            raise WrongValueError("settings of which adapter?", 'write name = "lora"', key="name")
+            raise WrongValueError("adapter settings need an adapter name", 'write name = "lora"', key="name")
         return self
 
 
 class Local(Table):
-    """Let parts of the model learn by losses of their own: no gradient goes from one to the one before it."""
+    """Local losses: each part of the model trains on an auxiliary loss, and no gradient crosses between parts."""
 
     parts: int = Field(
         default=1,
         ge=1,
-        description="So many, with as many layers each; 1: the whole model learns by one loss. A pipeline is fastest"
-        " with a part for each device.",
+        description="Number of parts, with equal numbers of layers; 1 trains end to end. A pipeline is fastest with one"
+        " part per device.",
     )
     after: list[str] | None = Field(
         default=None,
         min_length=1,
         examples=[["blocks.1", "blocks.2"]],
-        description="Instead of parts: the modules with which all parts but the last end.",
+        description="Alternative to parts: the last module of each part except the final one.",
     )
     head: str = Field(
         default="shoal.models.local:head",
         pattern=ATTRIBUTE,
-        description="What makes the module that guesses the model's output at the end of a part: head(value, output).",
+        description="Factory of the auxiliary head that predicts the model's output at the end of a part, as"
+        " package.module:callable. Called as head(value, output) with the part's activations and the model's output.",
     )
 
     @property
@@ -79,57 +81,59 @@ class Local(Table):
         return self.parts > 1 or self.after is not None
 
     @model_validator(mode="after")
-    def _says_once(self) -> Local:
+    def _parts_or_after(self) -> Local:
         if self.after is not None and self.parts > 1:
-            raise WrongValueError("model.local.after says where parts end", "leave out one of them", key="parts")
+            raise WrongValueError("model.local.after already defines the parts", "remove one of them", key="parts")
         return self
 
 
 class Model(Table):
-    """What is trained: any ``nn.Module``, by the name of what makes it."""
+    """The model: a pretrained one, or any ``nn.Module`` that a factory builds."""
 
     factory: str = Field(
         default=GPT,
         pattern=ATTRIBUTE,
-        description="What makes the nn.Module, as package.module:callable. Modules in the job's folder are found, too.",
+        description="Class or function that builds the nn.Module, as package.module:callable. Modules in the job's"
+        " folder can be imported too.",
     )
-    args: dict[str, Any] = Field(default_factory=dict, description="Keyword arguments of the factory.")
+    args: dict[str, Any] = Field(default_factory=dict, description="Keyword arguments passed to the factory.")
     pretrained: str | None = Field(
         default=None,
         min_length=1,
         examples=["HuggingFaceTB/SmolLM2-135M-Instruct", "trained"],
-        description="A model to train further, on text in its own tokens: its name on the Hugging Face Hub, or a folder"
-        " that save_pretrained has written, relative to the job's folder. A folder of that name wins. Needs no factory;"
-        " args change keys of its configuration (needs shoal[hf]).",
+        description="Model to fine-tune: a name on the Hugging Face Hub, or a folder written by save_pretrained,"
+        " relative to the job's folder. A local folder takes precedence. Its tokenizer is used by default, no factory"
+        " is needed, and args override keys of its configuration (needs shoal[hf]).",
     )
     revision: str | None = Field(
         default=None,
         min_length=1,
         examples=["main"],
-        description="The branch, tag or commit of a model on the Hub (default: its main branch). A run records the"
-        " commit, and resumes and exports with it.",
+        description="Branch, tag or commit of a model on the Hub (default: main). A run records the commit and uses it"
+        " for resuming and exporting.",
     )
     weights: str | None = Field(
         default=None,
         min_length=1,
         examples=["trained/model.safetensors"],
-        description="What the factory's model begins with: a file of safetensors, or of torch.save, with the names of"
-        " its state_dict.",
+        description="Initial weights of the factory's model: a safetensors or torch.save file with the keys of its"
+        " state_dict.",
     )
     fresh: list[str] | None = Field(
         default=None,
         examples=[["head.*"]],
-        description="Parameters that begin anew all the same, by their names; * stands for any part of a name.",
+        description="Parameters to initialise from scratch instead of loading, such as a new head; * is a wildcard.",
     )
     loss: str = Field(
         default="shoal.models.losses:next_token",
         pattern=ATTRIBUTE,
-        description="The loss, as package.module:callable; loss(model, batch) gives (sum over targets, their number).",
+        description="Loss function, as package.module:callable. loss(model, batch) returns the summed loss and the"
+        " number of targets.",
     )
     kernels: Literal["lean", "plain", "legacy"] = Field(
         default="lean",
-        description='"lean": a pretrained model runs with fused operators that need less memory; "plain":'
-        ' with its own; "legacy" also leaves experts unquantised, as runs stored by earlier versions need it.',
+        description='Operators of a pretrained model. "lean" uses fused ones that need less memory; "plain" uses the'
+        ' model\'s own; "legacy" also leaves experts unquantised, as runs stored by earlier versions require.',
     )
     adapt: Adapt = Field(default_factory=Adapt)
     local: Local = Field(default_factory=Local)
@@ -141,7 +145,9 @@ class Model(Table):
         return {**data, "factory": PRETRAINED} if folder and data.get("factory", GPT) == GPT else data
 
     @model_validator(mode="after")
-    def _begins_once(self) -> Model:
+    def _weights_or_pretrained(self) -> Model:
         if self.pretrained is not None and self.weights is not None:
-            raise WrongValueError("the folder has weights already", "leave out weights or pretrained", key="weights")
+            raise WrongValueError(
+                "a pretrained model has its own weights", "remove weights or pretrained", key="weights"
+            )
         return self

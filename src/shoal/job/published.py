@@ -41,13 +41,13 @@ def tokenizer(job: Job) -> str:
 
 
 def origin(job: Job) -> tuple[str, str | None] | None:
-    """The name and revision on the Hub of ``model.pretrained``, if the job names it so."""
+    """The Hub name and revision of ``model.pretrained``; None unless it is a model on the Hub."""
     name = job.model.pretrained
     return (name, job.model.revision) if name is not None and hub.is_name(name, job.base) else None
 
 
 def pinned(job: Job, *, weights: bool) -> Job:
-    """`job` with the commit of its model on the Hub, whose files are then in the cache. See `model_folder`."""
+    """`job` with its Hub model pinned to a commit, whose files are downloaded to the cache. See `model_folder`."""
     if job.model.pretrained is None or not hub.is_name(job.model.pretrained, job.base):
         return job
     model = job.model.model_copy(update={"revision": model_folder(job, weights=weights).name})

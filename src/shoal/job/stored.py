@@ -32,17 +32,17 @@ KEPT: Mapping[str, Any] = {
 }
 """Key → the value implied by a stored job from before the key existed; None if there is no such value."""
 KEPT_OPEN = ("mixing.name", "model.adapt.average")
-"""The further keys that an open run chooses by itself."""
+"""Further keys whose defaults an elastic run chooses."""
 
 
 def load_stored(path: str | Path, overrides: Sequence[str] = ()) -> Job:
-    """The job in a run's folder, as the version that wrote it meant it. Arguments and errors as for `load`."""
+    """Load a run's job with the defaults of the version that wrote it. Arguments and errors as for `load`."""
     source = Source.read(path, overrides=overrides)
     return from_source(replace(source, raw=with_implied(source.raw)))
 
 
 def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """The tables of a stored job, with the implied values of keys that are newer than they are."""
+    """The tables of a stored job, plus the implied values of keys that were added since."""
     source = Source(raw=tables)
     implied = {key: value for key, value in KEPT.items() if value is not None}
     if source.value(("data", "source")) == "files" and source.value(("data", "pack")) is None:
@@ -55,9 +55,9 @@ def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
-    """`job` with the `stored` job's value for each key of `KEPT` that it leaves open. These keys then count as set.
+    """`job` with the `stored` job's value for each key of `KEPT` that it leaves unset. These keys then count as set.
 
-    A strategy's name brings the strategy's options along. A value that contradicts what `job` says is not taken.
+    A strategy's name is taken together with its options. A value that conflicts with `job` is skipped.
     """
     for key in (*KEPT, *(KEPT_OPEN if open else ())):
         path, unset = tuple(key.split(".")), (None, AUTO) if key in KEPT_OPEN else (None,)

@@ -1,4 +1,4 @@
-"""The commented example that ``shoal init`` writes, made from the schema: it cannot drift from what is accepted."""
+"""The commented ``job.toml`` that ``shoal init`` writes, generated from the schema."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from shoal.job.job import Job
 from shoal.utils import schema
 
 _HEAD = """\
-What to train, how, and for how long. Every key is optional and stands here with its default.
-Quantities carry their unit: "15 s", "4 MiB". A key that is commented out shows an example.
-Check it with `shoal simulate job.toml`, run it with `shoal train job.toml`."""
+What to train, how, and for how long. Every key is optional and is shown with its default.
+Quantities carry their unit: "15 s", "4 MiB". A commented-out key shows an example.
+Check the job with `shoal simulate job.toml`; run it with `shoal train job.toml`."""
 
 
 def template() -> str:

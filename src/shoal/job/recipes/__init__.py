@@ -1,7 +1,7 @@
-"""Published systems by name: the settings that make a job one of them, with the paper, its claim, and our measurement.
+"""Recipes: named job settings that follow a published system, with its paper, its claim and a benchmark.
 
-A recipe is a file ``NAME.toml`` here: the table ``[recipe]`` says what it is, the others are tables of a job file.
-``shoal train JOB --recipe NAME`` lays them over the job; ``--set`` still has the last word.
+A recipe is a file ``NAME.toml`` in this package. ``[recipe]`` describes it; the other tables are those of a job file.
+``shoal train JOB --recipe NAME`` applies them on top of the job, and ``--set`` overrides both.
 """
 
 from shoal.job.recipes.recipe import Recipe, load, names

@@ -1,4 +1,4 @@
-"""Reading recipes."""
+"""Loading recipes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ ABOUT = "recipe"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
-    """A published system. `overrides` are texts as ``--set`` takes them, one per table of a job, which is replaced, or
-    per quoted key (``"model.factory"``), beside which the job keeps its own."""
+    """The settings of a published system. `overrides` are in ``--set`` syntax: a table replaces the job's whole table,
+    while a quoted key (``"model.factory"``) replaces only that key."""
 
     name: str
     summary: str
@@ -36,7 +36,7 @@ def load(name: str) -> Recipe:
     """The recipe called `name`.
 
     Raises:
-        UserError: there is none; offers the nearest.
+        UserError: there is no such recipe; suggests the closest name.
     """
     if name not in names():
         raise UserError("no such recipe", key="--recipe", value=name, hint=schema.nearest(name, names()))
