@@ -94,7 +94,7 @@ def test_a_written_cluster_loads_back_equal(made: Cluster) -> None:
 @settings(deadline=None)
 @given(clusters())
 def test_the_matrix_shows_the_link_of_every_pair_of_hosts(made: Cluster) -> None:
-    """Case B4: the full matrix is printed."""
+    """The full matrix is printed."""
     lines = cluster.matrix_text(made).splitlines()
     table = [line for line in lines if line[:1] not in "*~"]
     assert all(any(line.startswith(host) or "hosts)" in line or "…" in line for line in table) for host in made.hosts)
@@ -102,7 +102,7 @@ def test_the_matrix_shows_the_link_of_every_pair_of_hosts(made: Cluster) -> None
 
 
 def test_the_matrix_of_two_cities() -> None:
-    """Case B4: each direction, what is shared, and what is only a default."""
+    """Each direction, what is shared, and what is only a default."""
     text = (
         cluster.template()
         .replace("[[link]]", "[[link]]\none_way = true", 1)
@@ -113,7 +113,7 @@ def test_the_matrix_of_two_cities() -> None:
         "from \\ to       server          bern (2 hosts)    up        down",
         "server          80 Gbps 10 us   100 Mbps 20 ms *  100 Mbps  5 Mbps",
         "bern (2 hosts)  5 Mbps 60 ms ~  1 Gbps 200 us     1 Gbps    1 Gbps",
-        "* one pipe, shared by all pairs of hosts",
+        "* bandwidth shared by all pairs of hosts",
         "~ the default between islands",
     ]
 

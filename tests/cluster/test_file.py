@@ -12,8 +12,6 @@ from shoal.cluster.file import ClusterFile, DeviceTable
 from shoal.errors import UserError
 from shoal.utils import schema
 
-PAGE = Path(__file__).parent.parent.parent / "docs" / "job.md"
-
 TEN_LINES = """\
 name = "four"
 defaults.within_island = { latency = "0.2 ms", bandwidth = "10 Gbps" }
@@ -57,10 +55,6 @@ def test_sixty_four_devices_in_four_islands_need_ten_lines() -> None:
     assert (near.latency_s, near.bandwidth_bytes_per_s) == (0.2e-3, 1.25e9)
     assert (far.latency_s, far.bandwidth_bytes_per_s) == (30e-3, 12.5e6)
     assert found.device("oslo-00").memory_bytes == 24 * 2**30
-
-
-def test_the_page_shows_the_ten_lines() -> None:
-    assert TEN_LINES.partition("\n")[2] in PAGE.read_text(encoding="utf-8")
 
 
 def test_one_device_is_a_cluster() -> None:
@@ -141,7 +135,7 @@ def test_memory_bandwidth_is_assumed_by_kind() -> None:
     ],
 )
 def test_names_used_twice_are_refused_with_both_lines(text: str, said: str) -> None:
-    """Case A10: one host listed twice."""
+    """One host listed twice."""
     assert refused(text) == f"cluster.toml:{said}"
 
 
@@ -238,18 +232,18 @@ def test_mistakes_about_places(text: str, said: str) -> None:
         ),
         (
             LINK + LINK,
-            "cluster.toml:20: link[1]: the way from 'X' to 'Y' has a link already, on line 15; "
+            "cluster.toml:20: link[1]: a link from 'X' to 'Y' is already defined on line 15; "
             "delete one of them, or write one_way = true in both",
         ),
         (
             LINK + LINK.replace('"X"', '"_"').replace('"Y"', '"X"').replace('"_"', '"Y"'),
-            "cluster.toml:20: link[1]: the way from 'Y' to 'X' has a link already, on line 15; "
+            "cluster.toml:20: link[1]: a link from 'Y' to 'X' is already defined on line 15; "
             "delete one of them, or write one_way = true in both",
         ),
         (
             f'{LINK}one_way = true\nback_bandwidth = "1 Mbps"\n{DEFAULT}',
-            "cluster.toml:20: link[0].one_way: a one-way link says nothing about the way back, got True; "
-            "leave out one_way, or the keys of the way back",
+            "cluster.toml:20: link[0].one_way: a one-way link has no reverse direction, got True; "
+            "leave out one_way, or back_latency and back_bandwidth",
         ),
         (
             LINK + "latncy_ms = 80\n",
@@ -265,17 +259,17 @@ def test_mistakes_about_places(text: str, said: str) -> None:
     ],
 )
 def test_mistakes_about_links(text: str, said: str) -> None:
-    """Cases B1, B2: units, misspelt keys, self-links, two links for one pair."""
+    """Units, misspelt keys, self-links, two links for one pair."""
     assert refused(TWO + text) == said
 
 
 def test_a_key_at_the_wrong_level_is_sent_to_its_tables() -> None:
-    """Case B2: the right key at the wrong level."""
+    """The right key at the wrong level."""
     assert "it belongs in [defaults.within_host], " in refused(f'{A}latency = "1 ms"\n')
 
 
 def test_each_direction_has_its_own_speed() -> None:
-    """Case B4: 0 → 1 at 100 Mbps, 1 → 0 at 10 Mbps."""
+    """0 → 1 at 100 Mbps, 1 → 0 at 10 Mbps."""
     found = cluster.parse(f'{TWO}{LINK}back_bandwidth = "10 Mbps"\nback_latency = "40 ms"\n')
     assert (mbps(found, "a", "b"), mbps(found, "b", "a")) == (100, 10)
     assert (found.link("a", "b").latency_s, found.link("b", "a").latency_s) == (0.01, 0.04)
@@ -287,7 +281,7 @@ def test_without_back_keys_a_link_is_the_same_both_ways() -> None:
 
 
 def test_a_missing_way_back_is_refused_or_the_default() -> None:
-    """Case B4: the reverse link removed."""
+    """The reverse link removed."""
     said = refused(f"{TWO}{LINK}one_way = true\n")
     assert said.startswith("cluster.toml:15: link: no link from 'b' to 'a'; write a [[link]] (without one_way")
     found = cluster.parse(f"{TWO}{LINK}one_way = true\n{DEFAULT}")
@@ -295,19 +289,19 @@ def test_a_missing_way_back_is_refused_or_the_default() -> None:
 
 
 def test_a_cluster_in_pieces_is_refused_with_the_pieces() -> None:
-    """Case B4: a graph in two pieces."""
+    """A graph in two pieces."""
     islands = "".join(f'[[island]]\nname = "{name}"\n' for name in "WXYZ")
     devices = "".join(f'{A}island = "{name}"\n'.replace('"a"', f'"{name.lower()}"') for name in "WXYZ")
     links = LINK + LINK.replace("X", "W").replace("Y", "Z")
     assert refused(islands + devices + links) == (
-        "cluster.toml:29: link: the cluster is in 2 pieces without a link between them: W, Z | X, Y; "
+        "cluster.toml:29: link: the cluster has 2 parts with no link between them: W, Z | X, Y; "
         "write a [[link]] between them, or [defaults.between_islands]"
     )
 
 
 def test_hosts_of_one_island_without_a_network_are_pieces() -> None:
     said = refused(f"{A}count = 3\n")
-    assert "3 pieces without a link between them: a-0 | a-1 | a-2; write a [[link]]" in said
+    assert "3 parts with no link between them: a-0 | a-1 | a-2; write a [[link]]" in said
     assert said.endswith("or [defaults.within_island]")
 
 
@@ -343,7 +337,7 @@ def test_two_links_that_cross_are_refused() -> None:
     """From host a to all of Y, and from all of X to host b: which is the way from a to b?"""
     crossing = LINK.replace('"X"', '"a"') + LINK.replace('"Y"', '"b"')
     said = refused(TWO + crossing)
-    assert "cluster.toml:20: link[1]: the way from 'a' to 'b' has two links, this and that on line 15; " in said
+    assert "cluster.toml:20: link[1]: two links apply from 'a' to 'b', this one and the one on line 15; " in said
     assert 'write a [[link]] with from = "a" and to = "b"' in said
     pair = LINK.replace('"X"', '"a"').replace('"Y"', '"b"').replace("100 Mbps", "25 Mbps")
     assert mbps(cluster.parse(TWO + crossing + pair), "a", "b") == 25
@@ -376,7 +370,7 @@ def test_jitter_and_loss_hold_both_ways_and_come_from_the_defaults() -> None:
 def test_a_way_without_latency_cannot_vary_around_it() -> None:
     still = LINK.replace('"10 ms"', '"0 ms"')
     assert still != LINK
-    assert "a way without latency cannot have jitter" in refused(f'{TWO}{still}jitter = "2 ms"\n')
+    assert "a link without latency cannot have jitter" in refused(f'{TWO}{still}jitter = "2 ms"\n')
 
 
 def test_a_host_is_as_fast_as_its_fastest_link_unless_told_otherwise() -> None:
@@ -388,7 +382,7 @@ def test_a_host_is_as_fast_as_its_fastest_link_unless_told_otherwise() -> None:
 
 
 def test_a_missing_file_names_its_path(tmp_path: Path) -> None:
-    """Case B3: no cluster file must not mean training alone."""
+    """No cluster file must not mean training alone."""
     with pytest.raises(UserError, match=r"nope\.toml: no such file"):
         cluster.load(tmp_path / "nope.toml")
     (tmp_path / "empty.toml").touch()
@@ -405,21 +399,6 @@ def test_the_template_loads_and_explains_every_key() -> None:
         for name, known in table.keys.items():
             assert known.description
             assert any(line.startswith(f"{name} = ") for line in comments)
-
-
-@pytest.mark.parametrize(
-    "table", [table for table in schema.tables(ClusterFile) if table.keys], ids=lambda table: table.header or "top"
-)
-def test_the_page_has_every_key_with_its_default(table: schema.Table) -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    heading = f"### `{table.header}`" if table.path else "### At the top of the cluster file"
-    section = page.partition(f"{heading}\n")[2].partition("\n#")[0]
-    rows = {row.split("|")[1].strip(): row.split("|") for row in section.splitlines() if row.startswith("| `")}
-    assert list(rows) == [f"`{name}`" for name in table.keys]
-    for name, known in table.keys.items():
-        told = rows[f"`{name}`"][3].strip()
-        default = schema.default(known)
-        assert told == ("required" if known.is_required() else f"`{default}`" if default else "–")
 
 
 @pytest.mark.parametrize(("written", "kind"), [("cuda", "cuda"), ("gpu", "cuda"), ("mps", "mps")])

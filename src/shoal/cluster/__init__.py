@@ -1,4 +1,4 @@
-"""What there is: devices, hosts, islands and links, as a person writes them in ``cluster.toml``."""
+"""The cluster file, ``cluster.toml``: devices, hosts, islands and the links between them."""
 
 from shoal.cluster.build import load, parse
 from shoal.cluster.cluster import Cluster, Device, Host, Island, Link, Links, Rule, roofline_s

@@ -1,4 +1,4 @@
-"""From the cluster file to the resolved `Cluster`: groups expanded, names looked up, defaults filled in, gaps found."""
+"""Resolves a cluster file into a `Cluster`: expands counts, looks up names, fills in defaults and reports errors."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from shoal.utils.toml import KeyPath
 
 MEMORY_BANDWIDTH = {"cpu": 20e9}
 OTHER_MEMORY_BANDWIDTH = 400e9
-"""Assumed where the file does not say: two channels of DDR4, and a mid-range GPU. Bytes/s."""
+"""Default memory bandwidths in bytes/s: two channels of DDR4, and a mid-range GPU."""
 
 ONLY_ISLAND = "main"
-"""The island of a cluster file that has none."""
+"""Name of the implicit island in a file that declares none."""
 
 
 def load(path: str | Path) -> Cluster:
-    """The cluster in the file at `path`.
+    """Load the cluster file at `path`.
 
     Raises:
-        UserError: names file, line, key, value and mend of every problem.
+        UserError: lists every problem with its file, line, key, value and hint.
     """
     return _build(Source.read(path), name=Path(path).stem)
 
 
 def parse(text: str, *, file: str = "cluster.toml") -> Cluster:
-    """The cluster that the text of a cluster file describes; `file` names it in errors."""
+    """Parse the text of a cluster file; `file` is the name used in errors."""
     return _build(Source.parse(text, file=file), name=Path(file).stem)
 
 
@@ -61,7 +61,7 @@ def expand(name: str, count: int) -> list[str]:
 
 
 class _Places:
-    """Who is where. Fills its public attributes and collects `problems`.
+    """Places devices on hosts and hosts on islands, collecting errors in `problems`.
 
     Attributes:
         islands: names, in the order of the file.
@@ -79,7 +79,7 @@ class _Places:
         self.tables: dict[str, HostTable] = {}
         self.members: dict[str, list[str]] = {}
         self.made: list[Device] = []
-        self._places: dict[str, KeyPath] = {}  # names of islands and hosts → where they were given
+        self._places: dict[str, KeyPath] = {}  # island or host name → where it is declared
         self._devices: dict[str, KeyPath] = {}
 
     def islands_and_hosts(self) -> None:
@@ -130,7 +130,7 @@ class _Places:
         return [(device, hosts[k // per_host]) for k, device in enumerate(names)]
 
     def _own_hosts(self, table: DeviceTable, n: int) -> list[tuple[str, str]]:
-        """(device, host) for a ``[[device]]`` that makes its own hosts, in an island."""
+        """(device, host) for a ``[[device]]`` without a host, which implies hosts of its own."""
         per_host = table.per_host or 1
         count = table.count or per_host
         if count % per_host:
@@ -146,7 +146,7 @@ class _Places:
         return [(device, hosts[k // per_host]) for k, device in enumerate(devices)]
 
     def _island(self, said: str | None, path: KeyPath) -> str:
-        """The island that a table names, or the only one there is."""
+        """The island that a table names, or else the cluster's only island."""
         if said is None and len(self.islands) > 1:
             hint = f"write island = {schema.one_of([repr(name) for name in self.islands])}"
             self._problem((*path, "island"), "the island is missing", hint)
@@ -161,7 +161,7 @@ class _Places:
             self.members[host] = [host]
 
     def _claim(self, taken: dict[str, KeyPath], name: str, path: KeyPath) -> bool:
-        """Note that `name` is used at `path`; complain, with both lines, if it is not new."""
+        """Register `name` at `path`. A duplicate is reported with both line numbers."""
         if name not in taken:
             taken[name] = path
             return True
@@ -193,7 +193,7 @@ def _device(name: str, host: str, table: DeviceTable) -> Device:
 
 
 def _host(name: str, places: _Places, fastest: tuple[float, float], memory: float) -> Host:
-    """The host; what its table leaves out is as fast as its `fastest` links (out, in) and has its devices' `memory`."""
+    """Build a host. Its bandwidths default to its `fastest` links (out, in), and its memory to its devices' total."""
     table = places.tables.get(name)
     return Host(
         name=name,

@@ -1,4 +1,4 @@
-"""The cluster, resolved: every default filled in, every name checked. Seconds, bytes, FLOP/s."""
+"""The resolved cluster, with defaults filled in and names checked. Units are seconds, bytes and FLOP/s."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from shoal.utils import schema
 
 BELOW = {"cpu": (10.0, 1e9)}
 OTHER_BELOW = 4.0, 12e9
-"""Assumed of the level below a device: its size, as a multiple of the device's memory, and the way there in bytes/s. A
-disk of flash memory below a CPU; below a GPU the memory of its host, behind PCIe 3.0."""
+"""Default offload storage: (size as a multiple of the device's memory, bandwidth in bytes/s). It models a flash disk
+for a CPU, and host memory over PCIe 3.0 for a GPU."""
 HOST_BANDWIDTH = 20e9
-"""Of a GPU's host, for what is computed there: two channels of DDR4."""
+"""Memory bandwidth of a GPU's host in bytes/s, for offloaded computation: two channels of DDR4."""
 
 
 def roofline_s(flops: float, touched_bytes: float, flops_per_s: float, bytes_per_s: float) -> float:
-    """Seconds of a computation: as long as its FLOPs or its bytes, whichever takes longer (the roofline model,
-    Williams, Waterman and Patterson 2009)."""
+    """Seconds of a computation, bound by compute or memory (roofline model; Williams, Waterman and Patterson 2009)."""
     return max(flops / flops_per_s, touched_bytes / bytes_per_s)
 
 
@@ -26,9 +25,9 @@ def roofline_s(flops: float, touched_bytes: float, flops_per_s: float, bytes_per
 class Device:
     """One worker's device. `name` is the peer's name everywhere; expanded names are zero-padded (``gpu-07``).
 
-    `price_per_hour` is on top of its host's, in US dollars. One level below a GPU is the memory of its host, and below
-    a CPU a disk: `below_bytes` are for this device, and `below_bandwidth_bytes_per_s` is that of each direction. Where
-    these are 0, what is usual for its kind is assumed.
+    `price_per_hour` is in US dollars, on top of the host's price. `below_bytes` is the device's offload storage (host
+    memory for a GPU, disk for a CPU), and `below_bandwidth_bytes_per_s` its bandwidth in each direction. For both, 0
+    selects the default for the device's kind.
     """
 
     name: str
@@ -48,19 +47,19 @@ class Device:
 
     @property
     def update_bandwidth_bytes_per_s(self) -> float:
-        """Of what is read and written while something is computed one level below."""
+        """Memory bandwidth of a computation on offloaded tensors."""
         return self.below_bandwidth_bytes_per_s if self.kind == "cpu" else HOST_BANDWIDTH
 
     def seconds(self, flops: float, touched_bytes: float) -> float:
-        """What a computation takes here: see `roofline_s`."""
+        """Seconds of a computation on this device; see `roofline_s`."""
         return roofline_s(flops, touched_bytes, self.flops, self.memory_bandwidth_bytes_per_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """A machine: its devices share its up- and downlink, and its main memory.
+    """A machine. Its devices share its uplink, downlink and main memory.
 
-    `memory_assumed`: its memory is not known, and `memory_bytes` is the sum over its devices.
+    `memory_assumed` means that its memory is unknown, and `memory_bytes` is the sum over its devices.
     """
 
     name: str
@@ -74,7 +73,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Island:
-    """A group of hosts on a fast network. `number` is its place in the file."""
+    """A group of hosts on a fast network. `number` is its position in the file."""
 
     name: str
     number: int
@@ -82,8 +81,8 @@ class Island:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
-    """The way from one host to another, in this direction. `latency_s` is one way and a mean, `jitter_s` its standard
-    deviation from packet to packet, `loss` the share of packets that get lost.
+    """A directed link between two hosts. `latency_s` is the mean one-way latency, `jitter_s` its standard deviation
+    between packets, and `loss` the fraction of packets lost.
 
     `pipe` names the bottleneck that this bandwidth belongs to: links with the same `pipe` share it.
     """
@@ -98,9 +97,9 @@ class Link:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """What the cluster file says about a way, in one direction; it may hold for many pairs of hosts.
+    """Directed link properties from the cluster file, which may apply to many pairs of hosts.
 
-    `shared`: all these pairs share one pipe. Otherwise each pair has its own.
+    If `shared`, all these pairs share the bandwidth. Otherwise each pair has all of it.
     """
 
     latency_s: float
@@ -113,7 +112,7 @@ class Rule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Links(Mapping[tuple[str, str], Link]):
-    """The link of every pair of hosts, made when asked for: a thousand hosts have a million pairs.
+    """The link between each pair of hosts, built on demand because a thousand hosts have a million pairs.
 
     The most specific rule wins: from host to host, then between a host and an island, then inside the island or from
     island to island, then the default between islands.
@@ -133,7 +132,7 @@ class Links(Mapping[tuple[str, str], Link]):
     rules: Mapping[tuple[str, str], Rule] = field(default_factory=dict)
 
     def find(self, src: str, dst: str) -> tuple[Rule, tuple[str, str]] | None:
-        """The rule for the way from host `src` to host `dst`, and the two places that it is about; None if none is."""
+        """The rule from host `src` to host `dst` and the two hosts or islands that it names; None if there is none."""
         if src == dst:
             return self.within_host, (src, dst)
         here, there = self.island[src], self.island[dst]
@@ -168,7 +167,7 @@ class Links(Mapping[tuple[str, str], Link]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
-    """Devices, hosts, islands and links. `links` is keyed by (host, host), inside a host included.
+    """Devices, hosts, islands and links. `links` is keyed by (host, host), including each host with itself.
 
     `devices` is sorted by name.
     """
@@ -196,7 +195,7 @@ class Cluster:
         """The device called `peer`.
 
         Raises:
-            UserError: there is none.
+            UserError: there is no such device.
         """
         if peer not in self._by_name:
             raise UserError("no such device", value=peer, hint=schema.nearest(peer, self.peers))
@@ -207,7 +206,7 @@ class Cluster:
         return self.hosts[self.device(peer).host]
 
     def link(self, src: str, dst: str) -> Link:
-        """The way from device `src` to device `dst`.
+        """The link from device `src` to device `dst`.
 
         Raises:
             ValueError: they are the same device.
@@ -217,7 +216,7 @@ class Cluster:
         return self.links[self.device(src).host, self.device(dst).host]
 
     def seconds(self, src: str, dst: str, nbytes: float) -> float:
-        """What a message takes from device `src` to device `dst` if nothing else is on its way."""
+        """Seconds to send `nbytes` from device `src` to device `dst` over an idle link."""
         link = self.link(src, dst)
         return link.latency_s + nbytes / link.bandwidth_bytes_per_s
 

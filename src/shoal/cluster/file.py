@@ -1,4 +1,4 @@
-"""The cluster file as types: what a person may write in ``cluster.toml``, before names are looked up."""
+"""The schema of ``cluster.toml``, before names are resolved."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ _NAME_MEANING = "letters, digits, dots, dashes and underscores."
 
 Kind = Literal["cpu", "cuda"]
 KINDS: tuple[str, ...] = get_args(Kind)
-"""Torch's types of the devices that Shoal trains on."""
+"""The torch device types that Shoal trains on."""
 _ONLY_PLANNED = ("xpu", "mps")
 
 
 def _kind(value: Any, check: ValidatorFunctionWrapHandler) -> Any:
-    """Other devices are not offered, but a file that has them can be planned with and rehearsed."""
+    """Also accept the undocumented kinds that can be planned and simulated, but not trained on."""
     return value if value in _ONLY_PLANNED else check("cuda" if value == "gpu" else value)
 
 
@@ -37,38 +37,37 @@ class _Table(BaseModel):
 
 
 def _jitter() -> Any:
-    return Field(
-        default=0.0, ge=0, examples=["2 ms"], description="Standard deviation of the latency from packet to packet."
-    )
+    return Field(default=0.0, ge=0, examples=["2 ms"], description="Standard deviation of the latency between packets.")
 
 
 def _loss() -> Any:
-    return Field(default=0.0, ge=0, lt=1, description='Share of packets that get lost: "0.1 %".')
+    return Field(default=0.0, ge=0, lt=1, description='Packet loss rate: "0.1 %".')
 
 
 class WithinHost(_Table):
-    """Between two devices of one host. The default is an assumption: 10 us, 10 GB/s."""
+    """The link between two devices of one host. The defaults, 10 us and 10 GB/s, are assumptions."""
 
-    latency: Seconds = Field(default=10e-6, ge=0, description="One way.")
-    bandwidth: Bandwidth = Field(default=10e9, gt=0, description="Shared by all transfers inside a host.")
+    latency: Seconds = Field(default=10e-6, ge=0, description="One-way latency.")
+    bandwidth: Bandwidth = Field(default=10e9, gt=0, description="Bandwidth shared by all transfers inside a host.")
 
 
 class WithinIsland(_Table):
-    """Between two hosts of one island, where the island does not say."""
+    """The default link between two hosts of one island."""
 
-    latency: Seconds = Field(ge=0, examples=["0.2 ms"], description="One way.")
-    bandwidth: Bandwidth = Field(gt=0, examples=["10 Gbps"], description="Of each pair of hosts, in each direction.")
+    latency: Seconds = Field(ge=0, examples=["0.2 ms"], description="One-way latency: half the ping time.")
+    bandwidth: Bandwidth = Field(gt=0, examples=["10 Gbps"], description="Bandwidth per pair of hosts and direction.")
     jitter: Seconds = _jitter()
     loss: Share = _loss()
 
 
 class BetweenIslands(_Table):
-    """Between two islands that have no link of their own."""
+    """The default link between two islands."""
 
-    latency: Seconds = Field(ge=0, examples=["30 ms"], description="One way.")
-    bandwidth: Bandwidth = Field(gt=0, examples=["100 Mbps"], description="In each direction.")
+    latency: Seconds = Field(ge=0, examples=["30 ms"], description="One-way latency: half the ping time.")
+    bandwidth: Bandwidth = Field(gt=0, examples=["100 Mbps"], description="Bandwidth in each direction.")
     shared: bool = Field(
-        default=False, description="All pairs of hosts of two islands share one pipe of this bandwidth."
+        default=False,
+        description="If true, all host pairs of two islands share the bandwidth, instead of each having it.",
     )
     price: PricePerByte = Field(default=0.0, ge=0, description='Price of traffic, in US dollars: "0.09 $/GB".')
     jitter: Seconds = _jitter()
@@ -76,7 +75,7 @@ class BetweenIslands(_Table):
 
 
 class Defaults(_Table):
-    """What holds where nothing more specific is said."""
+    """Link properties that apply unless an island or a link overrides them."""
 
     within_host: WithinHost = Field(default_factory=WithinHost)
     within_island: WithinIsland | None = None
@@ -84,144 +83,152 @@ class Defaults(_Table):
 
 
 class IslandTable(_Table):
-    """A group of hosts on a fast network. Without any, all hosts are on one island called "main"."""
+    """A group of hosts on a fast network. If none is declared, all hosts are on one island called "main"."""
 
-    name: str = Field(pattern=_NAME, examples=["oslo"], description=f"Its name: {_NAME_MEANING}")
+    name: str = Field(pattern=_NAME, examples=["oslo"], description=f"The island's name: {_NAME_MEANING}")
     latency: Seconds | None = Field(
         default=None,
         ge=0,
         examples=["0.1 ms"],
-        description="Between its hosts, one way (default: defaults.within_island).",
+        description="One-way latency between its hosts (default: defaults.within_island).",
     )
     bandwidth: Bandwidth | None = Field(
         default=None,
         gt=0,
         examples=["10 Gbps"],
-        description="Of each pair of its hosts (default: defaults.within_island).",
+        description="Bandwidth per pair of its hosts (default: defaults.within_island).",
     )
     jitter: Seconds | None = Field(
         default=None,
         ge=0,
         examples=["0.1 ms"],
-        description="Standard deviation of that latency (default: defaults.within_island).",
+        description="Standard deviation of the latency (default: defaults.within_island).",
     )
     loss: Share | None = Field(
-        default=None, ge=0, lt=1, description="Share of packets that get lost (default: defaults.within_island)."
+        default=None, ge=0, lt=1, description="Packet loss rate (default: defaults.within_island)."
     )
 
 
 class HostTable(_Table):
-    """A machine, where devices share one. A device that names no host is a machine of its own and needs no [[host]]."""
+    """A machine that holds devices. A device without a host is a machine of its own and needs no [[host]]."""
 
-    name: str = Field(pattern=_NAME, examples=["node"], description=f"Its name: {_NAME_MEANING}")
+    name: str = Field(pattern=_NAME, examples=["node"], description=f"The host's name: {_NAME_MEANING}")
     island: str | None = Field(
-        default=None, examples=["oslo"], description="The island it is on; may be left out if there is only one."
+        default=None, examples=["oslo"], description="The host's island. Optional if there is only one."
     )
-    count: int = Field(default=1, ge=1, description="How many such hosts; they are called node-0, node-1, …")
+    count: int = Field(default=1, ge=1, description="Number of identical hosts, which are named node-0, node-1, …")
     up: Bandwidth | None = Field(
         default=None,
         gt=0,
         examples=["20 Mbps"],
-        description="Its uplink, which all that its devices send shares (default: as fast as its fastest link)."
+        description="Upload bandwidth, shared by the host's devices (default: that of its fastest link)."
         " Set it for home connections.",
     )
     down: Bandwidth | None = Field(
-        default=None, gt=0, examples=["100 Mbps"], description="Its downlink (default: as fast as its fastest link)."
+        default=None,
+        gt=0,
+        examples=["100 Mbps"],
+        description="Download bandwidth, shared by the host's devices (default: that of its fastest link).",
     )
     memory: ByteCount | None = Field(
         default=None,
         gt=0,
         examples=["64 GiB"],
-        description="Main memory, which its CPU devices and what its GPUs offload must fit into (default: unknown, so"
-        " that only each device's own limits apply).",
+        description="Main memory, which must hold the host's CPU workers and all that its GPUs offload (default:"
+        " unknown, so only each device's own limits apply).",
     )
-    price_per_hour: PricePerHour = Field(default=0.0, ge=0, description='Its price in US dollars: "1.20 $/h".')
+    price_per_hour: PricePerHour = Field(default=0.0, ge=0, description='Price per host, in US dollars: "1.20 $/h".')
 
 
 class DeviceTable(_Table):
-    """What computes: one worker each."""
+    """A GPU or CPU. Each device runs one worker."""
 
     name: str = Field(pattern=_NAME, examples=["gpu"], description=f"The worker's name: {_NAME_MEANING}")
     island: str | None = Field(
         default=None,
         examples=["oslo"],
-        description="The island, if each device (or each per_host of them) is a host of its own.",
+        description="The island of devices without a host. Each device, or each per_host of them, becomes a host.",
     )
     host: str | None = Field(
-        default=None, examples=["node"], description="Or the [[host]] it is on; a host with a count means all of them."
+        default=None,
+        examples=["node"],
+        description="The [[host]] of the devices. A host with a count means all of them.",
     )
     count: int | None = Field(
         default=None,
         ge=1,
         examples=[16],
-        description="How many, on all hosts together; they are called gpu-00, gpu-01, … (default: 1 per host).",
+        description="Number of devices over all hosts, which are named gpu-00, gpu-01, … (default: 1 per host).",
     )
-    per_host: int | None = Field(default=None, ge=1, examples=[4], description="How many are on one host (default: 1).")
-    kind: Annotated[Kind, WrapValidator(_kind)] = Field(default="cpu", description="Its torch device type.")
+    per_host: int | None = Field(default=None, ge=1, examples=[4], description="Devices per host (default: 1).")
+    kind: Annotated[Kind, WrapValidator(_kind)] = Field(default="cpu", description="The torch device type.")
     speed: FlopsPerS = Field(
         gt=0,
         examples=["10 TFLOP/s"],
-        description="What it attains on this model, not its peak (often a third of that).",
+        description="Sustained throughput on this model, often a third of the peak. `shoal probe` measures a device.",
     )
-    memory: ByteCount = Field(gt=0, examples=["24 GiB"], description="Its memory.")
+    memory: ByteCount = Field(gt=0, examples=["24 GiB"], description="Device memory that a plan may use.")
     memory_bandwidth: MemoryBandwidth | None = Field(
         default=None,
         gt=0,
         examples=["400 GB/s"],
-        description="Of its memory (default, assumed: 20 GB/s for a cpu, 400 GB/s for others).",
+        description="Bandwidth of the device's memory (assumed default: 20 GB/s for a CPU, 400 GB/s for a GPU).",
     )
     below: ByteCount | None = Field(
         default=None,
         gt=0,
         examples=["64 GiB"],
-        description="What there is for it one level below its memory, where a model goes that is too large: main memory"
-        " for a GPU, a disk for a CPU (default, assumed: 10 times its memory for a cpu, 4 times for others).",
+        description="Space for offloading a model that does not fit: host memory for a GPU, disk for a CPU (assumed"
+        " default: 4 times the memory of a GPU, 10 times that of a CPU).",
     )
     below_bandwidth: MemoryBandwidth | None = Field(
         default=None,
         gt=0,
         examples=["12 GB/s"],
-        description="To there, and back (default, assumed: 1 GB/s for a cpu, 12 GB/s for others).",
+        description="Offloading bandwidth in each direction (assumed default: 1 GB/s for a CPU, 12 GB/s for a GPU).",
     )
     price_per_hour: PricePerHour = Field(
-        default=0.0, ge=0, description='Price of each in US dollars, on top of its host\'s: "2.50 $/h".'
+        default=0.0, ge=0, description='Price per device, in US dollars, on top of its host\'s: "2.50 $/h".'
     )
 
 
 class LinkTable(_Table):
-    """A link that differs from the defaults, between islands or hosts; the more specific one wins."""
+    """A link between islands or hosts that overrides the defaults. The most specific link wins."""
 
     from_: str = Field(
-        alias="from", examples=["oslo"], description="An island, or a host (a host with a count: all of them)."
+        alias="from", examples=["oslo"], description="Source island or host. A host with a count means all of them."
     )
-    to: str = Field(examples=["bern"], description="Likewise.")
-    latency: Seconds = Field(ge=0, examples=["20 ms"], description="One way.")
+    to: str = Field(examples=["bern"], description="Destination island or host.")
+    latency: Seconds = Field(ge=0, examples=["20 ms"], description="One-way latency: half the ping time.")
     bandwidth: Bandwidth = Field(
-        gt=0, examples=["200 Mbps"], description="In this direction, and back unless told otherwise."
+        gt=0, examples=["200 Mbps"], description="Bandwidth in each direction, unless back_bandwidth is set."
     )
     back_latency: Seconds | None = Field(
-        default=None, ge=0, examples=["20 ms"], description="Of the way back, if it differs."
+        default=None, ge=0, examples=["20 ms"], description="Latency of the reverse direction, if it differs."
     )
     back_bandwidth: Bandwidth | None = Field(
-        default=None, gt=0, examples=["50 Mbps"], description="Of the way back, if it differs."
+        default=None, gt=0, examples=["50 Mbps"], description="Bandwidth of the reverse direction, if it differs."
     )
-    one_way: bool = Field(default=False, description="Says nothing about the way back.")
-    shared: bool = Field(default=False, description="All pairs of hosts that this link is about share one pipe.")
+    one_way: bool = Field(default=False, description="Describe only this direction, and not the reverse one.")
+    shared: bool = Field(
+        default=False,
+        description="If true, all host pairs of this link share the bandwidth, instead of each having it.",
+    )
     price: PricePerByte = Field(
-        default=0.0, ge=0, description='Price of traffic, in US dollars, both ways: "0.09 $/GB".'
+        default=0.0, ge=0, description='Price of traffic in either direction, in US dollars: "0.09 $/GB".'
     )
     jitter: Seconds = _jitter()
     loss: Share = _loss()
 
 
 class ClusterFile(_Table):
-    """What there is."""
+    """The machines that a job runs on."""
 
     name: str | None = Field(
         default=None,
         min_length=1,
         examples=["two-cities"],
-        description="The cluster's name (default: that of the file).",
+        description="The cluster's name (default: the file's name).",
     )
     defaults: Defaults = Field(default_factory=Defaults)
     island: list[IslandTable] = Field(default_factory=list)

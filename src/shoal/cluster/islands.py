@@ -1,30 +1,30 @@
-"""Islands: groups of hosts on a fast network, found in measured bandwidths.
+"""Finds islands, groups of hosts on a fast network, from measured bandwidths.
 
-Louvain's communities are the candidates (OP-Fence does the same). Modularity alone is not enough, so they are mended:
+Louvain communities are the candidates, as in OP-Fence. Modularity alone is not enough, so they are refined:
 
-* it lumps isolated slow hosts together, since each of them has to be somewhere: a community that is not clearly faster
-  inside than outside is searched for communities of its own, and falls apart if it has none;
-* it gives a lone host to an island that it does not belong to: a host that is clearly slower to the rest of its
-  community than the rest is among itself is put out;
-* it may cut a uniform network along its noise: communities between which it is as fast as inside them are joined;
-* where nothing is clearly faster than anything else there is one island.
+* Louvain lumps isolated slow hosts together. A community that is not clearly faster inside than outside is searched for
+  subcommunities, and is dissolved if it has none.
+* It attaches a lone host to an unrelated island. A host that is clearly slower to the rest of its community than the
+  rest is internally is removed.
+* It may split a uniform network along noise. Communities that are as fast to each other as internally are merged.
+* If no group is clearly faster than the rest, there is one island.
 
-Weights on a linear scale or a logarithmic one? Both, because each fails where the other does not. Measured on made
-matrices with ±20 % noise, 40 seeds each, partitions recovered by Louvain alone, and by all of this:
+Linear and logarithmic edge weights fail in different cases, so both are tried. The table counts correct partitions of
+synthetic matrices with ±20 % noise over 40 seeds, for Louvain alone and for this module:
 
-===========================================  ======  ===========  ======
-hosts                                        linear  logarithmic  mended
-===========================================  ======  ===========  ======
+===========================================  ======  ===========  =======
+hosts                                        linear  logarithmic  refined
+===========================================  ======  ===========  =======
 three islands of 4, 1250 or 10 or 2 times    40      40           40
 three islands of 2, 2 times as fast inside   0       39           40
 eight hosts, all alike                       40      0            40
 eight hosts and three lone ones, 10 times    0       0            40
 two hosts and a lone one, 10 times           0       0            40
 two hosts and five lone ones, 2 times        0       0            38
-===========================================  ======  ===========  ======
+===========================================  ======  ===========  =======
 
-The last case needs a third candidate: what holds together above the widest gap in the list of bandwidths. All three are
-mended, and the partition with the most hosts on islands that are clearly fast wins; the first of equals.
+The last case needs a third candidate: the connected components above the widest gap in the sorted bandwidths. All three
+are refined, and the partition with the most hosts on clearly fast islands wins; ties go to the first.
 
 Source: V. Blondel et al., "Fast unfolding of communities in large networks", J. Stat. Mech. 2008.
 """
@@ -39,7 +39,7 @@ from statistics import median
 Pair = tuple[str, str]
 
 CLEARLY = 1.5
-"""Faster by this factor is clearly faster: well over what 20 % of noise does to a median, well under 2."""
+"""The ratio that counts as clearly faster: well above the effect of 20 % noise on a median, and well below 2."""
 SEED = 0
 
 Part = frozenset[str]
@@ -47,7 +47,7 @@ Speed = Mapping[Pair, float]
 
 
 def find_islands(hosts: Sequence[str], bandwidth: Mapping[Pair, float]) -> list[list[str]]:
-    """The hosts, island by island; both in the order of `hosts`.
+    """Partition `hosts` into islands, preserving their order.
 
     Args:
         bandwidth: bytes/s of every ordered pair of different hosts; the slower direction counts.
@@ -64,16 +64,16 @@ def find_islands(hosts: Sequence[str], bandwidth: Mapping[Pair, float]) -> list[
 
 
 def _search(hosts: Part, speed: Speed, candidate: Callable[[Part, Speed], list[Part]]) -> list[Part]:
-    """Communities of `hosts`, mended."""
-    parts = [piece for part in _join(candidate(hosts, speed), speed) for piece in _without_strangers(part, speed)]
-    mended: list[Part] = []
+    """The refined communities of `hosts`."""
+    parts = [piece for part in _join(candidate(hosts, speed), speed) for piece in _without_outliers(part, speed)]
+    refined: list[Part] = []
     for part in parts:
         if len(part) == 1 or len(parts) == 1 or _is_clear(part, parts, speed):
-            mended.append(part)
+            refined.append(part)
         else:
             inner = _search(part, speed, candidate)
-            mended += inner if len(inner) > 1 else [frozenset([host]) for host in part]
-    return _scattered(_join(mended, speed), speed)
+            refined += inner if len(inner) > 1 else [frozenset([host]) for host in part]
+    return _scattered(_join(refined, speed), speed)
 
 
 def _linear(hosts: Part, speed: Speed) -> list[Part]:
@@ -96,7 +96,7 @@ def _louvain(hosts: Part, weight: Mapping[Pair, float]) -> list[Part]:
 
 
 def _above_the_gap(hosts: Part, speed: Speed) -> list[Part]:
-    """What is connected by pairs that are faster than the widest gap, as a ratio, in the list of bandwidths."""
+    """Connected components of the links above the widest gap, as a ratio, in the sorted bandwidths."""
     import networkx as nx  # slow to load, and seldom needed
 
     pairs = list(combinations(sorted(hosts), 2))
@@ -110,8 +110,8 @@ def _above_the_gap(hosts: Part, speed: Speed) -> list[Part]:
     return [frozenset(part) for part in nx.connected_components(graph)]
 
 
-def _without_strangers(part: Part, speed: Speed) -> list[Part]:
-    """`part`, and apart from it, slowest first, each host that is clearly slower to the rest than the rest inside."""
+def _without_outliers(part: Part, speed: Speed) -> list[Part]:
+    """Split off from `part`, slowest first, each host that is clearly slower to the rest than the rest internally."""
     alone: list[Part] = []
     while len(part) > 2:
         to_rest = {host: _between(frozenset([host]), part - {host}, speed) for host in part}
@@ -124,7 +124,7 @@ def _without_strangers(part: Part, speed: Speed) -> list[Part]:
 
 
 def _join(parts: Sequence[Part], speed: Speed) -> list[Part]:
-    """`parts`, with those joined between which it is nearly as fast as inside both."""
+    """Merge parts whose bandwidth to each other is nearly as high as inside both."""
     parts = sorted(parts, key=min)
     while True:
         for a, b in combinations(parts, 2):
@@ -136,7 +136,7 @@ def _join(parts: Sequence[Part], speed: Speed) -> list[Part]:
 
 
 def _scattered(parts: Sequence[Part], speed: Speed) -> list[Part]:
-    """`parts`, with those that are not clearly faster inside than outside taken apart; the only one stays."""
+    """Dissolve parts that are not clearly faster inside than outside, unless there is only one."""
     if len(parts) == 1:
         return list(parts)
     kept = [part for part in parts if _is_clear(part, parts, speed)]
@@ -144,13 +144,13 @@ def _scattered(parts: Sequence[Part], speed: Speed) -> list[Part]:
 
 
 def _is_clear(part: Part, parts: Sequence[Part], speed: Speed) -> bool:
-    """Is it clearly faster inside `part` than from it to any other?"""
+    """Whether links inside `part` are clearly faster than those to any other part."""
     outside = [_between(part, other, speed) for other in parts if other != part]
     return len(part) > 1 and bool(outside) and _inside(part, speed) > CLEARLY * max(outside)
 
 
 def _inside(part: Part, speed: Speed) -> float:
-    """Median bandwidth inside; 0 for a single host, which is joined to whatever is as fast as itself inside."""
+    """Median bandwidth inside `part`; 0 for a single host, so that only the other part's bandwidth decides a merge."""
     return median([speed[pair] for pair in combinations(sorted(part), 2)]) if len(part) > 1 else 0.0
 
 

@@ -1,4 +1,4 @@
-"""From the links in the cluster file to the rules of `Links`; finds gaps, contradictions and clusters in pieces."""
+"""Turns a cluster file's links into `Links`, reporting missing links, conflicts and disconnected clusters."""
 
 from __future__ import annotations
 
@@ -63,14 +63,14 @@ def fastest(links: Links) -> dict[str, tuple[float, float]]:
 
 
 def _island_rules(links: Links, island: str, islands: int, hosts: int) -> float:
-    """Bandwidth of the fastest rule that holds for all hosts of `island` by default; 0 if none does."""
+    """Bandwidth of the fastest default rule that applies to all hosts of `island`; 0 if there is none."""
     within = links.within_island.get(island) if hosts > 1 else None
     between = links.between if islands > 1 else None
     return max((rule.bandwidth_bytes_per_s for rule in (within, between) if rule), default=0.0)
 
 
 class _Reader:
-    """Reads the ``[[island]]`` and ``[[link]]`` tables into rules, and collects what is wrong with them."""
+    """Reads the ``[[island]]`` and ``[[link]]`` tables into rules, collecting errors in `problems`."""
 
     def __init__(
         self, source: Source, spec: ClusterFile, island: Mapping[str, str], members: Mapping[str, Sequence[str]]
@@ -112,8 +112,8 @@ class _Reader:
     def _read_link(self, table: LinkTable, n: int) -> None:
         path: KeyPath = ("link", n)
         if table.one_way and (table.back_latency is not None or table.back_bandwidth is not None):
-            hint = "leave out one_way, or the keys of the way back"
-            self._problem((*path, "one_way"), "a one-way link says nothing about the way back", hint)
+            hint = "leave out one_way, or back_latency and back_bandwidth"
+            self._problem((*path, "one_way"), "a one-way link has no reverse direction", hint)
         self._check_jitter(path, table.latency, table.jitter)
         if table.from_ == table.to:
             hint = (
@@ -132,9 +132,9 @@ class _Reader:
             self._problem(path, *problem)
 
     def _check_jitter(self, path: KeyPath, latency: float, jitter: float) -> None:
-        """Delays are never negative: without latency they cannot vary around it."""
+        """Delays cannot be negative, so they cannot vary around a mean of zero."""
         if jitter and not latency:
-            self._problem((*path, "jitter"), "a way without latency cannot have jitter", "write its mean latency")
+            self._problem((*path, "jitter"), "a link without latency cannot have jitter", "write its mean latency")
 
     def _place(self, name: str, path: KeyPath) -> Sequence[str]:
         """The island or the hosts that `name` stands for."""
@@ -146,18 +146,18 @@ class _Reader:
         return self.members.get(name, [])
 
     def _add(self, pair: Pair, rule: Rule, n: int) -> tuple[str, str] | None:
-        """Note the rule for `pair`; problem and mend if the way is taken."""
+        """Register the rule for `pair`. Returns (problem, hint) if that is not possible."""
         src, dst = pair
         if src == dst:
             return f"host {src!r} is at both ends", "link two different hosts or islands"
         if pair in self.rules:
-            what = f"the way from {src!r} to {dst!r} has a link already, {self._where(pair)}"
+            what = f"a link from {src!r} to {dst!r} is already defined {self._where(pair)}"
             return what, "delete one of them, or write one_way = true in both"
         self.rules[pair], self._said[pair] = rule, n
         return None
 
     def _find_crossings(self) -> None:
-        """A link from host a to all of island B and one from all of island A to host b both claim the way a → b."""
+        """Report ambiguity: links from host a to island B, and from island A to host b, both cover a → b."""
         from_host = [(src, dst) for src, dst in self.rules if src in self.island and dst not in self.island]
         to_host = [(src, dst) for src, dst in self.rules if src not in self.island and dst in self.island]
         for (a, island_b), (island_a, b) in product(from_host, to_host):
@@ -166,7 +166,7 @@ class _Reader:
                 other = self._where((a, island_b))
                 hint = f'write a [[link]] with from = "{a}" and to = "{b}"'
                 path: KeyPath = ("link", self._said[island_a, b])
-                self._problem(path, f"the way from {a!r} to {b!r} has two links, this and that {other}", hint)
+                self._problem(path, f"two links apply from {a!r} to {b!r}, this one and the one {other}", hint)
 
     def _where(self, pair: Pair) -> str:
         return f"on line {self.source.line(('link', self._said[pair]))}"
@@ -187,12 +187,12 @@ def _rule(table: LinkTable | BetweenIslands, latency: float, bandwidth: float) -
 
 
 def _gaps(source: Source, links: Links) -> list[UserError]:
-    """Pairs of hosts without a link; if that leaves the cluster in pieces, the pieces."""
+    """Errors for pairs of hosts without a link, or a single error if the cluster is disconnected."""
     hosts = hosts_by_island(links)
     missing = list(_uncovered(links, hosts))
     pieces = _pieces(links, hosts) if missing else []
     if len(pieces) > 1:
-        problem = f"the cluster is in {len(pieces)} pieces without a link between them: {' | '.join(pieces)}"
+        problem = f"the cluster has {len(pieces)} parts with no link between them: {' | '.join(pieces)}"
         default = "[defaults.between_islands]" if len(hosts) > 1 else "[defaults.within_island]"
         hint = f"write a [[link]] between them, or {default}"
         return [source.error("link", problem, hint=hint, shown=False)]
@@ -201,13 +201,13 @@ def _gaps(source: Source, links: Links) -> list[UserError]:
         if links.island[a] == links.island[b]:
             hint = f'write latency and bandwidth in [[island]] "{links.island[a]}", or [defaults.within_island]'
         else:
-            hint = "write a [[link]] (without one_way, if only the way back is missing), or [defaults.between_islands]"
+            hint = "write a [[link]] (without one_way, to cover both directions), or [defaults.between_islands]"
         problems.append(source.error("link", f"no link from {a!r} to {b!r}", hint=hint, shown=False))
     return problems
 
 
 def _uncovered(links: Links, hosts: Mapping[str, Sequence[str]]) -> Iterator[Pair]:
-    """For each pair of islands the first pair of hosts that no rule is about."""
+    """For each pair of islands, the first pair of hosts that no rule covers."""
     for here, there in product(hosts, hosts):
         general = here in links.within_island if here == there else links.between or (here, there) in links.rules
         if not general:
@@ -217,7 +217,7 @@ def _uncovered(links: Links, hosts: Mapping[str, Sequence[str]]) -> Iterator[Pai
 
 def _pieces(links: Links, hosts: Mapping[str, Sequence[str]]) -> list[str]:
     """The hosts of each connected component, named by island where the whole island is in it."""
-    import networkx as nx  # not for clusters in one piece: it is slow to load
+    import networkx as nx  # slow to import, and only needed for this error
 
     joined = [hosts[island] for island in links.within_island if island in hosts]
     if links.between and len(hosts) > 1:

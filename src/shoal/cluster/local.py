@@ -1,4 +1,4 @@
-"""Machines as a cluster, for runs without a cluster file."""
+"""Default clusters for runs without a cluster file."""
 
 from __future__ import annotations
 
@@ -21,9 +21,8 @@ loopback, and a local network of 1 Gbps."""
 def local(count: int, *, islands: int = 1) -> Cluster:
     """`count` equal CPU workers on this machine, named ``worker-0`` …, in `islands` groups of almost equal size.
 
-    The islands are only names that topologies can go by: all links are loopback. One worker attains 20 GFLOP/s and has
-    4 GiB of memory at 10 GB/s; a message takes 0.1 ms and 1 GB/s. These are assumptions; write a cluster file to
-    predict other machines.
+    The islands only label workers for topologies: all links are loopback. Each worker is assumed to reach 20 GFLOP/s
+    and to have 4 GiB of memory at 10 GB/s; links have 0.1 ms and 1 GB/s. Write a cluster file to model other machines.
 
     Raises:
         UserError: `count` or `islands` is less than one, or there are more islands than workers.
@@ -31,22 +30,21 @@ def local(count: int, *, islands: int = 1) -> Cluster:
     if count < 1:
         raise UserError("a cluster needs at least one worker", value=count, hint="write 1 or more")
     if not 1 <= islands <= count:
-        raise UserError("no such number of islands", value=islands, hint=f"write 1 to {count}, the number of workers")
+        raise UserError("invalid number of islands", value=islands, hint=f"write 1 to {count}, the number of workers")
     sizes = [count // islands + (n < count % islands) for n in range(islands)]
     places = [n for n, size in enumerate(sizes) for _ in range(size)]
     return _cluster(places, [None] * count, expand("island", islands), LOOPBACK if islands > 1 else None)
 
 
 def gathered(machines: Sequence[int], gpu_bytes: Sequence[float | None], *, main_bytes: float = 0.0) -> Cluster:
-    """One worker for each of `machines`, named ``worker-0`` …; equal numbers are one machine. All are on one island.
+    """A single-island cluster with one worker per entry of `machines`, named ``worker-0`` ….
 
-    Where nothing has measured the machines, the same is assumed as for `local`; of a GPU 10 TFLOP/s, and of the network
-    between machines 1 Gbps and 0.5 ms.
+    The assumptions of `local` apply, plus 10 TFLOP/s per GPU, and 1 Gbps and 0.5 ms between machines.
 
     Args:
-        machines: numbers from 0 on, without a gap.
-        gpu_bytes: of each worker the memory that it has on its GPU; None for a CPU worker.
-        main_bytes: main memory for each worker, if that is known and more than what is assumed.
+        machines: each worker's machine, numbered from 0 without gaps.
+        gpu_bytes: each worker's GPU memory; None for a CPU worker.
+        main_bytes: main memory per worker, if known. A CPU worker gets at least the default.
     """
     return _cluster(machines, gpu_bytes, ["island"], None, main_bytes)
 

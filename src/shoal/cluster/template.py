@@ -1,4 +1,4 @@
-"""The commented cluster file that ``shoal init`` writes: this machine, how others are added, and every key there is."""
+"""The commented cluster file that ``shoal init`` writes: this machine, an example of adding others, and every key."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from shoal.utils import schema
 from shoal.utils.units import BANDWIDTH, BYTES, FLOPS, MEMORY_BANDWIDTH, SECONDS
 
 _HEAD = """\
-What there is: devices, on hosts, on islands, joined by links.
+The machines that a job runs on: devices are on hosts, hosts are on islands, and links connect them.
 Quantities carry their unit: "100 Mbps", "20 ms", "24 GiB".
 Mbps and MBps differ by eight: a lower-case b is a bit, a capital B a byte.
 """
 _TWO_CITIES = "This example is four GPUs of one host in Oslo and two PCs in Bern, behind a home connection."
 _HERE = """\
-This is the machine where it was written, as `shoal train` takes it without any cluster file.
+This file describes the machine that wrote it, as `shoal train` sees it without a cluster file.
 Speeds and links are assumed; `shoal probe` measures them."""
 _MORE = """
-With these lines there are two PCs in Bern, too, behind a home connection. Name this file in job.toml
-then, and start a worker for each device with torchrun or srun, in the order of names.
+The lines below add two PCs in Bern, behind a home connection. To use them, name this file in job.toml
+and start one worker per device with torchrun or srun; ranks follow the sorted device names.
 """
 _BERN = """
 [[island]]
@@ -84,14 +84,14 @@ shared = true
 """
 
 _ALL = """
-Every key, with its meaning. Required ones are marked; the others stand with their default, or with an example."""
+Reference of all keys. Required keys are marked; the others show their default or an example."""
 
 
 def template(here: Cluster | None = None) -> str:
-    """A ``cluster.toml`` that loads as it stands, followed by all keys as comments.
+    """A valid ``cluster.toml``, followed by all keys as comments.
 
     Args:
-        here: the machine that it describes, with equal devices on one host; without one, an example of two cities.
+        here: the single-host cluster to describe; None gives an example with two cities.
     """
     if here is None:
         head, body = _TWO_CITIES, [_EXAMPLE]

@@ -1,4 +1,4 @@
-"""Writing a cluster: as a complete cluster file, and as the matrix of its links for people."""
+"""Writes a cluster as a complete cluster file, or as a table of its links."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def dump(cluster: Cluster) -> str:
     """`cluster` as a complete cluster file, nothing left to defaults; it loads back to an equal cluster.
 
     Raises:
-        TypeError: its links are not made of rules (it was put together by hand from single links).
+        TypeError: its links are a plain mapping instead of `Links`.
     """
     links = cluster.links
     if not isinstance(links, Links):
@@ -48,9 +48,9 @@ def dump(cluster: Cluster) -> str:
 
 
 def matrix_text(cluster: Cluster) -> str:
-    """The links between all hosts as a table: from the row to the column. Hosts that are alike share a row.
+    """A table of the links from each row's hosts to each column's. Equivalent hosts share a row.
 
-    ``*`` marks a pipe that several pairs of hosts share, ``~`` a link that is only the default between islands.
+    ``*`` marks bandwidth that several pairs of hosts share, and ``~`` the default link between islands.
     """
     groups = _alike(cluster)
     labels = [_label(cluster, hosts) for hosts in groups]
@@ -60,13 +60,13 @@ def matrix_text(cluster: Cluster) -> str:
         limits = [show_bandwidth(host.up_bytes_per_s), show_bandwidth(host.down_bytes_per_s)]
         rows.append([label, *(_cell(cluster, hosts, others) for others in groups), *limits])
     lines = aligned(rows)
-    notes = {"*": "one pipe, shared by all pairs of hosts", "~": "the default between islands"}
+    notes = {"*": "bandwidth shared by all pairs of hosts", "~": "the default between islands"}
     used = [f"{mark} {meaning}" for mark, meaning in notes.items() if any(f" {mark}" in line for line in lines[1:])]
     return "\n".join([*lines, *used])
 
 
 def _alike(cluster: Cluster) -> list[list[str]]:
-    """Hosts in groups: those of one island that no link names and that have the same limits are alike."""
+    """Group hosts that are on one island, have the same bandwidth limits and are not named by any link."""
     links = cluster.links
     named = {place for pair in links.rules for place in pair} if isinstance(links, Links) else set(cluster.hosts)
     found: dict[tuple[object, ...], list[str]] = {}
@@ -98,31 +98,31 @@ def _cell(cluster: Cluster, hosts: Sequence[str], others: Sequence[str]) -> str:
 
 
 def _rule(rule: Rule) -> dict[str, Any]:
-    told: dict[str, Any] = {
+    table: dict[str, Any] = {
         "latency": SECONDS.write(rule.latency_s),
         "bandwidth": BANDWIDTH.write(rule.bandwidth_bytes_per_s),
     }
     if rule.shared:
-        told["shared"] = True
+        table["shared"] = True
     if rule.jitter_s:
-        told["jitter"] = SECONDS.write(rule.jitter_s)
+        table["jitter"] = SECONDS.write(rule.jitter_s)
     if rule.loss:
-        told["loss"] = rule.loss
+        table["loss"] = rule.loss
     if rule.price_per_byte:
-        told["price"] = PRICE_PER_BYTE.write(rule.price_per_byte)
-    return told
+        table["price"] = PRICE_PER_BYTE.write(rule.price_per_byte)
+    return table
 
 
 def _links(links: Links) -> list[dict[str, Any]]:
-    """Each rule one way; a rule that is the same in both directions is written once."""
-    told = []
+    """One ``[[link]]`` per directed rule; a symmetric pair of rules is written once."""
+    table = []
     for (src, dst), rule in links.rules.items():
         both = links.rules.get((dst, src)) == rule
         if not both:
-            told.append({"from": src, "to": dst, **_rule(rule), "one_way": True})
+            table.append({"from": src, "to": dst, **_rule(rule), "one_way": True})
         elif src < dst:
-            told.append({"from": src, "to": dst, **_rule(rule)})
-    return told
+            table.append({"from": src, "to": dst, **_rule(rule)})
+    return table
 
 
 def _host(host: Host) -> dict[str, Any]:
