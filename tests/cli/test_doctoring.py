@@ -50,10 +50,10 @@ def test_what_will_go_wrong_ends_with_one(shoal: Shoal, monkeypatch: pytest.Monk
 
 
 def test_where_workers_meet_decides(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "the way to 127.0.0.1" in shoal("doctor", "--master", "127.0.0.1:29500").out
+    assert "route to 127.0.0.1" in shoal("doctor", "--master", "127.0.0.1:29500").out
     monkeypatch.setenv("MASTER_ADDR", "no-such-host.invalid")
     ran = shoal("doctor")
-    assert ran.status == 1 and "no-such-host.invalid, where the workers meet, has no address" in ran.out
+    assert ran.status == 1 and "the rendezvous host no-such-host.invalid does not resolve" in ran.out
 
 
 def test_nobody_at_the_other_end(shoal: Shoal) -> None:
@@ -69,7 +69,7 @@ def test_nobody_at_the_other_end(shoal: Shoal) -> None:
         (["--peer", "[::1"], "brackets"),
         (["--peer", "oslo:0"], "not a port"),
         (["--listen", "99999"], "not a port"),
-        (["--listen", "1", "--peer", "oslo"], "leave out --peer"),
+        (["--listen", "1", "--peer", "oslo"], "--listen: cannot be combined with --peer"),
         (["--for", "3"], "add --listen"),
         (["job.toml", "--peer", "oslo"], "JOB"),
         (["--master", "oslo", "--listen", "29600"], "--master"),
@@ -102,13 +102,19 @@ def test_a_listener_is_tested_and_ends_with_ctrl_c(shoal: Shoal) -> None:
         assert ready["peers"] == [f"127.0.0.1:{port}"]
         ran = shoal("doctor", "--peer", ready["peers"][0], "--json")
         found = [json.loads(line) for line in ran.out.splitlines()]
-        assert ran.status == 0 and {f["check"] for f in found} >= {"path", "clocks", "way back", "packets", "bandwidth"}
+        assert ran.status == 0 and {f["check"] for f in found} >= {
+            "path",
+            "clocks",
+            "reverse path",
+            "packets",
+            "bandwidth",
+        }
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=60)
     finally:
         process.kill()
     assert (process.returncode, err) == (130, "")
-    assert [json.loads(line)["text"] for line in out.splitlines()] == ["127.0.0.1 came", "127.0.0.1 is done"]
+    assert [json.loads(line)["text"] for line in out.splitlines()] == ["127.0.0.1 connected", "127.0.0.1 is done"]
 
 
 def test_listening_says_what_to_type_and_ends_by_itself(shoal: Shoal) -> None:

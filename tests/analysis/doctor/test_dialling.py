@@ -12,7 +12,7 @@ import pytest
 from analysis.doctor.ends import answering, silence
 from shoal.analysis.doctor import Endpoint
 from shoal.analysis.doctor.dialling import Resolve, dial
-from shoal.analysis.doctor.protocol import Trouble
+from shoal.analysis.doctor.protocol import PathError
 
 
 def names(*addresses: str) -> Resolve:
@@ -22,8 +22,8 @@ def names(*addresses: str) -> Resolve:
     return resolve
 
 
-async def refusal(to: Endpoint, within: float = 5.0, resolve: Resolve | None = None) -> Trouble:
-    with pytest.raises(Trouble) as caught:
+async def refusal(to: Endpoint, within: float = 5.0, resolve: Resolve | None = None) -> PathError:
+    with pytest.raises(PathError) as caught:
         await dial(to, within, resolve=resolve)
     assert caught.value.hint
     return caught.value
@@ -35,7 +35,7 @@ async def closed_port() -> int:
 
 
 def test_the_first_address_that_answers_is_taken() -> None:
-    """Cases A5 and A7: a name may have an address that leads nowhere."""
+    """A name may have an address that leads nowhere."""
 
     async def main() -> str:
         async with answering(silence) as to:
@@ -47,7 +47,7 @@ def test_the_first_address_that_answers_is_taken() -> None:
 
 
 def test_each_address_has_its_own_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case A7: refused, silent, unreachable, forbidden."""
+    """Refused, silent, unreachable, forbidden."""
     reasons = {"10.0.0.1": errno.EHOSTUNREACH, "10.0.0.2": errno.ENETUNREACH, "10.0.0.3": errno.EPERM}
 
     async def connect(host: str, port: int, **_: object) -> None:
@@ -56,18 +56,18 @@ def test_each_address_has_its_own_reason(monkeypatch: pytest.MonkeyPatch) -> Non
         await asyncio.Event().wait()
 
     monkeypatch.setattr(asyncio, "open_connection", connect)
-    trouble = asyncio.run(refusal(Endpoint("oslo", 7), 0.05, names(*reasons, "10.0.0.4")))
-    parts = str(trouble).split("; ")
+    failure = asyncio.run(refusal(Endpoint("oslo", 7), 0.05, names(*reasons, "10.0.0.4")))
+    parts = str(failure).split("; ")
     assert [part.partition(" ")[0] for part in parts] == [*reasons, "10.0.0.4"]
-    assert "does not find it" in parts[0] and "no route" in parts[1] and "may not be called" in parts[2]
+    assert "cannot find it" in parts[0] and "no route" in parts[1] and "is blocked" in parts[2]
     assert "did not answer within 0.05 s" in parts[3]
 
 
 def test_one_reason_for_all_addresses_is_said_once() -> None:
-    async def main() -> Trouble:
+    async def main() -> PathError:
         return await refusal(Endpoint("oslo", await closed_port()), resolve=names("127.0.0.1", "127.0.0.2"))
 
-    assert str(asyncio.run(main())) == "refused the connection: nobody listens there"
+    assert str(asyncio.run(main())) == "refused the connection: nothing listens there"
 
 
 def test_an_unknown_error_is_in_the_systems_words(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,8 +75,8 @@ def test_an_unknown_error_is_in_the_systems_words(monkeypatch: pytest.MonkeyPatc
         raise OSError(errno.EADDRNOTAVAIL, "Connect call failed")
 
     monkeypatch.setattr(asyncio, "open_connection", connect)
-    trouble = asyncio.run(refusal(Endpoint("oslo", 7), resolve=names("10.0.0.1")))
-    assert "cannot be called" in str(trouble) and "Connect call" not in str(trouble)
+    failure = asyncio.run(refusal(Endpoint("oslo", 7), resolve=names("10.0.0.1")))
+    assert "cannot be reached" in str(failure) and "Connect call" not in str(failure)
 
 
 @pytest.mark.parametrize("error", [socket.gaierror(-2, "Name or service not known"), UnicodeError("label too long")])
@@ -84,7 +84,7 @@ def test_a_name_that_has_no_address(error: Exception) -> None:
     def resolve(host: str, port: int) -> Sequence[tuple[Any, ...]]:
         raise error
 
-    assert "has no address" in str(asyncio.run(refusal(Endpoint("olso", 7), resolve=resolve)))
+    assert "does not resolve" in str(asyncio.run(refusal(Endpoint("olso", 7), resolve=resolve)))
 
 
 def test_a_resolver_that_never_answers_holds_up_nobody() -> None:
@@ -95,6 +95,6 @@ def test_a_resolver_that_never_answers_holds_up_nobody() -> None:
         end.wait(60)
         return []
 
-    trouble = asyncio.run(refusal(Endpoint("oslo", 7), 0.05, resolve))
+    failure = asyncio.run(refusal(Endpoint("oslo", 7), 0.05, resolve))
     end.set()
-    assert "the resolver said nothing for 0.05 s" in str(trouble)
+    assert "no DNS answer within 0.05 s" in str(failure)

@@ -20,7 +20,6 @@ from shoal.errors import UserError
     ],
 )
 def test_addresses(text: str, endpoint: Endpoint) -> None:
-    """Case A5."""
     assert parse_endpoint(text, key="--peer") == endpoint
     assert parse_endpoint(str(endpoint), key="--peer") == endpoint
 
@@ -53,6 +52,6 @@ def test_where_to_listen(text: str, endpoint: Endpoint) -> None:
 
 @pytest.mark.parametrize("text", ["0", "65536", ":", "oslo:0", "10.0.0.1:x"])
 def test_where_nobody_can_listen(text: str) -> None:
-    """Case A8: port 0 is never announced."""
+    """Port 0 is never announced."""
     with pytest.raises(UserError, match="--listen"):
         parse_listening(text, key="--listen")

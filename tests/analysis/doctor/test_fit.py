@@ -40,8 +40,8 @@ def test_otherwise_all_of_them_do() -> None:
 @pytest.mark.parametrize(
     ("cluster", "machine", "state", "text"),
     [
-        (made("cpu", 12), MACHINE, "note", "12 threads of workers on 8 processors"),
-        (made("cpu", 2), replace(MACHINE, quota=1.5), "note", "2 threads of workers on 1.5 processors"),
+        (made("cpu", 12), MACHINE, "note", "12 worker threads on 8 processors"),
+        (made("cpu", 2), replace(MACHINE, quota=1.5), "note", "2 worker threads on 1.5 processors"),
         (made("cpu", 2, "20 GiB"), MACHINE, "warn", "this machine 32 GB"),
         (made("cuda", 2), GPU, "warn", "2 devices of kind cuda, and this machine has 1"),
         (made("cuda", 1), MACHINE, "warn", "this machine has 0"),

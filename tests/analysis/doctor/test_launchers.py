@@ -26,17 +26,17 @@ def test_without_a_launcher_there_is_nothing_to_say() -> None:
         ({**WHERE, "RANK": "-1", "WORLD_SIZE": "2"}, "fail", "not a number"),
         ({**WHERE, "MASTER_PORT": "x", "RANK": "0", "WORLD_SIZE": "2"}, "fail", "not a port"),
         ({**WHERE, "MASTER_PORT": "0", "RANK": "0", "WORLD_SIZE": "2"}, "fail", "not a port"),
-        ({**WHERE, "RANK": "1", "WORLD_SIZE": "2"}, "ok", "rank 1 of 2, meeting at a:1"),
+        ({**WHERE, "RANK": "1", "WORLD_SIZE": "2"}, "ok", "rank 1 of 2, rendezvous at a:1"),
         ({"SLURM_PROCID": "1", "SLURM_NTASKS": "4"}, "warn", "4 tasks"),
-        ({"SLURM_PROCID": "0", "SLURM_NTASKS": "4", "ENVIRONMENT": "BATCH"}, "note", "alone on its node"),
+        ({"SLURM_PROCID": "0", "SLURM_NTASKS": "4", "ENVIRONMENT": "BATCH"}, "note", "is a batch script"),
         (
             {"SLURM_PROCID": "1", "SLURM_NTASKS": "4", "SLURM_STEP_NODELIST": "n[7-8]"},
             "ok",
-            "rank 1 of 4, meeting at n7",
+            "rank 1 of 4, rendezvous at n7",
         ),
     ],
 )
 def test_variables(environment: dict[str, str], state: str, text: str) -> None:
-    """Half of them set means that workers train alone, each happily (cases A8, B3)."""
+    """Half of them set means that workers train alone without noticing."""
     found = by_check(check_launcher(environment))["launcher"]
     assert (found.state, text in found.text) == (state, True), found

@@ -46,7 +46,7 @@ async def tell_and_test(words: bytes, events: list[str]) -> bool:
         (b"x" * 1_000_000, "another protocol"),
         (b"[" * 60_000 + b"\n", "another protocol"),
         (b'{"protocol": "other"}\n', "another protocol"),
-        (HELLO + b'{"do": "format the disk"}\n', "does not exist"),
+        (HELLO + b'{"do": "format the disk"}\n', "unknown request"),
         (HELLO + b'{"do": "give", "seconds": "long", "most": 1}\n', "its seconds is 'long'"),
         (HELLO + b'{"do": "give", "seconds": -1, "most": 1}\n', "another protocol"),
         (HELLO + b'{"do": "give", "seconds": NaN, "most": 1}\n', "another protocol"),
@@ -91,8 +91,8 @@ def test_one_tester_at_a_time_and_the_next_is_told() -> None:
         return busy, after, " ".join(events)
 
     busy, after, events = asyncio.run(main())
-    assert "tests another machine just now" in busy and "answers" in after
-    assert "must come again" in events
+    assert "is busy with another test" in busy and "answers" in after
+    assert "must retry" in events
 
 
 @pytest.mark.system

@@ -13,7 +13,7 @@ from analysis.doctor.ends import HURRIED, QUICK, Answer, answering, findings, li
 from shoal.analysis.doctor import Endpoint, Finding, Limits, Offer
 from shoal.analysis.doctor.path import SMALL, judge_clocks
 
-ALL = ("path", "clocks", "way back", "packets", "bandwidth")
+ALL = ("path", "clocks", "reverse path", "packets", "bandwidth")
 BRISK = Limits(connect=5.0, answer=2.0, flood=0.05)
 
 
@@ -37,7 +37,7 @@ def test_a_good_path(host: str) -> None:
 
     found = asyncio.run(main())
     assert {check: finding.state for check, finding in found.items()} == dict.fromkeys(ALL, "ok")
-    assert events == [f"{host} came", f"{host} is done"]
+    assert events == [f"{host} connected", f"{host} is done"]
 
 
 async def against(answer: Answer, limits: Limits = QUICK) -> dict[str, Finding]:
@@ -49,7 +49,7 @@ async def against(answer: Answer, limits: Limits = QUICK) -> dict[str, Finding]:
 @pytest.mark.parametrize(
     ("answer", "text"),
     [
-        (silence, "said nothing for 0.3 s"),
+        (silence, "was silent for 0.3 s"),
         (talking(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "another protocol"),
         (talking(b"SSH-2.0-OpenSSH_9.6"), "another protocol"),
         (talking(b""), "hung up"),
@@ -59,11 +59,11 @@ async def against(answer: Answer, limits: Limits = QUICK) -> dict[str, Finding]:
         (talking(b"[1, 2]\n"), "another protocol"),
         (talking(b'{"protocol": "shoal-doctor/1", "nonce": "not mine"}\n'), "another protocol"),
         (talking(b'{"protocol": "shoal-doctor/9", "nonce": "not mine"}\n'), "another protocol"),
-        (talking(b'{"protocol": "shoal-doctor/1", "busy": true}\n'), "tests another machine"),
+        (talking(b'{"protocol": "shoal-doctor/1", "busy": true}\n'), "busy with another test"),
     ],
 )
 def test_others_that_do_not_answer_as_they_should(answer: Answer, text: str) -> None:
-    """Case A7: each failure has its own words."""
+    """Each failure has its own words."""
     found = asyncio.run(against(answer, HURRIED if answer is silence else QUICK))
     assert list(found) == ["path"] and found["path"].state == "fail" and text in found["path"].text
 
@@ -82,13 +82,13 @@ def test_nobody_there() -> None:
         return await findings(to)
 
     assert "refused the connection" in asyncio.run(refused())["path"].text
-    assert "has no address" in asyncio.run(findings(Endpoint("no-such-host.invalid", 1)))["path"].text
+    assert "does not resolve" in asyncio.run(findings(Endpoint("no-such-host.invalid", 1)))["path"].text
 
 
 @pytest.mark.system
 @pytest.mark.parametrize("told", ["did not answer within 3 s", "refused the connection", "ok"])
 def test_a_machine_that_cannot_be_called_back(told: str) -> None:
-    """Case A4: it can dial out, and nobody can dial in; or another machine has its private address."""
+    """It can dial out, and nobody can dial in; or another machine has its private address."""
 
     async def blocked(host: str, port: float, nonce: str, within: float) -> str:
         return told
@@ -98,14 +98,14 @@ def test_a_machine_that_cannot_be_called_back(told: str) -> None:
             return await findings(to, BRISK)
 
     found = asyncio.run(main())
-    assert found["way back"].state == "warn" and "nobody can call them" in found["way back"].text
-    assert (told if told != "ok" else "somebody else answers there") in found["way back"].text
+    assert found["reverse path"].state == "warn" and "cannot accept connections" in found["reverse path"].text
+    assert (told if told != "ok" else "another program answers") in found["reverse path"].text
     assert found["bandwidth"].state == "ok"
 
 
 @pytest.mark.system
 def test_the_way_back_leads_to_the_address_and_ports_that_workers_would_use() -> None:
-    """Case A3: what is tested is what a firewall has been told to let in."""
+    """What is tested is what a firewall has been told to let in."""
     asked: list[tuple[str, float]] = []
 
     async def note(host: str, port: float, nonce: str, within: float) -> str:
@@ -119,15 +119,15 @@ def test_the_way_back_leads_to_the_address_and_ports_that_workers_would_use() ->
     with socket.create_server(("127.0.0.1", 0)) as holder:
         free = holder.getsockname()[1]
         found = asyncio.run(main(Offer(ports=range(free, free + 1))))
-        assert found["way back"].state == "fail" and "every port of it is taken" in found["way back"].text
+        assert found["reverse path"].state == "fail" and "every port of it is taken" in found["reverse path"].text
     asyncio.run(main(Offer(setting="127.0.0.1", ports=range(free, free + 1))))
     assert asked == [("127.0.0.1", free)]
     found = asyncio.run(main(Offer(setting="^lo,docker")))
-    assert found["way back"].state == "fail" and found["bandwidth"].state == "ok"
+    assert found["reverse path"].state == "fail" and found["bandwidth"].state == "ok"
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("there", "back", "way"), [(2 * SMALL, None, "there"), (None, 2 * SMALL, "back")])
+@pytest.mark.parametrize(("there", "back", "way"), [(2 * SMALL, None, "outbound"), (None, 2 * SMALL, "inbound")])
 def test_a_path_that_swallows_large_packets(there: int | None, back: int | None, way: str) -> None:
     """Small messages pass, large ones hang: in the words that lead to the MTU, and with the direction."""
 
@@ -137,7 +137,7 @@ def test_a_path_that_swallows_large_packets(there: int | None, back: int | None,
 
     found = asyncio.run(main())
     assert found["path"].state == "ok" and "bandwidth" not in found
-    assert found["packets"].state == "fail" and f"on the way {way}" in found["packets"].text
+    assert found["packets"].state == "fail" and f"do not ({way})" in found["packets"].text
     assert "MTU" in found["packets"].mend
 
 

@@ -44,19 +44,18 @@ def judged(environment: dict[str, str], states: dict[int, PortState] | None = No
             {4000: "taken"},
             1,
             "ok",
-            "kept by the launcher",
+            "held by the launcher",
         ),
         (
             {"RANK": "0", "MASTER_PORT": "4000", "TORCHELASTIC_USE_AGENT_STORE": "True"},
             {},
             1,
             "warn",
-            "nobody listens",
+            "nothing listens",
         ),
     ],
 )
 def test_traps(environment: dict[str, str], states: dict[int, PortState], needed: int, state: str, text: str) -> None:
-    """Cases A3 and A6."""
     found = by_check(judged(environment, states, needed))["ports"]
     assert (found.state, text in found.text) == (state, True), found
 

@@ -1,7 +1,7 @@
-"""Says what this machine can do and what will go wrong, with a mend for each failure.
+"""The checks of ``shoal doctor``, each with a suggested fix.
 
-Each file looks at one thing. Looking (`Machine.here` and the like) is apart from judging, which takes what was seen as
-arguments; so every trap is tested with made inputs.
+Gathering facts (`Machine.here` and the like) is separate from the checks, which take the facts as arguments, so every
+check can be tested with synthetic inputs.
 """
 
 from shoal.analysis.doctor.addresses import check_addresses

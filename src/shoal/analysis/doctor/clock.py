@@ -1,4 +1,4 @@
-"""Whether this machine's clock can be believed: logs of several machines are put side by side by it."""
+"""Checks the system clock, which aligns the logs of several machines."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ _TIMESYNC = Path("/run/systemd/timesync/synchronized")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clock:
-    """Args:
-    now: seconds since 1970, by this machine's clock.
-    installed: when Shoal was installed here; it cannot be earlier now.
-    synchronised: by the system's word; None if it does not say.
+    """Facts about the system clock.
+
+    Args:
+        now: Unix time by this machine's clock.
+        installed: when Shoal was installed here, a lower bound on the true time.
+        synchronised: as reported by the system; None if unknown.
     """
 
     now: float
@@ -30,29 +32,29 @@ class Clock:
 
     @classmethod
     def here(cls) -> Clock:
-        kernel = _kernel_says()
+        kernel = _kernel_synchronised()
         synchronised = kernel if kernel is not None else (True if _TIMESYNC.exists() else None)
         installed = Path(__file__).stat().st_mtime
         return cls(now=datetime.now(UTC).timestamp(), installed=installed, synchronised=synchronised)
 
 
 def check_clock(clock: Clock) -> Iterator[Finding]:
-    """Judge the clock."""
+    """Check that the clock is plausible and synchronised."""
     said = f"{datetime.fromtimestamp(clock.now, UTC):%Y-%m-%d %H:%M:%S} UTC"
     hint = "start an NTP service (timedatectl set-ntp true)"
     if clock.now < clock.installed - 86400:
         yield fail("clock", f"{said}, which is before Shoal was installed", hint)
     elif clock.synchronised is False:
-        text = f"{said}, not synchronised by NTP: times of several machines may not fit together"
-        yield warn("clock", text, f"{hint}; --peer says how far two clocks are apart")
+        text = f"{said}, not synchronised by NTP: logs of several machines may not line up"
+        yield warn("clock", text, f"{hint}; --peer measures the offset between two clocks")
     elif clock.synchronised is None:
         yield note("clock", f"{said}; the system does not say whether it is synchronised")
     else:
         yield ok("clock", f"{said}, synchronised")
 
 
-def _kernel_says() -> bool | None:
-    """By ``adjtimex``; None where it may not be asked."""
+def _kernel_synchronised() -> bool | None:
+    """Whether ``adjtimex`` reports a synchronised clock; None if it is unavailable."""
     if sys.platform != "linux":
         return None
     with suppress(AttributeError, OSError):

@@ -1,4 +1,4 @@
-"""What computes here: torch and its build, devices, processors and memory."""
+"""Checks the torch build, GPUs, processors and memory."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ _NVIDIA, _DISPLAY = "0x10de", "0x03"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
-    """What was seen of this machine.
+    """Facts about this machine's hardware and torch build.
 
     Args:
         build: CUDA or ROCm version that torch was built for; None for a CPU build.
         gpus: kind, name and memory bytes of each device that torch can use.
-        nvidia: whether the machine has an NVIDIA GPU, whatever torch can use.
-        driver: whether NVIDIA's driver is there, too.
+        nvidia: whether the machine has an NVIDIA GPU, even one that torch cannot use.
+        driver: whether NVIDIA's driver is loaded.
         allowed: processors that this process may run on.
-        quota: processors' worth of time that its control groups grant; None without a limit.
-        threads: how many torch takes if nobody says.
-        memory_bytes: of the machine, or what its control groups leave of it.
+        quota: the cgroup CPU quota, in processors; None without a limit.
+        threads: torch's default number of threads.
+        memory_bytes: the machine's memory, or its cgroup limit.
     """
 
     torch: str
@@ -74,7 +74,7 @@ class Machine:
 
 
 def check_devices(machine: Machine) -> Iterator[Finding]:
-    """Judge what computes here."""
+    """Check torch, GPUs, collective backends, processors and memory."""
     yield _torch(machine)
     for kind, name, memory in machine.gpus:
         yield ok("device", f"{kind}: {name}, {show_bytes(memory)}")
@@ -87,7 +87,7 @@ def check_devices(machine: Machine) -> Iterator[Finding]:
     yield from _processors(machine)
     size = show_bytes(machine.memory_bytes)
     if machine.memory_bytes < LEAST_MEMORY:
-        yield warn("memory", f"{size} for everything here", "raise the container's limit, or train smaller models")
+        yield warn("memory", f"only {size} in total", "raise the container's limit, or train smaller models")
     else:
         yield ok("memory", size)
 
@@ -108,7 +108,7 @@ def _torch(machine: Machine) -> Finding:
 
 
 def _unused(machine: Machine) -> Finding:
-    """Why an NVIDIA GPU lies idle."""
+    """Explain why torch does not use an NVIDIA GPU."""
     text = "there is an NVIDIA GPU, but "
     if machine.build is None:
         return warn("device", f"{text}this torch is a CPU build", "install torch for CUDA (pytorch.org says how)")
@@ -137,10 +137,10 @@ def _processors(machine: Machine) -> Iterator[Finding]:
     else:
         yield ok("processors", f"{machine.processors}")
     if machine.threads > machine.granted:
-        text = f"torch takes {machine.threads} threads, more than the {machine.granted:g} processors granted"
+        text = f"torch uses {machine.threads} threads, more than the {machine.granted:g} processors granted"
         yield note("threads", text, "set run.threads; for other programs OMP_NUM_THREADS")
     else:
-        yield ok("threads", f"torch takes {machine.threads} if nobody says")
+        yield ok("threads", f"torch uses {machine.threads} by default")
 
 
 def _gpus() -> Iterator[tuple[str, str, float]]:

@@ -1,7 +1,7 @@
-"""Whether the other can call this machine: it dials back, and the one who is called says who it is first.
+"""Tests the reverse path: the listener connects back to the tester.
 
-So whoever asks a listener to dial learns of no more than that an address can be reached, and nothing of what is asked
-for is sent to a stranger.
+The side that is called must present a nonce first. A request to dial therefore reveals only whether an address is
+reachable, and cannot make the listener send data to a third party.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from contextlib import asynccontextmanager
 
 from shoal.analysis.doctor.dialling import dial
 from shoal.analysis.doctor.endpoint import Endpoint
-from shoal.analysis.doctor.protocol import LINE_LIMIT, PROTOCOL, Trouble, hear, say
+from shoal.analysis.doctor.protocol import LINE_LIMIT, PROTOCOL, PathError, receive_line, send_line
 from shoal.runtime.worlds import process_addresses
 
 LEAST_PORT = 1024
-"""Nobody is made to call a system's own services."""
+"""Privileged ports are never dialled."""
 
 
-class Door:
-    """A port of this machine that waits for one caller who knows the nonce."""
+class CallbackPort:
+    """A listening port that waits for one caller with the right nonce."""
 
     def __init__(self, at: Endpoint, nonce: str) -> None:
         self.at, self.nonce, self.came = at, nonce, asyncio.Event()
 
     async def opened(self, within: float) -> bool:
-        """Whether somebody who knows the nonce has come, after waiting for so long at most."""
+        """Whether such a caller connects within `within` seconds."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within):
                 await self.came.wait()
@@ -37,22 +37,22 @@ class Door:
 
 
 @asynccontextmanager
-async def open_door(host: str, ports: range | None, within: float) -> AsyncIterator[Door]:
+async def open_callback_port(host: str, ports: range | None, within: float) -> AsyncIterator[CallbackPort]:
     """Listen at `host`, on a port of `ports` or on any free one.
 
     Raises:
         UserError: it cannot listen there.
     """
     sock = process_addresses.listen(host, ports, needed=1)
-    door = Door(Endpoint(host, sock.getsockname()[1]), secrets.token_hex(8))
+    door = CallbackPort(Endpoint(host, sock.getsockname()[1]), secrets.token_hex(8))
 
     async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            await say(writer, within, protocol=PROTOCOL, door=door.nonce)
-            if (await hear(reader, within)).get("here") == door.nonce:
+            await send_line(writer, within, protocol=PROTOCOL, door=door.nonce)
+            if (await receive_line(reader, within)).get("here") == door.nonce:
                 door.came.set()
-        except Trouble:
-            pass  # a stranger
+        except PathError:
+            pass  # not the expected caller
         finally:
             writer.close()
 
@@ -61,21 +61,21 @@ async def open_door(host: str, ports: range | None, within: float) -> AsyncItera
 
 
 async def call_back(host: str, port: float, nonce: str, within: float) -> str:
-    """Dial a tester's door; ``"ok"``, or what happened."""
+    """Connect to a tester's port. Returns ``"ok"``, or a description of the failure."""
     try:
         ipaddress.ip_address(host.partition("%")[0])
     except ValueError:
-        return "that is no address"
+        return "not an IP address"
     if not LEAST_PORT <= port < 65536:
-        return f"ports under {LEAST_PORT} are not called"
+        return f"ports under {LEAST_PORT} are not dialled"
     try:
         reader, writer = await dial(Endpoint(host, int(port)), within)
         try:
-            if (await hear(reader, within)).get("door") != nonce:
+            if (await receive_line(reader, within)).get("door") != nonce:
                 return "another machine has that address, too"
-            await say(writer, within, here=nonce)
+            await send_line(writer, within, here=nonce)
         finally:
             writer.close()
-    except Trouble as trouble:
-        return str(trouble)
+    except PathError as failure:
+        return str(failure)
     return "ok"

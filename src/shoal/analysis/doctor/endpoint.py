@@ -1,4 +1,4 @@
-"""Where somebody listens, as a person writes it."""
+"""Parses ``HOST:PORT`` arguments."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ class Endpoint:
 
 
 def parse_endpoint(text: str, *, key: str, port: int = PORT) -> Endpoint:
-    """``"oslo"``, ``"10.0.0.1:29600"``, ``"[fd77::1]:29600"``, ``"::1"``; `port` where none is written.
+    """Parse ``"oslo"``, ``"10.0.0.1:29600"``, ``"[fd77::1]:29600"`` or ``"::1"``; `port` is the default port.
 
     Raises:
-        UserError: no address can be read from it.
+        UserError: the address or port is invalid.
     """
     host, said = text.strip(), ""
     if host.startswith("["):
         host, bracket, rest = host[1:].partition("]")
         if not bracket or (rest and not rest.startswith(":")):
-            raise UserError("brackets that do not fit", key=key, value=text, hint="write [::1]:29600")
+            raise UserError("unbalanced brackets", key=key, value=text, hint="write [::1]:29600")
         said = rest[1:]
     elif host.count(":") == 1:
         host, _, said = host.partition(":")
@@ -47,10 +47,10 @@ def parse_endpoint(text: str, *, key: str, port: int = PORT) -> Endpoint:
 
 
 def parse_listening(text: str, *, key: str) -> Endpoint:
-    """``"29600"``, ``":29600"`` and ``"*:29600"`` at every address of this machine; otherwise as `parse_endpoint`.
+    """Like `parse_endpoint`, but ``"29600"``, ``":29600"`` and ``"*:29600"`` mean all local addresses.
 
     Raises:
-        UserError: no port can be read from it.
+        UserError: the address or port is invalid.
     """
     host, _, said = text.strip().rpartition(":")
     if host in ("", "*") and said.isdigit():

@@ -1,4 +1,4 @@
-"""One thing that was looked at."""
+"""The result of one check."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ State = Literal["ok", "note", "warn", "fail"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """What was found: a line for a person.
+    """The result of one check, printed as one line.
 
     Args:
-        check: what was looked at.
-        state: ``"ok"``; ``"note"``: good to know; ``"warn"``: may go wrong; ``"fail"``: will.
-        text: what was seen.
-        mend: what to do about it; every ``"fail"`` and ``"warn"`` has one.
+        check: the check's name.
+        state: ``"ok"``, ``"note"`` (for information), ``"warn"`` (a run may fail) or ``"fail"`` (a run will fail).
+        text: what was observed.
+        mend: the suggested fix; every ``"fail"`` and ``"warn"`` has one.
     """
 
     check: str

@@ -19,13 +19,12 @@ def check_job(
     host: str = "",
     world_size: str = "",
 ) -> Iterator[Finding]:
-    """Judge the devices that the cluster has on this machine: those of the host with its name, or else all, as if every
-    worker were started here.
+    """Check the cluster's devices on the host named like this machine or, if there is none, all its devices.
 
     Args:
-        threads: of each worker, if the job says.
+        threads: threads per worker, if the job sets them.
         host: this machine's name.
-        world_size: of ``WORLD_SIZE``.
+        world_size: the value of ``WORLD_SIZE``.
     """
     mine, is_mine = workers_here(cluster, host)
     where = f"on {mine[0].host}, this machine" if is_mine else "if all are started on this machine"
@@ -35,7 +34,7 @@ def check_job(
     for kind, count in counts.items():
         have = [memory for found, _, memory in machine.gpus if found == kind]
         if kind != "cpu" and count > len(have):
-            hint = "start the workers where the devices are (torchrun), or rehearse: --world lab, shoal simulate"
+            hint = "start the workers where the devices are (torchrun), or try --world lab or shoal simulate"
             yield warn("job", f"{count} devices of kind {kind}, and this machine has {len(have)}", hint)
         elif kind != "cpu":
             yield from _device_memory(kind, [d for d in mine if d.kind == kind], min(have))
@@ -44,7 +43,7 @@ def check_job(
 
 
 def workers_here(cluster: Cluster, host: str) -> tuple[Sequence[Device], bool]:
-    """The devices on the host that is called like this machine, or all; and whether there is such a host."""
+    """The devices of the host named like this machine, or else all devices; and whether there is such a host."""
     mine = [device for device in cluster.devices if device.host in (host, host.partition(".")[0])]
     return (mine, True) if mine else (cluster.devices, False)
 
@@ -56,7 +55,7 @@ def _started(cluster: Cluster, world_size: str) -> Iterator[Finding]:
 
 
 def _device_memory(kind: str, devices: Sequence[Device], have: float) -> Iterator[Finding]:
-    """The file may say less than there is: then the plan leaves room."""
+    """The file may declare less memory than the device has, which leaves headroom."""
     most = max(devices, key=lambda device: device.memory_bytes)
     if most.memory_bytes > have:
         text = f"{most.name} has {show_bytes(most.memory_bytes)} in the file, a {kind} device here {show_bytes(have)}"
@@ -66,7 +65,7 @@ def _device_memory(kind: str, devices: Sequence[Device], have: float) -> Iterato
 def _processors(wanted: int, machine: Machine) -> Iterator[Finding]:
     if wanted > machine.granted:
         hint = "expect them to slow one another down; fewer workers, or run.threads = 1"
-        yield note("job", f"{wanted} threads of workers on {machine.granted:g} processors", hint)
+        yield note("job", f"{wanted} worker threads on {machine.granted:g} processors", hint)
 
 
 def _memory(wanted: float, machine: Machine, is_mine: bool) -> Iterator[Finding]:
@@ -77,4 +76,4 @@ def _memory(wanted: float, machine: Machine, is_mine: bool) -> Iterator[Finding]
     if is_mine:
         yield warn("job", text, "correct the file, or measure: shoal probe --update")
     else:
-        yield note("job", text, "fine where they are on other machines")
+        yield note("job", text, "this is fine if they run on other machines")

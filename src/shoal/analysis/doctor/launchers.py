@@ -1,4 +1,4 @@
-"""What launchers have left in the environment: where workers meet, and which ones there are."""
+"""Checks the rank and rendezvous variables that torchrun or Slurm set."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from shoal.runtime.launch.ranks import place
 from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.runtime.worlds.slurm import as_torchrun
 
-_WHO, _WHERE = ("RANK", "WORLD_SIZE"), ("MASTER_ADDR", "MASTER_PORT")
-_MEND = "start workers with torchrun, which sets all four; or unset them"
+_RANK_KEYS, _RENDEZVOUS_KEYS = ("RANK", "WORLD_SIZE"), ("MASTER_ADDR", "MASTER_PORT")
+_HINT = "start workers with torchrun, which sets all four; or unset them"
 
 
 def check_launcher(environment: Mapping[str, str]) -> Iterator[Finding]:
-    """Judge the variables that say where workers meet, and who they are."""
-    there = [key for key in (*_WHO, *_WHERE) if environment.get(key)]
-    missing = ", ".join(key for key in (*_WHO, *_WHERE) if key not in there)
+    """Report incomplete sets of variables, and validate complete ones with the launcher's own parsers."""
+    there = [key for key in (*_RANK_KEYS, *_RENDEZVOUS_KEYS) if environment.get(key)]
+    missing = ", ".join(key for key in (*_RANK_KEYS, *_RENDEZVOUS_KEYS) if key not in there)
     said = f"{', '.join(there)} set, but not {missing}"
-    who, where = (sum(key in there for key in keys) for keys in (_WHO, _WHERE))
+    ranks, rendezvous = (sum(key in there for key in keys) for keys in (_RANK_KEYS, _RENDEZVOUS_KEYS))
     if not there:
         yield from _slurm(environment)
-    elif who == 1:
-        yield fail("launcher", f"{said}: each worker would train alone", _MEND)
-    elif who == 0:
-        yield warn("launcher", f"{said}: Shoal would train on this machine alone", _MEND)
-    elif where < len(_WHERE):
-        yield fail("launcher", f"{said}: the workers would not find one another", _MEND)
+    elif ranks == 1:
+        yield fail("launcher", f"{said}: each worker would train alone", _HINT)
+    elif ranks == 0:
+        yield warn("launcher", f"{said}: Shoal would train on this machine alone", _HINT)
+    elif rendezvous < len(_RENDEZVOUS_KEYS):
+        yield fail("launcher", f"{said}: the workers would not find one another", _HINT)
     else:
         yield _whole(environment)
 
@@ -38,7 +38,7 @@ def _whole(environment: Mapping[str, str]) -> Finding:
     except UserError as error:
         return fail("launcher", str(error), error.hint)
     assert here is not None
-    return ok("launcher", f"rank {here.rank} of {here.size}, meeting at {meeting}")
+    return ok("launcher", f"rank {here.rank} of {here.size}, rendezvous at {meeting}")
 
 
 def _slurm(environment: Mapping[str, str]) -> Iterator[Finding]:
@@ -48,7 +48,7 @@ def _slurm(environment: Mapping[str, str]) -> Iterator[Finding]:
         yield _whole(told)
     elif "RANK" in told:
         text = f"Slurm has started {told['WORLD_SIZE']} tasks, but does not say on which nodes"
-        yield warn("launcher", text, "set MASTER_ADDR to the machine of the first one")
+        yield warn("launcher", text, "set MASTER_ADDR to the node of the first task")
     elif "SLURM_PROCID" in environment and tasks.isdigit() and int(tasks) > 1:
-        text = f"a batch script is alone on its node: of the job's {tasks} tasks none has been started"
-        yield note("launcher", text, "srun shoal train job.toml, for a worker in each")
+        text = f"this is a batch script: none of the job's {tasks} tasks has been started"
+        yield note("launcher", text, "use srun shoal train job.toml to start one worker per task")

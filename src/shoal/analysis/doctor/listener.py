@@ -1,4 +1,4 @@
-"""The other end of a path test: answers one tester at a time, until told to stop."""
+"""``shoal doctor --listen``: the server of a path test, which serves one tester at a time."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from shoal import __version__
 from shoal.analysis.doctor.dial_back import call_back
 from shoal.analysis.doctor.endpoint import Endpoint
 from shoal.analysis.doctor.protocol import (
+    CHUNK,
     LINE_LIMIT,
-    PIECE,
     PROTOCOL,
-    Trouble,
-    drink,
-    hear,
-    number,
-    pour,
-    say,
+    PathError,
+    number_field,
+    receive_chunks,
+    receive_line,
+    send_chunks,
+    send_line,
+    text_field,
     tune,
-    words,
 )
 from shoal.errors import UserError
 
 IDLE = 10.0
-"""Seconds after which a tester that says nothing is left."""
+"""Seconds after which a silent tester is disconnected."""
 DIAL = 3.0
 SESSION = 120.0
-"""Seconds after which a tester must be done: nobody keeps the others out for ever."""
+"""Time limit of one test in seconds, so that a tester cannot block others indefinitely."""
 MOST_SECONDS, MOST_BYTES = 10.0, float(1 << 28)
 
 CallBack = Callable[[str, float, str, float], Awaitable[str]]
@@ -48,17 +48,17 @@ async def serve(
     """Listen at `at` and answer testers.
 
     Args:
-        lasting: seconds; None until cancelled.
-        on_ready: told the address with the port that was taken.
-        on_event: told who came and what went wrong.
-        dial_back: how a tester's own address is called.
+        lasting: seconds to listen; None listens until cancelled.
+        on_ready: called with the bound address and port.
+        on_event: called with a message for each connection and error.
+        dial_back: connects back to a tester's address.
 
     Raises:
         UserError: it cannot listen there.
     """
     listener = _Listener(on_event, dial_back)
     try:
-        server = await asyncio.start_server(listener.answer, at.host or None, at.port, limit=LINE_LIMIT + PIECE)
+        server = await asyncio.start_server(listener.answer, at.host or None, at.port, limit=LINE_LIMIT + CHUNK)
     except OSError as error:
         hint = "name an address of this machine and a free port"
         why = os.strerror(error.errno) if error.errno else str(error)
@@ -75,7 +75,7 @@ async def serve(
 
 
 class _Listener:
-    """Whoever greets first is answered; others are told that it is busy, and those who never greet hold up nobody."""
+    """Serves the first tester that greets, and answers "busy" to others. A silent connection blocks no test."""
 
     def __init__(self, on_event: Callable[[str], None], dial_back: CallBack) -> None:
         self.tasks: set[asyncio.Task[Any]] = set()
@@ -88,19 +88,19 @@ class _Listener:
         self.tasks.add(task)
         tune(writer)
         try:
-            hello = await hear(reader, IDLE)
+            hello = await receive_line(reader, IDLE)
             if hello.get("protocol") != PROTOCOL:
-                raise Trouble("speaks another protocol")
+                raise PathError("speaks another protocol")
             if self._busy.locked():
-                await say(writer, IDLE, protocol=PROTOCOL, busy=True)
-                raise Trouble("must come again: one machine is tested at a time")
+                await send_line(writer, IDLE, protocol=PROTOCOL, busy=True)
+                raise PathError("must retry: one machine is tested at a time")
             await self._take(hello, reader, writer, peer)
-        except Trouble as trouble:
-            self._on_event(f"{peer} {trouble}")
+        except PathError as failure:
+            self._on_event(f"{peer} {failure}")
         except TimeoutError:
             self._on_event(f"{peer} was not done within {SESSION:g} s")
         except asyncio.CancelledError:
-            pass  # the listener ends; whoever cancelled it waits for nothing else
+            pass  # the listener is shutting down
         finally:
             self.tasks.discard(task)
             writer.close()
@@ -109,27 +109,31 @@ class _Listener:
         self, hello: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str
     ) -> None:
         async with self._busy, asyncio.timeout(SESSION):
-            self._on_event(f"{peer} came")
-            nonce = words(hello, "nonce")
-            await say(writer, IDLE, protocol=PROTOCOL, version=__version__, nonce=nonce, you=peer)
-            while (asked := await hear(reader, IDLE)).get("do") != "bye":
-                await self._obey(asked, reader, writer)
-            await say(writer, IDLE, ok=True)
+            self._on_event(f"{peer} connected")
+            nonce = text_field(hello, "nonce")
+            await send_line(writer, IDLE, protocol=PROTOCOL, version=__version__, nonce=nonce, you=peer)
+            while (asked := await receive_line(reader, IDLE)).get("do") != "bye":
+                await self._handle(asked, reader, writer)
+            await send_line(writer, IDLE, ok=True)
             self._on_event(f"{peer} is done")
 
-    async def _obey(self, asked: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle(self, asked: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         match asked.get("do"):
             case "ping":
-                await say(writer, IDLE, now=datetime.now(UTC).timestamp())
+                await send_line(writer, IDLE, now=datetime.now(UTC).timestamp())
             case "take":
-                nbytes, seconds = await drink(reader, IDLE, SESSION)
-                await say(writer, IDLE, nbytes=nbytes, seconds=seconds)
+                nbytes, seconds = await receive_chunks(reader, IDLE, SESSION)
+                await send_line(writer, IDLE, nbytes=nbytes, seconds=seconds)
             case "give":
-                seconds, most = number(asked, "seconds"), number(asked, "most")
-                await pour(writer, min(seconds, MOST_SECONDS), min(most, MOST_BYTES), IDLE)
+                seconds, most = number_field(asked, "seconds"), number_field(asked, "most")
+                await send_chunks(writer, min(seconds, MOST_SECONDS), min(most, MOST_BYTES), IDLE)
             case "dial":
-                host, port, within = words(asked, "host"), number(asked, "port"), number(asked, "within")
-                told = await self._dial_back(host, port, words(asked, "nonce"), min(within, DIAL))
-                await say(writer, IDLE, dialled=told)
+                host, port, within = (
+                    text_field(asked, "host"),
+                    number_field(asked, "port"),
+                    number_field(asked, "within"),
+                )
+                told = await self._dial_back(host, port, text_field(asked, "nonce"), min(within, DIAL))
+                await send_line(writer, IDLE, dialled=told)
             case _:
-                raise Trouble("asks for something that does not exist")
+                raise PathError("sent an unknown request")

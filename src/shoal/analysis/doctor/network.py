@@ -1,4 +1,4 @@
-"""What is seen of the network: interfaces, routes, names. Nothing is sent."""
+"""Gathers this machine's interfaces, routes and names, without contacting any peer."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from shoal.runtime.worlds import process_addresses
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Network:
-    """What was seen of the network.
+    """Facts about this machine's network.
 
     Args:
         interfaces: name → its addresses.
-        routes: the address of the route to everywhere, or to the coordinator, by family; at most one each.
+        routes: the source address of the route to the coordinator, or of the default route; at most one per family.
         name, resolved: the host's own name, and the addresses that it resolves to.
-        setting: of ``SHOAL_INTERFACE``.
-        offered: the address that others would be told: by the setting, or else by the route; None if there is none.
+        setting: the value of ``SHOAL_INTERFACE``.
+        offered: the address advertised to peers, from the setting or else the route; None if there is none.
         refused: why the setting cannot be used.
-        coordinator: where the workers meet, as a person wrote it; None if that is not known.
+        coordinator: the rendezvous host as the user wrote it; None if unknown.
         met: the addresses that `coordinator` resolves to.
-        ipv6: whether the system has it at all.
-        naming_s: how long it takes to find the name of `called`.
+        ipv6: whether IPv6 is enabled.
+        naming_s: duration of the reverse lookup of `called`.
     """
 
     interfaces: Mapping[str, Sequence[str]]
@@ -68,16 +68,16 @@ class Network:
 
     @property
     def called(self) -> str | None:
-        """The address at which the workers would meet: the coordinator's, or else this machine's."""
+        """The rendezvous address: the coordinator's, or else this machine's."""
         return next(iter(self.met), self.offered)
 
     def interface(self, address: str) -> str | None:
-        """The one that has `address`."""
+        """The interface that has `address`."""
         return next((name for name, addresses in self.interfaces.items() if address in addresses), None)
 
     def reachable(self, port: int) -> list[Endpoint]:
-        """Where others would call this machine at `port`, the likeliest first: what is offered, the routes to
-        everywhere, any other address, the host's name."""
+        """This machine's endpoints at `port`, likeliest first: the advertised address, those of the default routes, any
+        other address, and the host name as a last resort."""
         known = [address for addresses in self.interfaces.values() for address in addresses]
         usable = [address for address in known if not process_addresses.is_loopback(address)]
         hosts = [host for host in dict.fromkeys((self.offered, *self.routes, *usable)) if host]
@@ -85,7 +85,7 @@ class Network:
 
 
 def _resolve(name: str) -> list[str]:
-    """Its addresses in the order in which they will be tried."""
+    """The addresses of `name`, in the order in which they will be tried."""
     with suppress(OSError, UnicodeError):
         found = socket.getaddrinfo(name, 9, type=socket.SOCK_STREAM)
         return list(dict.fromkeys(str(entry[4][0]) for entry in found))
@@ -93,7 +93,7 @@ def _resolve(name: str) -> list[str]:
 
 
 def _has_ipv6() -> bool:
-    """Whether some interface speaks it: loopback does unless it is switched off."""
+    """Whether any interface has IPv6; loopback does unless IPv6 is disabled."""
     with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as probe:
         probe.bind(("::1", 0))
         return True

@@ -1,4 +1,4 @@
-"""The path to another machine, tested both ways: `shoal doctor --listen` there, `shoal doctor --peer` here."""
+"""``shoal doctor --peer``: tests the path to a machine that runs ``shoal doctor --listen``, in both directions."""
 
 from __future__ import annotations
 
@@ -10,29 +10,40 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from shoal import __version__
-from shoal.analysis.doctor.dial_back import open_door
+from shoal.analysis.doctor.dial_back import open_callback_port
 from shoal.analysis.doctor.dialling import Connection, Resolve, dial
 from shoal.analysis.doctor.endpoint import Endpoint
 from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
-from shoal.analysis.doctor.protocol import PROTOCOL, Trouble, drink, hear, number, pour, say, words
+from shoal.analysis.doctor.protocol import (
+    PROTOCOL,
+    PathError,
+    number_field,
+    receive_chunks,
+    receive_line,
+    send_chunks,
+    send_line,
+    text_field,
+)
 from shoal.errors import UserError
 from shoal.runtime.worlds import process_addresses
 from shoal.utils.units import show_bandwidth, show_bytes, show_seconds
 
 PINGS = 10
 SMALL, LARGE = 1 << 10, 1 << 16
-"""Bytes of messages that fit into any packet, and of such that need full ones."""
+"""Message sizes in bytes: one that fits into any packet, and one that needs full-size packets."""
 MOST_BYTES = float(1 << 28)
 CLOCKS_APART = 1.0
-_MTU = "a tunnel's MTU is smaller than it says: lower it on both machines (ip link set DEV mtu 1280)"
+_MTU = "a tunnel's MTU is smaller than it reports: lower it on both machines (ip link set DEV mtu 1280)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Args:
-    connect: seconds until an address must have answered a call.
-    answer: seconds for any single answer.
-    flood: seconds of each measurement of bandwidth.
+    """Time limits of a path test, in seconds.
+
+    Args:
+        connect: for connecting to one address.
+        answer: for any single reply.
+        flood: duration of each bandwidth measurement.
     """
 
     connect: float = 5.0
@@ -42,10 +53,11 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """What this machine tells others of itself. Args:
+    """The address and ports that this machine advertises.
 
-    setting: of ``SHOAL_INTERFACE``.
-    ports: of ``SHOAL_PORT_RANGE``.
+    Args:
+        setting: the value of ``SHOAL_INTERFACE``.
+        ports: the value of ``SHOAL_PORT_RANGE``.
     """
 
     setting: str | None = None
@@ -55,23 +67,23 @@ class Offer:
 async def check_path(
     to: Endpoint, limits: Limits | None = None, *, offer: Offer | None = None, resolve: Resolve | None = None
 ) -> AsyncIterator[Finding]:
-    """Test the path to `to` and back. Ends after a bounded time, whatever the other does.
+    """Test the path to `to` and back. Finishes in bounded time, whatever the other side does.
 
     Args:
-        resolve: instead of the system's resolver.
+        resolve: replaces the system's resolver.
     """
     limits = limits or Limits()
     try:
         connection = await dial(to, limits.connect, resolve=resolve)
-    except Trouble as trouble:
-        yield fail("path", f"{to} {trouble}", trouble.hint)
+    except PathError as failure:
+        yield fail("path", f"{to} {failure}", failure.hint)
         return
     try:
         async for finding in _Test(to, connection, limits, offer or Offer()).run():
             yield finding
-    except Trouble as trouble:
-        hint = "look at what shoal doctor --listen says there, and at firewalls between"
-        yield fail("path", f"{to} {trouble}", trouble.hint or hint)
+    except PathError as failure:
+        hint = "check the output of shoal doctor --listen there, and any firewalls in between"
+        yield fail("path", f"{to} {failure}", failure.hint or hint)
     finally:
         connection[1].close()
 
@@ -88,10 +100,10 @@ class _Test:
         async for finding in self._greet():
             yield finding
         trips, offset = await self._ping()
-        yield ok("path", f"{self._to} answers: round trip {show_seconds(min(trips))} at least, "
-                         f"{show_seconds(statistics.median(trips))} in the middle")  # fmt: skip
+        yield ok("path", f"{self._to} answers: round trip {show_seconds(min(trips))} minimum, "
+                         f"{show_seconds(statistics.median(trips))} median")  # fmt: skip
         yield judge_clocks(offset, min(trips))
-        yield await self._way_back()
+        yield await self._reverse_path()
         stuck = await self._packets()
         yield stuck or ok("packets", f"messages of {show_bytes(LARGE)} pass both ways")
         if stuck:
@@ -105,90 +117,92 @@ class _Test:
         nonce = secrets.token_hex(8)
         hello = await self._ask(protocol=PROTOCOL, version=__version__, nonce=nonce)
         if hello.get("busy") is True:
-            raise Trouble("tests another machine just now", "try again in a minute")
+            raise PathError("is busy with another test", "try again in a minute")
         if hello.get("protocol") != PROTOCOL or hello.get("nonce") != nonce:
-            raise Trouble("speaks another protocol", "is it shoal doctor --listen, of the same version, at this port?")
+            raise PathError(
+                "speaks another protocol", "is it shoal doctor --listen, of the same version, at this port?"
+            )
         if hello.get("version") != __version__:
-            text = f"{__version__} here, {words(hello, 'version')} there"
+            text = f"{__version__} here, {text_field(hello, 'version')} there"
             yield warn("version", text, "install the same one on all machines")
-        seen = words(hello, "you")
+        seen = text_field(hello, "you")
         if _plain(seen) != _plain(self._me):
             yield note("path", f"it sees this machine as {seen}, not {self._me}: there is a NAT between")
 
     async def _ping(self) -> tuple[list[float], float]:
-        """Round trips, and by how much the other's clock is ahead, from the shortest (as NTP does)."""
+        """Round-trip times, and how far the peer's clock is ahead, estimated from the shortest trip as in NTP."""
         loop, trips, best = asyncio.get_running_loop(), list[float](), (float("inf"), 0.0)
         for _ in range(PINGS):
             began, clock = loop.time(), datetime.now(UTC).timestamp()
-            there = number(await self._ask(do="ping"), "now")
+            there = number_field(await self._ask(do="ping"), "now")
             trips.append(loop.time() - began)
             best = min(best, (trips[-1], there - clock - trips[-1] / 2))
         return trips, best[1]
 
-    async def _way_back(self) -> Finding:
-        """Let the other dial the address that peers would be told (field case A4: reachable one way only)."""
+    async def _reverse_path(self) -> Finding:
+        """Have the peer connect to the advertised address, to detect a path that works in one direction only."""
         limits = self._limits
         try:
             offered = process_addresses.offered_host(self._me, self._offer.setting)
-            async with open_door(offered, self._offer.ports, limits.answer) as door:
+            async with open_callback_port(offered, self._offer.ports, limits.answer) as door:
                 asked = {"host": offered, "port": door.at.port, "nonce": door.nonce, "within": limits.connect}
-                await say(self._writer, limits.answer, do="dial", **asked)
-                told = words(await hear(self._reader, limits.answer + 3 * limits.connect), "dialled")
+                await send_line(self._writer, limits.answer, do="dial", **asked)
+                told = text_field(await receive_line(self._reader, limits.answer + 3 * limits.connect), "dialled")
                 came = await door.opened(limits.answer) if told == "ok" else False
         except UserError as error:
-            return fail("way back", str(error), error.hint or "choose another address or port range")
+            return fail("reverse path", str(error), error.hint or "choose another address or port range")
         if came:
-            return ok("way back", f"it reaches this machine at {door.at}, too")
+            return ok("reverse path", f"it reaches this machine at {door.at}, too")
         return warn(
-            "way back",
-            f"it does not reach this machine at {door.at} ({told if told != 'ok' else 'somebody else answers there'}):"
-            " workers here can call others, but nobody can call them",
-            "let SHOAL_PORT_RANGE in through the firewall, set SHOAL_INTERFACE to an address that others reach, "
+            "reverse path",
+            f"it does not reach this machine at {door.at} ({told if told != 'ok' else 'another program answers'}):"
+            " workers here can connect to others, but cannot accept connections",
+            "open SHOAL_PORT_RANGE in the firewall, set SHOAL_INTERFACE to an address that others reach, "
             "or join both to one VPN",
         )
 
     async def _packets(self) -> Finding | None:
-        """What is wrong if small messages pass and large ones do not."""
-        for way, move in (("there", self._send), ("back", self._fetch)):
+        """A failure if small messages pass and large ones do not, which indicates an MTU problem."""
+        for way, move in (("outbound", self._send), ("inbound", self._fetch)):
             await move(SMALL, self._limits.answer)
             try:
                 await move(LARGE, self._limits.answer)
-            except Trouble as trouble:
-                text = f"{show_bytes(SMALL)} pass, {show_bytes(LARGE)} do not on the way {way}: it {trouble}"
+            except PathError as failure:
+                text = f"{show_bytes(SMALL)} pass, {show_bytes(LARGE)} do not ({way}): it {failure}"
                 return fail("packets", text, _MTU)
         return None
 
     async def _flood(self) -> Finding:
-        """Bandwidth each way. A path may pass single messages and stop under load."""
+        """Measure the bandwidth in each direction. A path may pass single messages but stall under load."""
         rates: dict[str, str] = {}
-        for way, move in (("there", self._send), ("back", self._fetch)):
+        for way, move in (("outbound", self._send), ("inbound", self._fetch)):
             try:
                 rates[way] = show_bandwidth(round(await move(MOST_BYTES, self._limits.flood)))
-            except Trouble as trouble:
-                text = f"single messages pass, but under load it stops on the way {way}: it {trouble}"
+            except PathError as failure:
+                text = f"single messages pass, but under load it stalls ({way}): it {failure}"
                 return fail("bandwidth", text, f"if the path is not just very slow: {_MTU}")
-        return ok("bandwidth", f"{rates['there']} there, {rates['back']} back, of payload")
+        return ok("bandwidth", f"{rates['outbound']} outbound, {rates['inbound']} inbound (payload)")
 
     async def _send(self, most: float, seconds: float) -> float:
-        """Bytes/s at which the other took what was sent."""
-        await say(self._writer, self._limits.answer, do="take")
-        await pour(self._writer, seconds, most, self._limits.answer)
-        told = await hear(self._reader, self._limits.answer + seconds)
-        return number(told, "nbytes") / max(number(told, "seconds"), 1e-9)
+        """Upload bandwidth in bytes/s, as measured by the peer."""
+        await send_line(self._writer, self._limits.answer, do="take")
+        await send_chunks(self._writer, seconds, most, self._limits.answer)
+        told = await receive_line(self._reader, self._limits.answer + seconds)
+        return number_field(told, "nbytes") / max(number_field(told, "seconds"), 1e-9)
 
     async def _fetch(self, most: float, seconds: float) -> float:
-        """Bytes/s at which the other's bytes came."""
-        await say(self._writer, self._limits.answer, do="give", seconds=seconds, most=most)
-        nbytes, took = await drink(self._reader, self._limits.answer, 4 * self._limits.answer + seconds)
+        """Download bandwidth in bytes/s."""
+        await send_line(self._writer, self._limits.answer, do="give", seconds=seconds, most=most)
+        nbytes, took = await receive_chunks(self._reader, self._limits.answer, 4 * self._limits.answer + seconds)
         return nbytes / took
 
     async def _ask(self, **asked: object) -> dict[str, object]:
-        await say(self._writer, self._limits.answer, **asked)
-        return await hear(self._reader, self._limits.answer)
+        await send_line(self._writer, self._limits.answer, **asked)
+        return await receive_line(self._reader, self._limits.answer)
 
 
 def judge_clocks(offset: float, trip: float) -> Finding:
-    """Judge by how many seconds the other's clock is ahead, known to within half a round trip."""
+    """Check the peer's clock `offset` in seconds, which is known to within half a round `trip`."""
     text = f"the other is {abs(offset):.3f} s {'ahead' if offset > 0 else 'behind'} (± {trip / 2:.3f} s)"
     if abs(offset) > CLOCKS_APART + trip:
         return warn("clocks", text, "synchronise both (timedatectl set-ntp true)")
@@ -196,5 +210,5 @@ def judge_clocks(offset: float, trip: float) -> Finding:
 
 
 def _plain(address: str) -> str:
-    """Without its zone, and an IPv4 address as such even where it came through an IPv6 socket."""
+    """`address` without its IPv6 zone or IPv4-mapped prefix."""
     return address.partition("%")[0].removeprefix("::ffff:")

@@ -1,4 +1,4 @@
-"""Which ports workers may listen on, and whether they are free (field cases A3 and A6)."""
+"""Checks that the ports which workers may listen on are free."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from shoal.runtime.worlds import process_addresses
 PortState = Literal["free", "taken", "forbidden"]
 Look = Callable[[int], PortState]
 Owner = Callable[[int], str]
-_MOST_LOOKED_AT = 2000
+_MAX_PORTS_CHECKED = 2000
 
 
 def check_ports(
@@ -25,12 +25,12 @@ def check_ports(
     look: Look | None = None,
     owner: Owner = process_addresses.port_owner,
 ) -> Iterator[Finding]:
-    """Judge ``SHOAL_PORT_RANGE`` and, where the first worker is, ``MASTER_PORT``.
+    """Check ``SHOAL_PORT_RANGE`` and, on rank 0, ``MASTER_PORT``.
 
     Args:
-        needed: workers of a run on this machine; each listens at one port.
-        look: what a port is like.
-        owner: who holds a port.
+        needed: workers on this machine; each listens on one port.
+        look: returns a port's state.
+        owner: names the process that holds a port.
     """
     look = look or port_state
     try:
@@ -44,7 +44,7 @@ def check_ports(
 
 
 def port_state(port: int) -> PortState:
-    """Whether a worker could listen at `port`, whatever its address."""
+    """Whether a worker could listen on `port` at every local address."""
     for family, host in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")):
         with suppress(OSError), socket.socket(family, socket.SOCK_STREAM) as sock:
             if family == socket.AF_INET6:
@@ -66,7 +66,7 @@ def _judge(allowed: range, needed: int, look: Look, owner: Owner) -> Finding:
     workers = f"{needed} worker{'s' if needed > 1 else ''} on this machine"
     if len(allowed) < needed:
         return fail("ports", f"{said} has {len(allowed)} of the {needed} ports that {workers} need", "allow more")
-    states = {port: look(port) for port in allowed[:_MOST_LOOKED_AT]}
+    states = {port: look(port) for port in allowed[:_MAX_PORTS_CHECKED]}
     free = sum(state == "free" for state in states.values())
     if free >= needed:
         return ok("ports", f"{free} ports of {said} are free, for {workers}")
@@ -74,29 +74,29 @@ def _judge(allowed: range, needed: int, look: Look, owner: Owner) -> Finding:
         return fail("ports", f"{said}: this user may not listen below 1024", 'write e.g. "40000-40050"')
     port = next(port for port, state in states.items() if state == "taken")
     text = f"{said}: {free} are free, {workers} need {needed}; {port} is held by {owner(port)}"
-    return fail("ports", text, "is another run going on here? Allow more ports, or end it")
+    return fail("ports", text, "allow more ports, or stop the other run if there is one")
 
 
 def _local(environment: Mapping[str, str]) -> int:
-    """How many workers a launcher says there are on this machine."""
+    """The number of workers on this machine, according to the launcher."""
     said = environment.get("LOCAL_WORLD_SIZE", "")
     return int(said) if said.isdigit() else 1
 
 
 def _meeting(environment: Mapping[str, str], look: Look, owner: Owner) -> Iterator[Finding]:
-    """The first worker keeps the store unless the launcher does: then its port must be taken, otherwise free."""
+    """``MASTER_PORT`` must be in use if the launcher hosts the rendezvous store, and free if rank 0 will host it."""
     port = environment.get("MASTER_PORT", "")
     if not port.isdigit() or not 0 < int(port) < 65536 or environment.get("RANK") != "0":
         return
     kept = environment.get("TORCHELASTIC_USE_AGENT_STORE", "").lower() == "true"
     state = look(int(port))
     if state == "forbidden":
-        yield fail("ports", f"MASTER_PORT {port}: this user may not listen there", "choose one from 1024 on")
+        yield fail("ports", f"MASTER_PORT {port}: this user may not listen there", "choose port 1024 or higher")
     elif state == "taken" and not kept:
         text = f"MASTER_PORT {port}, at which this worker must listen, is held by {owner(int(port))}"
-        yield fail("ports", text, "is another run going on here? Choose another port, or end it")
+        yield fail("ports", text, "choose another port, or stop the other run if there is one")
     elif state == "free" and kept:
-        text = f"MASTER_PORT {port} is said to be kept by a launcher, but nobody listens here"
-        yield warn("ports", text, "is torchrun still alive? Unset TORCHELASTIC_USE_AGENT_STORE if it never was")
+        text = f"MASTER_PORT {port} should be held by the launcher, but nothing listens on it"
+        yield warn("ports", text, "check that torchrun is still running, or unset TORCHELASTIC_USE_AGENT_STORE")
     else:
-        yield ok("ports", f"MASTER_PORT {port} is {'kept by the launcher' if kept else 'free'}")
+        yield ok("ports", f"MASTER_PORT {port} is {'held by the launcher' if kept else 'free'}")

@@ -1,4 +1,4 @@
-"""What the two ends of a path test say to each other: lines of JSON, and counted bytes. Nothing is believed unread."""
+"""The wire protocol of a path test: JSON lines and length-prefixed chunks. All input is treated as untrusted."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from typing import Any, TypeVar
 
 PROTOCOL = "shoal-doctor/1"
 LINE_LIMIT = 4096
-PIECE = 1 << 14
-STEADY = 6 * PIECE
-"""Bytes from which on they make a rate without the wait for the first."""
+CHUNK = 1 << 14
+STEADY = 6 * CHUNK
+"""From this many bytes on, a rate excludes the wait for the first chunk."""
 _UNSENT = 1 << 14
 
 T = TypeVar("T")
 
 
-class Trouble(Exception):
-    """The other end cannot be talked to; the text says in which way.
+class PathError(Exception):
+    """Communication with the other end failed.
 
     Args:
-        hint: what to do about it, where that is known.
+        hint: a suggested fix, if known.
     """
 
     def __init__(self, text: str, hint: str = "") -> None:
@@ -33,7 +33,7 @@ class Trouble(Exception):
 
 
 def tune(writer: asyncio.StreamWriter) -> None:
-    """Keep what waits here unsent small, so that a slow path is measured in seconds and not in full buffers."""
+    """Keep send buffers small, so that measuring a slow path does not have to wait for them to drain."""
     writer.transport.set_write_buffer_limits(high=_UNSENT)
     sock = writer.get_extra_info("socket")
     if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):
@@ -41,91 +41,93 @@ def tune(writer: asyncio.StreamWriter) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT)
 
 
-async def say(writer: asyncio.StreamWriter, within: float, /, **told: Any) -> None:
-    """One line.
+async def send_line(writer: asyncio.StreamWriter, within: float, /, **told: Any) -> None:
+    """Send one JSON line.
 
     Raises:
-        Trouble: it does not get away in time.
+        PathError: sending timed out.
     """
     writer.write(json.dumps(told).encode() + b"\n")
-    await _timely(writer.drain(), within)
+    await _with_timeout(writer.drain(), within)
 
 
-async def hear(reader: asyncio.StreamReader, within: float) -> dict[str, Any]:
-    """The next line.
+async def receive_line(reader: asyncio.StreamReader, within: float) -> dict[str, Any]:
+    """Receive one JSON line.
 
     Raises:
-        Trouble: it is late, too long, or not of this protocol.
+        PathError: it is late, too long, or not of this protocol.
     """
     try:
-        line = await _timely(reader.readuntil(b"\n"), within)
+        line = await _with_timeout(reader.readuntil(b"\n"), within)
     except asyncio.IncompleteReadError as cut:
-        raise Trouble(f"speaks another protocol: {_quoted(cut.partial)}" if cut.partial else "hung up") from None
+        raise PathError(f"speaks another protocol: {_quoted(cut.partial)}" if cut.partial else "hung up") from None
     except asyncio.LimitOverrunError:
-        raise Trouble("speaks another protocol: its line does not end") from None
+        raise PathError("speaks another protocol: its line does not end") from None
     try:
         told = json.loads(line) if len(line) <= LINE_LIMIT else None
     except (ValueError, RecursionError):
         told = None
     if not isinstance(told, dict):
-        raise Trouble(f"speaks another protocol: {_quoted(line)}")
+        raise PathError(f"speaks another protocol: {_quoted(line)}")
     return told
 
 
-def number(told: dict[str, Any], key: str, *, most: float = sys.float_info.max) -> float:
-    """A number from 0 to `most` that the other has told.
+def number_field(told: dict[str, Any], key: str, *, most: float = sys.float_info.max) -> float:
+    """The value at `key` of a received message, validated as a number from 0 to `most`.
 
     Raises:
-        Trouble: it is none.
+        PathError: it is not such a number.
     """
     value = told.get(key)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= most:
-        raise Trouble(f"speaks another protocol: its {key} is {str(value)[:40]!r}")
+        raise PathError(f"speaks another protocol: its {key} is {str(value)[:40]!r}")
     return float(value)
 
 
-def words(told: dict[str, Any], key: str) -> str:
-    """A short text that the other has told, fit to be printed."""
+def text_field(told: dict[str, Any], key: str) -> str:
+    """The value at `key` of a received message, truncated and safe to print."""
     text = str(told.get(key))[:100]
     return text if text.isprintable() else repr(text)
 
 
-async def pour(writer: asyncio.StreamWriter, seconds: float, most: float, within: float) -> None:
-    """Send pieces for `seconds`, or until they are `most` bytes, then an empty one."""
+async def send_chunks(writer: asyncio.StreamWriter, seconds: float, most: float, within: float) -> None:
+    """Send chunks for `seconds` or up to `most` bytes, followed by an empty chunk."""
     loop = asyncio.get_running_loop()
-    until, left, piece = loop.time() + seconds, int(most), bytes(PIECE)
+    until, left, piece = loop.time() + seconds, int(most), bytes(CHUNK)
     while loop.time() < until and left > 0:
-        size = min(PIECE, left)
+        size = min(CHUNK, left)
         writer.write(size.to_bytes(4, "big") + piece[:size])
-        await _timely(writer.drain(), within)
+        await _with_timeout(writer.drain(), within)
         left -= size
     writer.write(bytes(4))
-    await _timely(writer.drain(), within)
+    await _with_timeout(writer.drain(), within)
 
 
-async def drink(reader: asyncio.StreamReader, within: float, longest: float) -> tuple[int, float]:
-    """Take pieces until the empty one. Returns the bytes after the first piece and the seconds that they took, because
-    the first one has waited for the path to fill; of a few pieces, which may come in one burst, all and the wait.
+async def receive_chunks(reader: asyncio.StreamReader, within: float, longest: float) -> tuple[int, float]:
+    """Receive chunks up to the empty one, and return (bytes, seconds).
+
+    The first chunk is excluded because it includes the path's latency. A short transfer may arrive in one burst, so it
+    is counted whole, with the wait.
 
     Args:
-        within: seconds for each piece.
-        longest: seconds for all.
+        within: time limit per chunk, in seconds.
+        longest: time limit for all chunks.
 
     Raises:
-        Trouble: they do not come, or do not end, in time.
+        PathError: a time limit was exceeded.
     """
     loop = asyncio.get_running_loop()
     first, total, began, start = 0, 0, loop.time(), None
-    while size := int.from_bytes(await _timely(_exactly(reader, 4), within), "big"):
-        if size > PIECE:
-            raise Trouble("sends pieces that are too large")
-        await _timely(_exactly(reader, size), within)
+    while size := int.from_bytes(await _with_timeout(_exactly(reader, 4), within), "big"):
+        if size > CHUNK:
+            raise PathError("sends chunks that are too large")
+        await _with_timeout(_exactly(reader, size), within)
         if start is None:
             first, start = size, loop.time()
         else:
             total += size
         if loop.time() - began > longest:
-            raise Trouble(f"does not stop sending for {longest:g} s")
+            raise PathError(f"does not stop sending for {longest:g} s")
     end = loop.time()
     if start is None or total < STEADY:
         return first + total, max(end - began, 1e-9)
@@ -136,18 +138,18 @@ async def _exactly(reader: asyncio.StreamReader, size: int) -> bytes:
     try:
         return await reader.readexactly(size)
     except asyncio.IncompleteReadError:
-        raise Trouble("hung up in the middle of a message") from None
+        raise PathError("hung up in the middle of a message") from None
 
 
-async def _timely(doing: Awaitable[T], within: float) -> T:
+async def _with_timeout(doing: Awaitable[T], within: float) -> T:
     try:
         async with asyncio.timeout(within):
             return await doing
     except TimeoutError:
-        raise Trouble(f"said nothing for {within:g} s") from None
+        raise PathError(f"was silent for {within:g} s") from None
     except OSError as error:
-        raise Trouble(f"broke the connection: {error.strerror or error}") from None
+        raise PathError(f"broke the connection: {error.strerror or error}") from None
 
 
 def _quoted(said: bytes) -> str:
-    return f"it said {said[:40]!r}"
+    return f"it sent {said[:40]!r}"

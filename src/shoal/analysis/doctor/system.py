@@ -1,4 +1,4 @@
-"""What else this machine lets a run do: files, disk, shared memory, TCP buffers, and whether it can have a lab."""
+"""Checks the open-file limit, disk space, shared memory, TCP buffers and support for labs."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from shoal.utils.units import show_bytes
 LEAST_FILES = 1024
 LEAST_DISK, LITTLE_DISK = 1e9, 10e9
 LEAST_SHARED = 256e6
-LONG_FAT = 100e6 / 8 * 0.2
-"""Bytes under way on 100 Mbit/s at 100 ms one way: what a TCP buffer should hold, twice for its bookkeeping."""
+BANDWIDTH_DELAY_BYTES = 100e6 / 8 * 0.2
+"""Bandwidth-delay product of 100 Mbit/s at 100 ms one way. A TCP buffer needs twice this, for kernel overhead."""
 TRIAL_SECONDS = 20.0
 _TRIAL = """
 import json
@@ -36,10 +36,11 @@ except ShoalError as error:
 
 @dataclass(frozen=True, slots=True)
 class Lab:
-    """Whether this machine can have one. Args:
+    """Whether this machine can run a lab.
 
-    problem: why not; empty if it can.
-    as_user: in a user namespace, without being root.
+    Args:
+        problem: why it cannot; empty if it can.
+        as_user: the lab runs in a user namespace, without root.
     """
 
     problem: str = ""
@@ -49,12 +50,14 @@ class Lab:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """Args:
-    open_files: the limit of this process; None without one.
-    disk_bytes: free where runs go.
-    writable: whether this user may write there.
-    shared_bytes: size of ``/dev/shm``; None where there is none.
-    tcp_bytes: the most that a receiving and a sending TCP buffer grow to; None if unknown.
+    """Facts about the operating system's limits.
+
+    Args:
+        open_files: this process's limit; None if unlimited.
+        disk_bytes: free space in the folder for runs.
+        writable: whether this user may write there.
+        shared_bytes: size of ``/dev/shm``; None if it does not exist.
+        tcp_bytes: maximum sizes of the TCP receive and send buffers; None if unknown.
     """
 
     open_files: int | None
@@ -79,7 +82,7 @@ class System:
 
 
 def check_system(system: System, runs: Path) -> Iterator[Finding]:
-    """Judge what the system lets a run do."""
+    """Check the operating system's limits."""
     yield _disk(system, runs)
     files = "any number" if system.open_files is None else f"{system.open_files}"
     if system.open_files is not None and system.open_files < LEAST_FILES:
@@ -104,7 +107,7 @@ def _disk(system: System, runs: Path) -> Finding:
     if not system.writable:
         return fail("disk", f"this user may not write {runs}", "name another folder with --runs")
     if system.disk_bytes < LEAST_DISK:
-        return fail("disk", free, "make room, or name another folder with --runs")
+        return fail("disk", free, "free some space, or name another folder with --runs")
     if system.disk_bytes < LITTLE_DISK:
         return warn("disk", free, "checkpoints of a large model may not fit: set run.keep, or name another --runs")
     return ok("disk", free)
@@ -112,12 +115,12 @@ def _disk(system: System, runs: Path) -> Finding:
 
 def _tcp(receive: float, send: float) -> Finding:
     text = f"buffers grow to {show_bytes(receive)} (receive) and {show_bytes(send)} (send)"
-    if min(receive, send) >= 2 * LONG_FAT or sys.platform != "linux":
+    if min(receive, send) >= 2 * BANDWIDTH_DELAY_BYTES or sys.platform != "linux":
         return ok("tcp", text)
     return note(
         "tcp",
         f"{text}: too little for 100 Mbit/s at 100 ms",
-        f"if a far link is slow: sysctl -w net.ipv4.tcp_rmem='4096 131072 {16 << 20}'"
+        f"if a distant link is slow: sysctl -w net.ipv4.tcp_rmem='4096 131072 {16 << 20}'"
         f" net.ipv4.tcp_wmem='4096 65536 {16 << 20}'",
     )
 
@@ -142,10 +145,10 @@ def _open_files() -> int | None:
 
 
 def try_lab(program: Sequence[str] = (sys.executable, "-c", _TRIAL)) -> Lab:
-    """Really make a namespace and a TUN device, in a process of its own, with which both are gone.
+    """Create a network namespace and a TUN device in a subprocess; both disappear when it exits.
 
     Args:
-        program: that does it, and prints what came of it.
+        program: the command that does so and prints the result as JSON.
     """
     if sys.platform != "linux":
         return Lab("it needs Linux", "use a virtual machine with Linux, or shoal simulate")

@@ -6,12 +6,12 @@ import pytest
 
 from analysis.doctor.ends import answering, silence, talking
 from shoal.analysis.doctor import Endpoint
-from shoal.analysis.doctor.dial_back import call_back, open_door
+from shoal.analysis.doctor.dial_back import call_back, open_callback_port
 
 
 def test_a_door_opens_to_who_knows_the_nonce() -> None:
     async def main(nonce: str | None) -> tuple[str, bool]:
-        async with open_door("127.0.0.1", None, 5.0) as door:
+        async with open_callback_port("127.0.0.1", None, 5.0) as door:
             said = await call_back(door.at.host, door.at.port, nonce or door.nonce, 5.0)
             return said, await door.opened(5.0 if nonce is None else 0.0)
 
@@ -40,11 +40,11 @@ def test_nothing_is_sent_to_a_stranger() -> None:
 @pytest.mark.parametrize(
     ("host", "port", "said"),
     [
-        ("localhost", 40000, "no address"),
-        ("", 40000, "no address"),
-        ("127.0.0.1", 25, "not called"),
-        ("127.0.0.1", 0, "not called"),
-        ("127.0.0.1", 65536, "not called"),
+        ("localhost", 40000, "not an IP address"),
+        ("", 40000, "not an IP address"),
+        ("127.0.0.1", 25, "not dialled"),
+        ("127.0.0.1", 0, "not dialled"),
+        ("127.0.0.1", 65536, "not dialled"),
     ],
 )
 def test_what_is_never_dialled(host: str, port: float, said: str) -> None:
@@ -61,12 +61,12 @@ def test_what_hinders_it_is_said() -> None:
         return mute, strange, await call_back(closed.host, closed.port, "nonce", 5.0)
 
     mute, strange, refused = asyncio.run(main())
-    assert "said nothing for 0.2 s" in mute and "said nothing" in strange and "refused" in refused
+    assert "was silent for 0.2 s" in mute and "was silent" in strange and "refused" in refused
 
 
 def test_a_door_ignores_strangers() -> None:
     async def main() -> bool:
-        async with open_door("127.0.0.1", None, 5.0) as door:
+        async with open_callback_port("127.0.0.1", None, 5.0) as door:
             at: Endpoint = door.at
             reader, writer = await asyncio.open_connection(at.host, at.port)
             await reader.readline()
