@@ -102,7 +102,7 @@ def test_init_where_nothing_can_be_written(shoal: Shoal, tmp_path: Path) -> None
 
 
 def test_cluster_show_writes_out_the_whole_matrix(shoal: Shoal, tmp_path: Path) -> None:
-    """Case B4: both directions of every link, as they will be used."""
+    """Both directions of every link, as they will be used."""
     (tmp_path / "c.toml").write_text(CLUSTER)
     ran = shoal("cluster", "show", tmp_path / "c.toml")
     assert ran.status == 0
@@ -123,6 +123,5 @@ def test_cluster_show_json_is_in_plain_units(shoal: Shoal, tmp_path: Path) -> No
 
 
 def test_cluster_show_of_a_missing_file_names_it(shoal: Shoal, tmp_path: Path) -> None:
-    """Case B3."""
     ran = shoal("cluster", "show", tmp_path / "nope.toml")
     assert ran.status == 2 and "nope.toml" in ran.err

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cli.running import _decided
+from shoal.cli.running import _opening_line
 from shoal.runtime.launch import slots
 from shoal.runtime.launch.prepare import prepare
 
@@ -25,4 +25,4 @@ def test_a_run_says_which_gpus_it_uses(
     tiny_job: Path, monkeypatch: pytest.MonkeyPatch, gpus: int, workers: int | None, said: str
 ) -> None:
     monkeypatch.setattr(slots, "gpus", lambda: tuple(slots.Card(f"GPU-{n}", 16e9) for n in range(gpus)))
-    assert _decided(prepare(tiny_job, workers=workers)).endswith(said)
+    assert _opening_line(prepare(tiny_job, workers=workers)).endswith(said)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cli.test_joining import INSIDE, JOB, Machine, anna, machines, started, until  # noqa: F401 - fixtures
+from cli.test_joining import INSIDE, JOB, Machine, machines, node_a, started, until  # noqa: F401 - fixtures
 from forks import Program
 from offline import CLONE_NEWNET
 from shoal.data.tokenizer import save_bytes
@@ -30,27 +30,27 @@ def data_limit(nbytes: float) -> str:
 
 
 def test_a_friend_with_less_memory_takes_smaller_micro_batches_or_is_told_its_need(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     """The logits of the host's micro-batch, with their gradients, take about 1 GB."""
     job = JOB.replace("heads = 1", "heads = 1, vocab = 160000").replace("size = 8\nmicro = 4", "size = 32\nmicro = 32")
-    (anna.home / "job.toml").write_text(job.replace("log_every = 20", "log_every = 1\neval_every = 2"))
-    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--json"))
+    (node_a.home / "job.toml").write_text(job.replace("log_every = 20", "log_every = 1\neval_every = 2"))
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
     invitation = until(hosting, "invitation")["invitation"]
 
-    bob = machines("bob")
-    started.append(joining := join(bob, invitation, data_limit(1e9)))
+    node_b = machines("node-b")
+    started.append(joining := join(node_b, invitation, data_limit(1e9)))
     assert len(until(joining, "start")["peers"]) == 2
     hosting.kill()  # now it computes the whole batch, and evaluates
     for kind in ("members", "step", "eval"):
         until(joining, kind)
-    assert 0 < json.loads((bob.home / "runs/tiny-open/1/plan.json").read_text())["micro"] < 32
-    events = read_events(next((bob.home / "runs/tiny-open/1/events").iterdir()))
-    cached = sum(path.stat().st_size for path in (bob.home / "cache" / "shoal").iterdir())
+    assert 0 < json.loads((node_b.home / "runs/tiny-open/1/plan.json").read_text())["micro"] < 32
+    events = read_events(next((node_b.home / "runs/tiny-open/1/events").iterdir()))
+    cached = sum(path.stat().st_size for path in (node_b.home / "cache" / "shoal").iterdir())
     assert [cached < event.fields["bytes"] < 2 * cached for event in events if event.kind == "fetched"] == [True]
 
-    invitation = json.loads(bob.run("invite", "--json"))["invitation"]
-    started.append(refused := join(machines("clara"), invitation, data_limit(5.4e8)))
+    invitation = json.loads(node_b.run("invite", "--json"))["invitation"]
+    started.append(refused := join(machines("node-c"), invitation, data_limit(5.4e8)))
     said = refused.communicate()[1]
     assert re.search(
         r"this run needs up to [\d.]+ [MG]B of memory, more than the 20 MB of a worker here; .*`shoal join`", said
@@ -59,16 +59,18 @@ def test_a_friend_with_less_memory_takes_smaller_micro_batches_or_is_told_its_ne
 
 
 def test_a_friend_without_a_library_is_told_to_install_it_and_join_again(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     pytest.importorskip("tokenizers", reason="needs shoal[hf]")
-    save_bytes(anna.home)
-    started.append(hosting := anna.start("host", "job.toml", "--set", "data.tokenizer=tokenizer.json", "--json"))
-    bob = machines("bob")
+    save_bytes(node_a.home)
+    started.append(hosting := node_a.start("host", "job.toml", "--set", "data.tokenizer=tokenizer.json", "--json"))
+    node_b = machines("node-b")
     started.append(
-        refused := join(bob, until(hosting, "invitation")["invitation"], "import sys; sys.modules['tokenizers'] = None")
+        refused := join(
+            node_b, until(hosting, "invitation")["invitation"], "import sys; sys.modules['tokenizers'] = None"
+        )
     )
     said = refused.communicate()[1]
     assert "not installed here: tokenizers; pip install 'shoal[hf]', then repeat `shoal join`" in said
     assert refused.returncode == 2
-    assert [path.suffix for path in (bob.home / "cache" / "shoal").iterdir()] == [".job"]
+    assert [path.suffix for path in (node_b.home / "cache" / "shoal").iterdir()] == [".job"]

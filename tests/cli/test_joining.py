@@ -1,4 +1,4 @@
-"""Friends on one machine: real processes and connections, in a network that has only loopback."""
+"""Elastic runs on one machine: real processes and connections, in a network that has only loopback."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import pytest
 
 from forks import Program
 from offline import CLONE_NEWNET, offline, unavailable
-from shoal.cli.joining import _pasted
+from shoal.cli.joining import _read_invitation
 from shoal.cli.members import invitation_text
 from shoal.transport.peering.invitation import RunCredentials
 
@@ -51,7 +51,7 @@ eval_batches = 1
 
 
 class Machine:
-    """Somebody's machine: a folder with what a user has, and commands that are typed there."""
+    """A machine: a home folder, and commands that run in it."""
 
     def __init__(self, home: Path, network: str) -> None:
         self.home, self._network = home, network
@@ -91,12 +91,14 @@ def machines(tmp_path: Path) -> Iterator[Callable[[str], Machine]]:
 
 
 @pytest.fixture
-def anna(machines: Callable[[str], Machine]) -> Machine:
-    """Who has a job."""
-    anna = machines("anna")
-    (anna.home / "text.txt").write_text("the quick brown fox jumps over the lazy dog, and the dog does not mind. " * 60)
-    (anna.home / "job.toml").write_text(JOB)
-    return anna
+def node_a(machines: Callable[[str], Machine]) -> Machine:
+    """The host, which has the job and its data."""
+    node_a = machines("node-a")
+    (node_a.home / "text.txt").write_text(
+        "the quick brown fox jumps over the lazy dog, and the dog does not mind. " * 60
+    )
+    (node_a.home / "job.toml").write_text(JOB)
+    return node_a
 
 
 @pytest.fixture
@@ -110,23 +112,23 @@ def started() -> Iterator[list[Program]]:
 
 @pytest.mark.quick
 def test_a_friend_joins_with_one_line_and_leaves(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    bob = machines("bob")
-    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--json"))
+    node_b = machines("node-b")
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
     invitation = until(hosting, "invitation")["invitation"]
-    started.append(joining := bob.start("join", "hi bob, type:", f"'{invitation}'", "--name", "bob", "--json"))
+    started.append(joining := node_b.start("join", "hi node-b, type:", f"'{invitation}'", "--name", "node-b", "--json"))
     start = until(joining, "start")
-    assert [peer.partition("-")[0] for peer in start["peers"]] == ["anna", "bob"]
+    assert [peer.rpartition("-")[0] for peer in start["peers"]] == ["node-a", "node-b"]
     until(joining, "step")
 
     worker = {"others": []}
     while not worker["others"]:  # it writes down now and then whom it sees
-        (worker,) = json.loads(bob.run("peers", "--json"))["workers"]
+        (worker,) = json.loads(node_b.run("peers", "--json"))["workers"]
     assert [worker["me"], worker["others"][0]["peer"]] == [*reversed(start["peers"])]
     assert worker["others"][0]["round_trip_s"] < 1
 
-    assert bob.run("leave") == f"left {bob.home.resolve()}/runs/tiny-open/1\n"
+    assert node_b.run("leave") == f"left {node_b.home.resolve()}/runs/tiny-open/1\n"
     left = until(joining, "summary")
     assert left["status"] == "stopped" and left["failures"] == []
     assert joining.communicate()[0] == "" and joining.returncode == 128 + signal.SIGTERM
@@ -140,13 +142,13 @@ def test_a_friend_joins_with_one_line_and_leaves(
 
 @pytest.mark.slow
 def test_everybody_knows_what_the_others_spend_their_time_on(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     """Also of one who has left."""
-    bob = machines("bob")
-    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--json"))
+    node_b = machines("node-b")
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
     invitation = until(hosting, "invitation")["invitation"]
-    started.append(joining := bob.start("join", invitation, "--name", "bob", "--json"))
+    started.append(joining := node_b.start("join", invitation, "--name", "node-b", "--json"))
     peers = until(joining, "start")["peers"]
 
     def workers(machine: Machine) -> dict[str, Any]:
@@ -156,57 +158,55 @@ def test_everybody_knows_what_the_others_spend_their_time_on(
             time.sleep(0.1)
         return json.loads(machine.run("explain", "runs/tiny-open/1", "--json"))["workers"]
 
-    for machine in (bob, anna):
+    for machine in (node_b, node_a):
         assert [*workers(machine)] == peers and all(each["computing_s"] > 0 for each in workers(machine).values())
-    bob.run("leave")
+    node_b.run("leave")
     joining.communicate()
     until(hosting, "step")
-    assert [*workers(anna)] == peers
+    assert [*workers(node_a)] == peers
 
 
 def test_who_is_expelled_is_told_why_and_let_in_no_more(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    bob, clara = machines("bob"), machines("clara")
-    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--json"))
+    node_b, node_c = machines("node-b"), machines("node-c")
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
     invitation = until(hosting, "invitation")["invitation"]
-    started.append(joining := bob.start("join", invitation, "--name", "bob", "--json"))
+    started.append(joining := node_b.start("join", invitation, "--name", "node-b", "--json"))
     until(joining, "step")
-    wider = until(hosting, "invitation")  # it leads to bob, too
+    wider = until(hosting, "invitation")  # it leads to node-b, too
     assert len(wider["invitation"]) > len(invitation)
-    out = anna.run("expel", "bob", "--because", "your numbers are wrong")
-    assert out.startswith("expelled: bob-") and out.endswith(
-        f"; its invitation, {wider['name']}, lets nobody in any more\n"
-    )
+    out = node_a.run("expel", "node-b", "--because", "your numbers are wrong")
+    assert out.startswith("expelled: node-b-") and out.endswith(f"; its invitation, {wider['name']}, is revoked\n")
     assert "this machine was expelled from the run: your numbers are wrong" in joining.communicate()[1]
     assert joining.returncode == 2
     until(hosting, "step")
     for who, line, why in (
-        (bob, "runs/tiny-open/1", "this machine was expelled from the run: your numbers are wrong"),
-        (clara, invitation, "this invitation was revoked; ask for another one"),
+        (node_b, "runs/tiny-open/1", "this machine was expelled from the run: your numbers are wrong"),
+        (node_c, invitation, "this invitation was revoked; ask for another one"),
     ):
         refused = who.start("join", line)
         assert why in refused.communicate()[1] and refused.returncode == 2
 
 
-def test_no_machine_is_special(anna: Machine, machines: Callable[[str], Machine], started: list[Program]) -> None:
+def test_no_machine_is_special(node_a: Machine, machines: Callable[[str], Machine], started: list[Program]) -> None:
     """The first one is killed, another goes on; and who has left comes back."""
-    bob = machines("bob")
-    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--json"))
+    node_b = machines("node-b")
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
     invitation = until(hosting, "invitation")["invitation"]
-    started.append(joining := bob.start("join", invitation, "--name", "bob", "--json"))
+    started.append(joining := node_b.start("join", invitation, "--name", "node-b", "--json"))
     peers = until(joining, "start")["peers"]
-    bob.run("leave")
+    node_b.run("leave")
     left = until(joining, "summary")
     assert left["next"][0] == "shoal join runs/tiny-open/1"
 
-    started.append(joining := bob.start("join", "runs/tiny-open/1", "--name", "bob", "--json"))
+    started.append(joining := node_b.start("join", "runs/tiny-open/1", "--name", "node-b", "--json"))
     assert until(joining, "start")["peers"] == peers
     hosting.kill()  # its worker ends with it
     while until(joining, "members")["peers"] != peers[1:]:
         pass
     until(joining, "step")
-    assert json.loads(bob.run("invite", "--json"))["invitation"].startswith("shoal1")
+    assert json.loads(node_b.run("invite", "--json"))["invitation"].startswith("shoal1")
     joining.send_signal(signal.SIGINT)
     ended = until(joining, "summary")
     assert ended["status"] == "stopped" and ended["checkpoint"]
@@ -223,18 +223,20 @@ def members(program: Program, count: int) -> dict[str, Any]:
 
 
 def test_the_first_host_returns_like_any_member(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    bob = machines("bob")
-    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--json"))
-    started.append(joining := bob.start("join", until(hosting, "invitation")["invitation"], "--name", "bob", "--json"))
+    node_b = machines("node-b")
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
+    started.append(
+        joining := node_b.start("join", until(hosting, "invitation")["invitation"], "--name", "node-b", "--json")
+    )
     peers = until(joining, "start")["peers"]
     until(joining, "step")
-    anna.run("leave")
+    node_a.run("leave")
     assert until(hosting, "summary")["next"][0] == "shoal join runs/tiny-open/1"
     left_at = members(joining, 1)["step"]
 
-    started.append(back := anna.start("join", "runs/tiny-open/1", "--json"))
+    started.append(back := node_a.start("join", "runs/tiny-open/1", "--json"))
     start = until(back, "start")
     assert start["peers"] == members(joining, 2)["peers"] == peers and start["first_step"] > left_at
     until(back, "step")
@@ -243,26 +245,28 @@ def test_the_first_host_returns_like_any_member(
 
 @pytest.mark.parametrize("at_once", [False, True])
 def test_after_all_have_crashed_they_return_in_any_order(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program], at_once: bool
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], at_once: bool
 ) -> None:
     """The friend first, which then goes on alone; or both at once, so that each begins alone and they merge."""
-    bob, often = machines("bob"), ("--set", "run.checkpoint_every=100")
-    started.append(hosting := anna.start("host", "job.toml", *often, "--name", "anna", "--json"))
-    started.append(joining := bob.start("join", until(hosting, "invitation")["invitation"], "--name", "bob", "--json"))
+    node_b, often = machines("node-b"), ("--set", "run.checkpoint_every=100")
+    started.append(hosting := node_a.start("host", "job.toml", *often, "--name", "node-a", "--json"))
+    started.append(
+        joining := node_b.start("join", until(hosting, "invitation")["invitation"], "--name", "node-b", "--json")
+    )
     peers = until(joining, "start")["peers"]
     saved = until(joining, "checkpoint")["step"]
     for program in (hosting, joining):
         program.kill()
 
-    started.append(friend := bob.start("join", "runs/tiny-open/1", "--json"))
+    started.append(friend := node_b.start("join", "runs/tiny-open/1", "--json"))
     if not at_once:
         start = until(friend, "start")
         assert start["peers"] == peers[1:] and start["first_step"] >= saved
-    started.append(host := anna.start("host", "job.toml", *often, "--resume", "--json"))
+    started.append(host := node_a.start("host", "job.toml", *often, "--resume", "--json"))
     for program in (host, friend):
         assert members(program, 2)["peers"] == peers
         assert until(program, "step")["step"] > saved
-    for machine in (anna, bob):
+    for machine in (node_a, node_b):
         assert [path.name for path in (machine.home / "runs" / "tiny-open").iterdir()] == ["1"]
         assert len(json.loads(machine.run("peers", "--json"))["workers"]) == 1
 
@@ -272,7 +276,7 @@ def test_a_pasted_message_is_read_past_its_empty_lines(monkeypatch: pytest.Monke
     wrapped = "\n\n".join(textwrap.wrap(str(made), 30))
     for message in (invitation_text(made, 3600), f"hello,\n\n\n\n{wrapped}\n\nsee you"):
         monkeypatch.setattr(sys, "stdin", io.StringIO(message))
-        assert _pasted() == made
+        assert _read_invitation() == made
 
 
 def test_an_invitation_may_be_longer_than_a_name_of_a_file(shoal: Callable[..., Any]) -> None:
@@ -282,20 +286,20 @@ def test_an_invitation_may_be_longer_than_a_name_of_a_file(shoal: Callable[..., 
 
 
 def test_a_relay_introduces_who_comes(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    hub, bob = machines("hub"), machines("bob")
+    hub, node_b = machines("hub"), machines("node-b")
     started.append(relaying := hub.start("relay", "--name", "hub", "--json"))
     word = json.loads(relaying.stdout.readline())["invitation"]
-    started.append(hosting := anna.start("host", "job.toml", "--name", "anna", "--relay", word, "--json"))
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--relay", word, "--json"))
     invitation = until(hosting, "invitation")["invitation"]
-    started.append(joining := bob.start("join", invitation, "--name", "bob", "--json"))
+    started.append(joining := node_b.start("join", invitation, "--name", "node-b", "--json"))
     assert len(until(joining, "start")["peers"]) == 2  # a relay does not train
     until(joining, "step")
     seen = {}
-    while seen != {"anna": "member", "bob": "member"}:  # it writes down now and then whom it sees
+    while seen != {"node-a": "member", "node-b": "member"}:  # it writes down now and then whom it sees
         (view,) = json.loads(hub.run("peers", "--json"))["workers"]
-        seen = {other["peer"].partition("-")[0]: other["part"] for other in view["others"]}
+        seen = {other["peer"].rpartition("-")[0]: other["part"] for other in view["others"]}
     assert view["doing"] == {"doing": "forwarding"}
     hub.run("leave")
     until(joining, "step")

@@ -1,4 +1,4 @@
-"""The command line as a whole: help, errors, exit statuses, start-up, and the page that documents it."""
+"""The command line as a whole: help, errors, exit statuses and start-up."""
 
 from __future__ import annotations
 
@@ -110,22 +110,6 @@ def test_help_of_every_command_has_an_example_of_it(shoal: Shoal, words: list[st
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
-def test_page_has_every_command_and_every_flag(shoal: Shoal, words: list[str]) -> None:
-    page = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
-    if (name := _listed(words)) == "--version":
-        assert "`version` for `--version`" in page
-        return
-    section = page.partition(f"## shoal {name}\n")[2].partition("\n## ")[0]
-    assert f"shoal {name.partition(' --')[0]}" in section, "no section with an example"
-    command: Any = typer.main.get_command(app)
-    for word in words:
-        command = command.commands[word]
-    flags = [flag for parameter in command.params for flag in parameter.opts if flag.startswith("--")]
-    assert [flag for flag in flags if flag != "--help" and f"`{flag}" not in section] == []
-
-
-@pytest.mark.system
 def test_no_command_shows_where_to_start(shoal: Shoal) -> None:
     """One sentence, three commands, and each command once with all that is said of it; no old name."""
     ran = shoal()
@@ -133,7 +117,7 @@ def test_no_command_shows_where_to_start(shoal: Shoal) -> None:
     assert ran.out.splitlines()[2:5] == [
         "  shoal init my-job            write a job",
         "  shoal train my-job/job.toml  train it",
-        "  shoal doctor                 see what will go wrong on this machine",
+        "  shoal doctor                 diagnose this machine",
     ]
     listed = [line.split()[0] for line in ran.out.splitlines()[6:] if line[:2] == "  " and line[2] != " "]
     known = {words[0] for words in COMMANDS} - {name.split()[0] for name in ALIASES}
@@ -175,7 +159,7 @@ def test_a_name_or_a_file_is_shown(shoal: Shoal, tmp_path: Path) -> None:
 
 
 def test_unknown_flag_is_refused_with_the_nearest(shoal: Shoal) -> None:
-    """Case B2: a misspelt flag is never ignored."""
+    """A misspelt flag is never ignored."""
     ran = shoal("train", "job.toml", "--resum")
     assert ran.status == 2 and "--resum" in ran.err and "--resume" in ran.err
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from shoal.cli.elastic import _Company
+from shoal.cli.elastic import _MembershipNotifier
 from shoal.cli.running import Shown
 from shoal.runtime.launch.credentials import Network, View
 from shoal.transport.peering.address import Address
@@ -20,11 +20,11 @@ KEY = bytes(32)
 def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_path: Path) -> None:
     network, printed = Network(tmp_path).make(RunCredentials.new()), list[str]()
     watching = cast(Any, SimpleNamespace(note=printed.append))
-    company = _Company(network, watching, Shown(world="open", command=""), 3600, joined=False)
+    notifier = _MembershipNotifier(network, watching, Shown(world="open", command=""), 3600, joined=False)
 
     def known_at(*places: str) -> None:
         network.show(View(me=peer_name("host", KEY), address=str(Address(KEY, places)), at=time.time(), doing={}))
-        company._widen(company._made) if company._made else company._invite(3600)
+        notifier._reprint_invitation(notifier._made) if notifier._made else notifier._invite(3600)
 
     known_at("192.168.1.5:4433")
     known_at("192.168.1.5:4433", "10.0.0.2:4433")
@@ -32,5 +32,5 @@ def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_p
     known_at("100.0.0.7:50000", "192.168.1.5:4433")
     known_at("100.0.0.7:50001", "192.168.1.5:4433")
     first, second = map(Invitation.find, printed)
-    assert "known at 100.0.0.7" in printed[1] and second.admits == first.admits
+    assert "reachable at 100.0.0.7" in printed[1] and second.admits == first.admits
     assert Address.read(second.contacts[0].address).places == ("100.0.0.7:50000", "192.168.1.5:4433")

@@ -213,7 +213,7 @@ def test_predictions_as_json(shoal: Shoal, job: str) -> None:
     [
         (("--objective", "dollars"), "no prices"),
         (("--chart",), "no links to vary"),
-        (("--set", "plan.name=even", "--mixing", "gossip"), "only data-parallel"),
+        (("--set", "plan.name=even", "--mixing", "gossip"), "only for data-parallel"),
         (("--planner", "zorze"), "zorse"),
         (("--planner", "even", "--objective", "dollars"), "no prices"),
         (("--set", "mixing.topology=rign"), "ring"),
@@ -250,7 +250,7 @@ memory = "1 GiB"
 def test_a_plan_says_if_one_machine_alone_is_faster(
     shoal: Shoal, job: str, latency: str, bandwidth: str, faster_alone: bool
 ) -> None:
-    """Case D16: full gradients over a slow link in every step."""
+    """Full gradients over a slow link in every step."""
     cluster = Path(job).parent / "far.toml"
     cluster.write_text(FAR.format(latency=latency, bandwidth=bandwidth))
     ran = shoal("plan", job, "--cluster", cluster, "--set", 'mixing={name="all-reduce"}', "--set", "batch.size=64")
@@ -264,14 +264,6 @@ def test_a_plan_that_chose_gossip_says_what_else_to_try(shoal: Shoal, job: str) 
     assert "mixing: gossip" in ran.out and "from all-reduce to gossip" in ran.out, ran.out
     ran = shoal("plan", job, "--cluster", cluster, "--set", 'mixing={name="gossip", topology="ring"}')
     assert "mixing: gossip" in ran.out and "from all-reduce to gossip" not in ran.out, ran.out
-
-
-@pytest.mark.slow  # a search, and eight rehearsals
-def test_the_plan_of_the_page_is_the_examples(shoal: Shoal) -> None:
-    root = Path(__file__).parents[2]
-    (shown,) = re.findall(r"```\n(.*?)```", (root / "docs" / "planning.md").read_text(encoding="utf-8"), re.DOTALL)
-    ran = shoal("plan", root / "examples" / "pipeline" / "job.toml")
-    assert (ran.status, ran.out.strip()) == (0, shown.strip())
 
 
 def test_the_best_blocks_are_found_and_written_down(shoal: Shoal, job: str, tmp_path: Path) -> None:

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from cli.test_joining import JOB, Machine, anna, machines, started, until
+from cli.test_joining import JOB, Machine, machines, node_a, started, until
 from forks import Program
 
 pytestmark = pytest.mark.system
 
-__all__ = ["anna", "machines", "started"]
+__all__ = ["machines", "node_a", "started"]
 
 STEPS = 150
 SMALL = (
@@ -42,11 +42,11 @@ def alone(machine: Machine) -> float:
 
 
 def test_friends_wait_for_memory_and_finish_without_the_first_host(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    (anna.home / "job.toml").write_text(SMALL)
+    (node_a.home / "job.toml").write_text(SMALL)
     options = ("--memory", "1.6 MB", "--threads", 1, "--device", "cpu", "--json")
-    started.append(host := anna.start("host", "job.toml", "--name", "a", *options))
+    started.append(host := node_a.start("host", "job.toml", "--name", "a", *options))
     said = {}
     while not {"waiting", "invitation"} <= said.keys():
         said |= {(line := json.loads(host.stdout.readline()))["kind"]: line}
@@ -61,51 +61,51 @@ def test_friends_wait_for_memory_and_finish_without_the_first_host(
     kill(host)
     assert "waiting for members" in until(friend, "waiting")["text"]
 
-    started.append(back := anna.start("join", "runs/tiny-open/1", "--json"))  # full fine-tuning: its shard, or the copy
+    started.append(back := node_a.start("join", "runs/tiny-open/1", "--json"))  # needs its shard, or a replica of it
     assert plan_of(friend, 2)["step"] >= saved
     third = machines("c")
     started.append(late := third.start("join", invitation, "--name", "c", *options))
     plan_of(late, 3)
     kill(back)
-    assert until(late, "summary")["held_out_loss"] == pytest.approx(alone(anna), abs=1e-8)
+    assert until(late, "summary")["held_out_loss"] == pytest.approx(alone(node_a), abs=1e-8)
     assert late.communicate() and late.returncode == 0
     third.run("export", "runs/tiny-open/1", "--out", "model")
     assert (third.home / "model" / "model.safetensors").is_file()
 
 
 def test_gwtf_survives_a_killed_replica_of_a_stage(
-    anna: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    (anna.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 120"))
-    started.append(host := anna.start("host", "job.toml", "--recipe", "gwtf", "--name", "a", "--json"))
+    (node_a.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 120"))
+    started.append(host := node_a.start("host", "job.toml", "--recipe", "gwtf", "--name", "a", "--json"))
     invitation = until(host, "invitation")["invitation"]
     friends = {name: machines(name).start("join", invitation, "--name", name, "--json") for name in "bc"}
     started += friends.values()
     layers = plan_of(host, 3)["layers"]
     replica = next(peer for peer in sorted(layers, reverse=True) if [*layers.values()].count(layers[peer]) == 2)
     until(host, "step")
-    kill(friends.pop(replica.partition("-")[0]))
+    kill(friends.pop(replica.rpartition("-")[0]))
     assert plan_of(host, 2)["rolled_back"] == 0
-    assert until(host, "summary")["held_out_loss"] == pytest.approx(alone(anna), abs=1e-8)
+    assert until(host, "summary")["held_out_loss"] == pytest.approx(alone(node_a), abs=1e-8)
 
 
-def test_train_goes_on_without_a_failed_stage(anna: Machine, started: list[Program]) -> None:
-    (anna.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 40"))
+def test_train_goes_on_without_a_failed_stage(node_a: Machine, started: list[Program]) -> None:
+    (node_a.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 40"))
     settings = ("--set", "plan.name=even", "--set", "run.on_failure=continue")
-    started.append(run := anna.start("train", "job.toml", "--workers", 3, *settings, "--json"))
+    started.append(run := node_a.start("train", "job.toml", "--workers", 3, *settings, "--json"))
     until(run, "checkpoint")
     with open(f"/proc/{run.pid}/task/{run.pid}/children") as file:
         os.kill(int(file.read().split()[-1]), signal.SIGKILL)
     plan_of(run, 2)
-    assert until(run, "summary")["held_out_loss"] == pytest.approx(alone(anna), abs=1e-8)
+    assert until(run, "summary")["held_out_loss"] == pytest.approx(alone(node_a), abs=1e-8)
 
 
 @pytest.mark.parametrize(
     ("flag", "value", "said"),
     [("--memory", "4", "--memory"), ("--memory", "0 GB", "--memory"), ("--device", "tpu", 'write "cpu"')],
 )
-def test_a_bad_offer_is_refused_in_one_line(anna: Machine, flag: str, value: str, said: str) -> None:
-    program = anna.start("host", "job.toml", flag, value, "--json")
+def test_a_bad_offer_is_refused_in_one_line(node_a: Machine, flag: str, value: str, said: str) -> None:
+    program = node_a.start("host", "job.toml", flag, value, "--json")
     _, err = program.communicate()
     assert program.returncode == 2 and said in err and len(err.splitlines()) == 1
-    assert not (anna.home / "runs").exists()
+    assert not (node_a.home / "runs").exists()

@@ -58,7 +58,7 @@ def test_ranks_are_the_workers_and_the_first_one_reports(shoal: Shoal, tiny_job:
 
 @pytest.mark.slow
 def test_wrong_number_of_ranks_is_known_to_all_and_said_once(tiny_job: Path, port: int) -> None:
-    """Case A12: nobody waits for a rank that will not come."""
+    """Nobody waits for a rank that will not come."""
     Path("two.toml").write_text(cluster.dump(cluster.local(2)))
     ranks = [_start(rank, 3, port, tiny_job, "--cluster", "two.toml") for rank in range(3)]
     errors = [rank.communicate(timeout=120)[1] for rank in ranks]

@@ -1,4 +1,4 @@
-"""Cases C9 and C10 with real workers: whatever ends a run, nothing is left behind, and what was done is kept."""
+"""With real workers: whatever ends a run, nothing is left behind, and what was done is kept."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_second_signal_ends_at_once(start: Callable[..., Run]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_to_one_worker_stops_all_after_the_same_step(start: Callable[..., Run], number: int) -> None:
-    """Case C10: preemption of one machine; everybody saves once, and a resume loses nothing."""
+    """Preemption of one machine; everybody saves once, and a resume loses nothing."""
     run = start("--workers", "3")
     os.kill(run.workers["worker-2"], number)
     status, err = run.end()
@@ -160,7 +160,7 @@ def test_killed_worker_is_named_and_the_run_replays_to_there(start: Callable[...
     assert (ran.status, ran.err) == (0, "") and replayed.endswith(
         "of 3 workers: losses and parameters equal to the bit"
     )
-    assert "the run itself ended so: worker-1: killed by signal 9" in ending
+    assert "the original run failed: worker-1: killed by signal 9" in ending
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from cli.test_joining import INSIDE, Machine, anna, machines, started, until  # noqa: F401 - fixtures
+from cli.test_joining import INSIDE, Machine, machines, node_a, started, until  # noqa: F401 - fixtures
 from forks import Program
 from offline import CLONE_NEWNET
 from shoal.analysis.report.summary import Summary
@@ -55,8 +55,8 @@ def rank(machine: Machine, number: int, size: int, *words: object) -> Program:
     return Program(argv, cwd=machine.home, environment=environment)
 
 
-def test_the_others_finish_without_a_killed_and_a_suspended_worker(anna: Machine, started: list[Program]) -> None:
-    started.append(run := anna.start(*TRAIN, *CONTINUE, "--set", "run.peer_deadline=4 s", "--workers", 3))
+def test_the_others_finish_without_a_killed_and_a_suspended_worker(node_a: Machine, started: list[Program]) -> None:
+    started.append(run := node_a.start(*TRAIN, *CONTINUE, "--set", "run.peer_deadline=4 s", "--workers", 3))
     until(run, "step")
     os.kill(worker(run, "worker-2"), signal.SIGKILL)
     assert until(run, "members")["peers"] == ["worker-0", "worker-1"]
@@ -67,29 +67,29 @@ def test_the_others_finish_without_a_killed_and_a_suspended_worker(anna: Machine
     assert (summary["status"], summary["exit_status"], summary["step"]) == ("done", 0, STEPS)
     said = {failure["peer"]: failure["text"] for failure in summary["failures"]}
     assert "SIGKILL" in said.pop("worker-2") and "was given up" in said.pop("worker-0") and not said
-    assert summary["held_out_loss"] == alone(anna)
+    assert summary["held_out_loss"] == alone(node_a)
     assert (
         "lost        worker-0, worker-2; the others continued"
-        in Summary.read(RunFolder(anna.home / "runs/tiny/1")).lines()
+        in Summary.read(RunFolder(node_a.home / "runs/tiny/1")).lines()
     )
-    assert json.loads(anna.run("export", "runs/tiny/1", "--json"))["step"] == STEPS
+    assert json.loads(node_a.run("export", "runs/tiny/1", "--json"))["step"] == STEPS
 
 
-def test_a_tolerant_run_stops_and_resumes(anna: Machine, started: list[Program]) -> None:
-    started.append(run := anna.start(*TRAIN, *CONTINUE, "--workers", 2))
+def test_a_tolerant_run_stops_and_resumes(node_a: Machine, started: list[Program]) -> None:
+    started.append(run := node_a.start(*TRAIN, *CONTINUE, "--workers", 2))
     until(run, "step")
     run.send_signal(signal.SIGINT)
     stopped = summary_of(run)
     assert (stopped["status"], stopped["failures"]) == ("stopped", [])
-    started.append(run := anna.start(*TRAIN, *CONTINUE, "--workers", 2, "--resume"))
+    started.append(run := node_a.start(*TRAIN, *CONTINUE, "--workers", 2, "--resume"))
     assert until(run, "start")["first_step"] == stopped["step"] > 0
-    assert summary_of(run)["held_out_loss"] == alone(anna)
+    assert summary_of(run)["held_out_loss"] == alone(node_a)
 
 
-def test_ranks_on_encrypted_links_finish_without_the_first(anna: Machine, started: list[Program]) -> None:
+def test_ranks_on_encrypted_links_finish_without_the_first(node_a: Machine, started: list[Program]) -> None:
     started += (
         ranks := [
-            rank(anna, number, 2, *TRAIN, *CONTINUE, *IROH, "--set", "run.peer_deadline=4 s") for number in range(2)
+            rank(node_a, number, 2, *TRAIN, *CONTINUE, *IROH, "--set", "run.peer_deadline=4 s") for number in range(2)
         ]
     )
     until(ranks[0], "step")
@@ -97,12 +97,12 @@ def test_ranks_on_encrypted_links_finish_without_the_first(anna: Machine, starte
     summary = summary_of(ranks[1])
     assert (summary["status"], summary["exit_status"], summary["step"]) == ("done", 0, STEPS)
     assert [failure["peer"] for failure in summary["failures"]] == ["worker-0"]
-    assert summary["held_out_loss"] == alone(anna)
+    assert summary["held_out_loss"] == alone(node_a)
 
 
-def test_a_pipeline_on_encrypted_links_has_the_bits_of_one_on_tcp(anna: Machine) -> None:
+def test_a_pipeline_on_encrypted_links_has_the_bits_of_one_on_tcp(node_a: Machine) -> None:
     pipeline = ("--workers", 2, "--steps", 5, "--set", "model.args.layers=2", "--set", "plan.name=even")
-    tcp, quic = (summary_of(anna.start("train", "job.toml", *pipeline, "--json", *how)) for how in ((), IROH))
+    tcp, quic = (summary_of(node_a.start("train", "job.toml", *pipeline, "--json", *how)) for how in ((), IROH))
     assert tcp["status"] == quic["status"] == "done" and tcp["digests"] == quic["digests"]
     assert len({*tcp["digests"].values()}) == 2
 
@@ -111,6 +111,6 @@ def test_a_pipeline_on_encrypted_links_has_the_bits_of_one_on_tcp(anna: Machine)
     ("override", "said"),
     [("run.collective=engine", "run.collective"), ('plan={name="manual", devices=["a"]}', "names devices")],
 )
-def test_what_cannot_continue_is_refused(anna: Machine, shoal: Callable[..., Any], override: str, said: str) -> None:
-    ran = shoal("train", anna.home / "job.toml", *CONTINUE, "--set", override, "--runs", anna.home / "runs")
+def test_what_cannot_continue_is_refused(node_a: Machine, shoal: Callable[..., Any], override: str, said: str) -> None:
+    ran = shoal("train", node_a.home / "job.toml", *CONTINUE, "--set", override, "--runs", node_a.home / "runs")
     assert ran.status == 2 and said in ran.err

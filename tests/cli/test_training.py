@@ -178,11 +178,10 @@ def test_train_in_processes_equals_the_rehearsal_and_replays(shoal: Shoal, tiny_
 
 def test_resume_begins_where_nothing_is_stored_and_says_so(shoal: Shoal, tiny_job: Path) -> None:
     ran = shoal("simulate", tiny_job, "--resume", "--steps", "1")
-    assert (ran.status, ran.err) == (0, "nothing to resume in runs/tiny-virtual: beginning with the first step\n")
+    assert (ran.status, ran.err) == (0, "nothing to resume in runs/tiny-virtual: starting at the first step\n")
 
 
 @pytest.mark.parametrize("arguments", [("train", "nope.toml"), ("replay", "nope")])
 def test_what_is_not_there_is_named(shoal: Shoal, tiny_job: Path, arguments: tuple[str, ...]) -> None:
-    """Case B3."""
     ran = shoal(*arguments)
     assert ran.status == 2 and ran.err.count("\n") == 1 and "nope" in ran.err

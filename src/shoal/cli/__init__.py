@@ -1,4 +1,4 @@
-"""The command line: what a person types. Commands import what they need when they run, so help is instant."""
+"""The command line. Commands import their dependencies when they run, so that help is instant."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""How commands are found and listed: all of them once, in groups, each with its whole description."""
+"""Command lookup and the grouped command list in ``shoal --help``."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from shoal.errors import UserError
 FIRST = (
     ("shoal init my-job", "write a job"),
     ("shoal train my-job/job.toml", "train it"),
-    ("shoal doctor", "see what will go wrong on this machine"),
+    ("shoal doctor", "diagnose this machine"),
 )
 GROUPS = {
     "Start": ("init", "doctor", "train", "export"),
-    "With friends": ("host", "join", "leave", "peers", "invite", "expel", "relay"),
-    "Before you rent": ("probe", "plan", "simulate"),
-    "While it runs, and after": ("watch", "report", "explain", "compare", "replay"),
+    "Elastic runs": ("host", "join", "leave", "peers", "invite", "expel", "relay"),
+    "Measure and predict": ("probe", "plan", "simulate"),
+    "Inspect a run": ("watch", "report", "explain", "compare", "replay"),
     "Look up": ("list", "show"),
     "Lab": ("lab",),
 }
@@ -27,15 +27,15 @@ FLAGS = {
     "plan": {"--compare": "predict", "--layers": "graph", "--measure": "profile", "--learn": "learn"},
     "probe": {"--operators": "operators", "--from-run": "attained"},
 }
-"""Command → its flags that stand for a command with options of its own."""
+"""Command → flag → the hidden command, with its own options, that the flag selects."""
 NARROW = 52
-"""Columns."""
+"""Terminal width in columns below which help is wrapped more narrowly than typer would."""
 WHOLE = 1000
-"""Characters of a description; no terminal cuts it off."""
+"""A length limit so high that command summaries are never truncated."""
 
 
 class Group(TyperGroup):
-    """Commands under one word, which alone shows them."""
+    """A command group that prints its help when called without arguments."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if not args and not ctx.resilient_parsing:
@@ -44,7 +44,7 @@ class Group(TyperGroup):
         return super().parse_args(ctx, args)
 
     def alone(self, ctx: Any) -> str:
-        """What is shown if nothing follows the word."""
+        """The text shown when there are no arguments."""
         return ctx.get_help()
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
@@ -59,7 +59,7 @@ class Shoal(Group):
     """The ``shoal`` command."""
 
     def make_context(self, info_name: Any, args: list[str], parent: Any = None, **extra: Any) -> Any:
-        """Texts are as narrow as the terminal; typer's own are never narrower than 50 columns."""
+        """Wrap help to a narrow terminal; typer never goes below 50 columns by itself."""
         if (columns := shutil.get_terminal_size().columns) < NARROW:
             extra.setdefault("terminal_width", columns)
         return super().make_context(info_name, args, parent, **extra)
@@ -76,7 +76,7 @@ class Shoal(Group):
         self.format_options(ctx, formatter)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """`_overview` has them."""
+        """`_overview` lists the commands."""
 
     def _overview(self, formatter: Any) -> None:
         formatter.write_text(self.help or "")
@@ -94,9 +94,7 @@ class Shoal(Group):
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
-        """Raises:
-        UserError: no job is named.
-        """
+        """Turn a missing job argument into a `UserError` that says how to create a job."""
         try:
             return super().invoke(ctx)
         except typer.BadParameter as error:

@@ -1,4 +1,4 @@
-"""What the shell offers when TAB is pressed. Nothing here may import torch or read more than names."""
+"""Shell completion. It must be instant, so nothing here may import torch or read more than names."""
 
 from __future__ import annotations
 
@@ -7,31 +7,29 @@ from pathlib import Path
 
 
 def complete_seam(incomplete: str) -> list[str]:
-    """Seams that begin so."""
     from shoal.utils.registry import SEAMS
 
     return sorted(name for name in SEAMS if name.startswith(incomplete))
 
 
 def complete_topology(incomplete: str) -> list[str]:
-    """Topologies that begin so."""
     from shoal.utils.registry import names
 
     return [name for name in names("topology") if name.startswith(incomplete)]
 
 
 def complete_toml(incomplete: str) -> list[str]:
-    """TOML files, and folders on the way to them."""
+    """TOML files, and folders that may contain them."""
     return _paths(incomplete, lambda path: path.is_dir() or path.suffix == ".toml")
 
 
 def complete_run(incomplete: str) -> list[str]:
-    """Folders: a run is one."""
+    """Folders, since a run is a folder."""
     return _paths(incomplete, lambda path: path.is_dir())
 
 
 def complete_key(incomplete: str) -> list[str]:
-    """``table.key=`` for every key of a job, and after ``=`` the strategies where one is named."""
+    """``table.key=`` for every job key; after ``=``, the strategy names that the key accepts."""
     from shoal.job import Job
 
     key, equals, value = incomplete.partition("=")
@@ -45,14 +43,13 @@ def complete_key(incomplete: str) -> list[str]:
 
 
 def complete_recipe(incomplete: str) -> list[str]:
-    """Recipes that begin so."""
     from shoal.job.recipes import names
 
     return [name for name in names() if name.startswith(incomplete)]
 
 
 def complete_lab(incomplete: str) -> list[str]:
-    """Names of labs that are up."""
+    """Names of running labs."""
     from shoal.simulation.lab import running
 
     return [found.name for found in running() if found.name.startswith(incomplete)]

@@ -1,4 +1,4 @@
-"""``shoal doctor``: what this machine can do, and what will go wrong."""
+"""``shoal doctor``: check this machine, or the network path to another one."""
 
 from __future__ import annotations
 
@@ -19,43 +19,45 @@ if TYPE_CHECKING:
 EXAMPLES = """\
 \b
 Examples:
-  shoal doctor                          this machine
-  shoal doctor job.toml                 and whether a job fits it
-  shoal doctor --master 10.0.0.1        and the address that others are told
-  shoal doctor --listen 29600           on one machine, and on another:
-  shoal doctor --peer oslo:29600        the path between them, both ways
+  shoal doctor                          check this machine
+  shoal doctor job.toml                 also check that a job fits it
+  shoal doctor --master 10.0.0.1        also check the address advertised to peers
+  shoal doctor --listen 29600           on one machine, and then on another:
+  shoal doctor --peer oslo:29600        test the path in both directions
 """
 FAILED = 1
 _COLOURS = {"ok": "green", "note": "cyan", "warn": "yellow", "fail": "bold red"}
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="What this machine can do, and what will go wrong.")(doctor)
+    app.command(epilog=EXAMPLES, short_help="Check this machine or a network path for problems.")(doctor)
 
 
 def doctor(
-    job: Annotated[Path | None, typer.Argument(help="A job that is to run here.", autocompletion=complete_toml)] = None,
+    job: Annotated[
+        Path | None, typer.Argument(help="A job to check against this machine.", autocompletion=complete_toml)
+    ] = None,
     peer: Annotated[
-        str | None, typer.Option("--peer", metavar="HOST:PORT", help="Test the path to there and back.")
+        str | None, typer.Option("--peer", metavar="HOST:PORT", help="Test the path to a machine that runs --listen.")
     ] = None,
     listen: Annotated[
-        str | None, typer.Option("--listen", metavar="[HOST:]PORT", help="Be the other end of such a test.")
+        str | None, typer.Option("--listen", metavar="[HOST:]PORT", help="Answer --peer tests from other machines.")
     ] = None,
     lasting: Annotated[
-        float | None, typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop listening by itself.")
+        float | None, typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop listening after this time.")
     ] = None,
     master: Annotated[
-        str | None, typer.Option("--master", metavar="ADDRESS", help="Where the workers will meet.")
+        str | None, typer.Option("--master", metavar="ADDRESS", help="Rendezvous address (default: MASTER_ADDR).")
     ] = None,
     runs: Annotated[
         Path | None,
-        typer.Option("--runs", help="Folder of all runs (default: runs).", autocompletion=complete_run),
+        typer.Option("--runs", help="Folder that stores runs (default: runs).", autocompletion=complete_run),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object per finding.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per finding.")] = False,
 ) -> None:
-    """Look at this machine, one line per finding, and say how to mend what is wrong.
+    """Check this machine's devices, network, ports, disk and clock, and suggest a fix for each problem.
 
-    Ends with 1 if something will go wrong. With --peer it tests a path instead.
+    With --peer, test the network path to another machine instead. Exits with status 1 if a check fails.
     """
     _check_options(job, peer, listen, lasting, master, runs)
     if listen is not None:
@@ -82,20 +84,20 @@ def doctor(
 def _check_options(
     job: Path | None, peer: str | None, listen: str | None, lasting: float | None, master: str | None, runs: Path | None
 ) -> None:
-    """An option that would have no effect is a mistake."""
+    """Reject options that would have no effect."""
     if peer is not None and listen is not None:
-        raise UserError("one machine listens, the other one tests", key="--listen", hint="leave out --peer")
+        raise UserError("cannot be combined with --peer", key="--listen", hint="use them on two different machines")
     if lasting is not None and listen is None:
-        raise UserError("nothing listens", key="--for", value=lasting, hint="add --listen PORT, or leave it out")
+        raise UserError("needs --listen", key="--for", value=lasting, hint="add --listen PORT, or leave it out")
     instead = "--peer" if peer is not None else "--listen"
     for key, value in (("JOB", job), ("--master", master), ("--runs", runs)):
         if value is not None and (peer is not None or listen is not None):
-            problem = f"{instead} looks at a path, not at this machine"
+            problem = f"{instead} tests a path, not this machine"
             raise UserError(problem, key=key, value=str(value), hint=f"leave out one of {key} and {instead}")
 
 
 def _printer(as_json: bool) -> Callable[[Finding], None]:
-    """JSON, colours on a terminal, or plain lines."""
+    """Print findings as JSON, in colour on a terminal, or as plain lines."""
     from rich.console import Console
     from rich.text import Text
 
@@ -131,7 +133,7 @@ def _test_path(peer: str) -> AsyncIterator[Finding]:
 
 
 def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Finding]:
-    """All findings about this machine, as they are made; a file that cannot be used ends it before the first."""
+    """Yield the findings about this machine. An invalid job or cluster file raises before the first one."""
     import os
     import socket
 
@@ -166,7 +168,7 @@ def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Findi
 
 
 def _listen(listen: str, lasting: float | None, as_json: bool) -> None:
-    """Be the other end until Ctrl-C, or for so long."""
+    """Answer path tests until Ctrl-C, or for `lasting` seconds."""
     import asyncio
     import os
 

@@ -1,4 +1,4 @@
-"""An open run on this machine: its workers, started and watched as in any run, and what a person sees of the others."""
+"""Runs this machine's workers in an elastic run, and reports invitations and membership changes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from types import TracebackType
 
 from shoal.analysis.report.progress import json_line
 from shoal.cli import running
-from shoal.cli.members import farther_text, invitation_text, told, wider_text
+from shoal.cli.members import invitation_json, invitation_text, more_members_text, public_address_text
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import Network, View, noted
 from shoal.runtime.launch.forkserver import ForkServer
@@ -17,32 +17,32 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import size
 
-LOOK_S = 0.5
-ARRIVAL_S, SOME_BYTES = 5.0, 1e6
-"""So often it is said how much of the model has come, if that is more than before."""
+POLL_S = 0.5
+DOWNLOAD_NOTE_S, DOWNLOAD_NOTE_BYTES = 5.0, 1e6
+"""Download progress is printed at most this often, and only after this many further bytes."""
 
 
 def in_open_run(
     prepared: Prepared, shown: running.Shown, *, invite_for: float | None = None, server: ForkServer | None = None
 ) -> int:
-    """Train with whoever is there. Ctrl-C leaves: the others go on.
+    """Train with the run's current members. Ctrl-C leaves the run, and the others continue.
 
     Args:
-        invite_for: seconds for which others are invited, once they can come; None: they are not.
+        invite_for: validity in seconds of the invitation printed once others can join; None prints none.
     """
     with ExitStack() as stack:
         watching = stack.enter_context(running.Watching(prepared, shown))
         stack.enter_context(noted(prepared.folder.root))
         network = Network(prepared.folder.root)
         if prepared.resume and not prepared.joined and network.contacts():
-            watching.note("no other member answers: going on alone, and merging with those who appear")
-        stack.enter_context(_Company(network, watching, shown, invite_for, joined=prepared.joined))
+            watching.note("no other member answers: continuing alone, and merging with members that appear")
+        stack.enter_context(_MembershipNotifier(network, watching, shown, invite_for, joined=prepared.joined))
         ending = running.launch_workers(prepared, watching.tell, server, open_run=True)
     return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
 
 
-class _Company:
-    """Says who comes and goes, beside the progress of the run."""
+class _MembershipNotifier:
+    """A thread that prints invitations and membership changes between the progress lines."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class _Company:
         self._joined = joined
         self._network, self._watching, self._shown, self._invite_for = network, watching, shown, invite_for
         self._over = threading.Event()
-        self._thread = threading.Thread(target=self._follow, name="company", daemon=True)
+        self._thread = threading.Thread(target=self._follow, name="membership", daemon=True)
         self._made: Invitation | None = None
         self._ways = set[str]()
         self._there: set[str] | None = None
@@ -70,7 +70,7 @@ class _Company:
         self._thread.join()
 
     def _follow(self) -> None:
-        while not self._over.wait(LOOK_S):
+        while not self._over.wait(POLL_S):
             views = self._network.views()
             if not views:
                 continue
@@ -78,46 +78,46 @@ class _Company:
                 self._invite(self._invite_for)
                 self._invite_for = None
             elif self._made is not None:
-                self._widen(self._made)
-            self._tell_of_arrival(views[0])
+                self._reprint_invitation(self._made)
+            self._report_download(views[0])
             members = {view.me for view in views}
             members |= {seen.peer for view in views for seen in view.others if seen.part == "member"}
             self._tell(members)
 
     def _invite(self, seconds: float) -> None:
-        with suppress(UserError):  # its worker has ended already, and says why
+        with suppress(UserError):  # the worker has already exited and reports why
             made = self._network.invite(time.time() + seconds)
             self._show(made, invitation_text(made, seconds))
 
-    def _widen(self, made: Invitation) -> None:
-        """Say the invitation again when it can lead to twice as many machines, or to this one from afar: a router takes
-        some seconds to open a port."""
+    def _reprint_invitation(self, made: Invitation) -> None:
+        """Reprint the invitation when it lists twice as many members, or gains an address that is reachable from other
+        networks: a router takes a few seconds to open a port."""
         with suppress(UserError):
             now = self._network.renewed(made)
             wider, farther = len(now.contacts) >= 2 * len(made.contacts), now.ways_in() - self._ways
             if (wider or farther) and made.admits.name not in self._network.revoked():
-                self._show(now, wider_text(now) if wider else farther_text(now, min(farther)))
+                self._show(now, more_members_text(now) if wider else public_address_text(now, min(farther)))
 
     def _show(self, made: Invitation, text: str) -> None:
         self._made, self._ways = made, self._ways | made.ways_in()
         if self._shown.as_json:
-            json_line({"kind": "invitation", **told(made)})
+            json_line({"kind": "invitation", **invitation_json(made)})
         else:
             self._watching.note(text)
 
-    def _tell_of_arrival(self, view: View) -> None:
-        """How much of the model is here already."""
+    def _report_download(self, view: View) -> None:
+        """Report the progress of the model download."""
         received = view.doing.get("received_bytes", 0)
-        if received > self._received + SOME_BYTES and time.monotonic() > self._told_at + ARRIVAL_S:
+        if received > self._received + DOWNLOAD_NOTE_BYTES and time.monotonic() > self._told_at + DOWNLOAD_NOTE_S:
             self._received, self._told_at = received, time.monotonic()
-            self._watching.note(f"taking over the model: {size(received)} so far")
+            self._watching.note(f"downloading the model: {size(received)} so far")
 
     def _tell(self, members: set[str]) -> None:
         if self._there is None and len(members) < 2 and self._joined:
-            return  # it has not met the others yet
+            return  # this worker has not met the others yet
         before, self._there = self._there, members
         if before is None or before == members:
             return
-        said = [f"{peer} has come" for peer in sorted(members - before)]
-        said += [f"{peer} has gone" for peer in sorted(before - members)]
+        said = [f"{peer} joined" for peer in sorted(members - before)]
+        said += [f"{peer} left" for peer in sorted(before - members)]
         self._watching.note(f"{', '.join(said)}: {len(members)} in the run")

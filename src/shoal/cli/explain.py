@@ -1,4 +1,4 @@
-"""``shoal explain``: why a run took as long as it did, and what would help."""
+"""``shoal explain``: find a run's bottlenecks and estimate the effect of changes."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.completion import complete_run
-from shoal.cli.options import AsJson
+from shoal.cli.options import AsJson, RunOrRuns
 from shoal.errors import UserError
 
 EXAMPLES = """\
@@ -19,32 +18,28 @@ Examples:
   shoal explain runs/job/1 --what-if "link north-south 2x"
   shoal explain runs/job/1 --what-if "device 3 at 0.5x" --what-if "codec int8"
   shoal explain runs/job/1 --what-if "schedule gpipe" --what-if "mixing.bucket=1 MiB"
-  shoal explain traces/                 what torch.profiler has written of another loop
+  shoal explain traces/                 torch.profiler traces of another training loop
 """
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Why a run was slow, and what would help.")(explain)
+    app.command(epilog=EXAMPLES, short_help="Find a run's bottlenecks, and the changes that would help.")(explain)
 
 
 def explain(
-    run: Annotated[
-        Path,
-        typer.Argument(help="The folder of a run, or of all runs of a job: the newest.", autocompletion=complete_run),
-    ],
+    run: RunOrRuns,
     what_if: Annotated[
         list[str] | None,
-        typer.Option("--what-if", metavar="CHANGE", help="Say only what a step would take with this; repeatable."),
+        typer.Option("--what-if", metavar="CHANGE", help="Only predict the step time with this change; repeatable."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Say what a run waited for, and which changes would have helped most, with the lines to write.
+    """Show what a run waited for, and which changes would help most, with the settings to write.
 
-    Works on runs of every world, simulated or real. Each change is tried by running it again in virtual time with the
-    durations that were recorded.
+    Works on real and simulated runs. Each change is evaluated by simulating the run with its recorded durations.
 
-    Also reads what torch.profiler has exported of any other training loop, a file or a folder with one for each rank,
-    and says what its steps consist of.
+    Also breaks down the steps of any other training loop from torch.profiler traces: one file, or a folder with one
+    file per rank.
     """
     from shoal.analysis.profiled import find
     from shoal.cli.waiting import waiting
@@ -64,15 +59,15 @@ def explain(
 
 
 def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json: bool) -> None:
-    """Of a loop that is not Shoal's."""
+    """Explain torch.profiler traces of another training loop."""
     from shoal.analysis.profiled import read
     from shoal.analysis.report.ranks import rank_lines, ranks_json
     from shoal.cli.waiting import waiting
     from shoal.utils.text import to_json
 
     if what_if:
-        hint = "leave it out: only runs of Shoal can be run again"
-        raise UserError("a trace says what was, not what would be", key="--what-if", value=what_if[0], hint=hint)
+        hint = "leave it out: only Shoal's own runs can be simulated"
+        raise UserError("not available for profiler traces", key="--what-if", value=what_if[0], hint=hint)
     ranks = []
     with waiting("reading traces", silent=as_json) as tell:
         for done, path in enumerate(traces):

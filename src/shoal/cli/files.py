@@ -1,4 +1,4 @@
-"""``shoal init`` and ``shoal cluster``: the files that a person writes."""
+"""``shoal init`` and ``shoal cluster``: write and show job and cluster files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 def add_to(app: typer.Typer) -> None:
     app.command(epilog="\b\nExamples:\n  shoal init\n  shoal init my-experiment")(init)
-    group = typer.Typer(help="Look at cluster files.", cls=Group)
+    group = typer.Typer(help="Inspect cluster files.", cls=Group)
     group.command(
         short_help="Show a cluster with every default filled in.",
         epilog="\b\nExample:\n  shoal show cluster.toml",
@@ -31,10 +31,10 @@ def add_to(app: typer.Typer) -> None:
 
 
 def init(
-    folder: Annotated[Path, typer.Argument(help="Where to write.", autocompletion=complete_run)] = Path("."),
-    force: Annotated[bool, typer.Option("--force", help="Overwrite files that are there.")] = False,
+    folder: Annotated[Path, typer.Argument(help="Folder to write to.", autocompletion=complete_run)] = Path("."),
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
 ) -> None:
-    """Write a commented job.toml to start from, and a cluster.toml that is this machine."""
+    """Write a commented job.toml to start from, and a cluster.toml for this machine."""
     from shoal import cluster, job
     from shoal.runtime.launch.slots import cluster_for, on_this_machine
 
@@ -56,9 +56,9 @@ def init(
 
 def show(
     file: ClusterArgument,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object with every number in plain units.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, with numbers in base units.")] = False,
 ) -> None:
-    """Show a cluster as Shoal understands it: every default filled in, every link written out."""
+    """Show a cluster's devices, hosts and links, with every default filled in."""
     from shoal import cluster
 
     loaded = cluster.load(file)
@@ -89,7 +89,7 @@ def _hosts(cluster: Cluster) -> list[str]:
 
 
 def _matrix(cluster: Cluster) -> list[str]:
-    """Latency (one way) and bandwidth from the host of the row to the host of the column."""
+    """One-way latency and bandwidth from each row's host to each column's."""
     from shoal.utils.units import show_bandwidth, show_seconds
 
     def cell(a: str, b: str) -> str:

@@ -1,4 +1,4 @@
-"""``shoal lab``: far-away machines on this machine, for anything that runs on them."""
+"""``shoal lab``: emulate distant hosts and slow links on this machine, for any program."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Examples:
 """
 
 lab = typer.Typer(
-    help="Far-away machines on this machine: hosts, and links as slow as the cluster file says (Linux).",
+    help="Emulate a cluster's hosts and slow links on this machine (Linux).",
     epilog=EPILOG,
     cls=Group,
     rich_markup_mode=None,
@@ -50,35 +50,37 @@ def _complete_host(incomplete: str) -> list[str]:
 
 Which = Annotated[
     str | None,
-    typer.Option("--lab", help="Which lab, if several are up.", autocompletion=complete_lab),
+    typer.Option("--lab", help="The lab's name, if several are up.", autocompletion=complete_lab),
 ]
 Host = Annotated[str, typer.Argument(help="A host of the lab.", autocompletion=_complete_host)]
 Other = Annotated[
-    str | None, typer.Argument(help="The other end of one link; all links otherwise.", autocompletion=_complete_host)
+    str | None, typer.Argument(help="The link's other host (default: all links).", autocompletion=_complete_host)
 ]
-OneWay = Annotated[bool, typer.Option("--one-way", help="Only in this direction.")]
+OneWay = Annotated[bool, typer.Option("--one-way", help="Change only the direction from the first host to the second.")]
 
 
 @lab.command(epilog="\b\nExample:\n  shoal lab up cluster.toml")
 def up(
     cluster: ClusterArgument,
     name: Annotated[str | None, typer.Option("--name", help="The lab's name (default: the cluster's).")] = None,
-    queue: Annotated[str, typer.Option("--queue", help="How much may wait before a link.")] = "200 ms",
+    queue: Annotated[str, typer.Option("--queue", help="Buffer of each link, as queueing time.")] = "200 ms",
     congestion: Annotated[
-        str | None, typer.Option("--congestion", help="TCP's congestion control: cubic, bbr, reno.")
+        str | None, typer.Option("--congestion", help="TCP congestion control: cubic, bbr or reno.")
     ] = None,
     sysctl: Annotated[
         list[str] | None,
-        typer.Option("--sysctl", help="Any setting of its hosts' networks: net.ipv4.tcp_slow_start_after_idle=0."),
+        typer.Option("--sysctl", help="A network sysctl for all hosts, as NAME=VALUE; repeatable."),
     ] = None,
-    seed: Annotated[int, typer.Option("--seed", help="Of losses and jitter.")] = 0,
+    seed: Annotated[int, typer.Option("--seed", help="Seed for packet loss and jitter.")] = 0,
     router: Annotated[
         list[str] | None,
-        typer.Option("--router", help="A host behind a home router: HOST, or HOST=symmetric for a stubborn one."),
+        typer.Option(
+            "--router", help="Put HOST behind a home NAT, or a symmetric one with HOST=symmetric; repeatable."
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Bring a lab up; it stays until `shoal lab down`, or until this machine does."""
+    """Start a lab. It runs until `shoal lab down` or a reboot."""
     from shoal import cluster as clusters
     from shoal.simulation.lab import Settings, start
     from shoal.simulation.lab.nat import routers
@@ -101,7 +103,7 @@ def up(
         typer.echo(f"  {host:<16} {v4:<12} {v6}")
     for note in made.notes:
         typer.echo(f"  note: {note}")
-    typer.echo(f"run something there: shoal lab run {made.hosts[0]} -- COMMAND")
+    typer.echo(f"run a command in it: shoal lab run {made.hosts[0]} -- COMMAND")
 
 
 @lab.command(
@@ -110,10 +112,10 @@ def up(
 )
 def run(
     host: Host,
-    command: Annotated[list[str], typer.Argument(help="What to run, after --.")],
+    command: Annotated[list[str], typer.Argument(help="The command to run, after --.")],
     which: Which = None,
 ) -> None:
-    """Run a command on a host of a lab. Hosts find one another by name."""
+    """Run a command on a host of a lab. Hosts can reach each other by name."""
     from shoal.simulation.lab import find
 
     program = find(which).command(host, command)
@@ -122,9 +124,9 @@ def run(
 
 @lab.command(epilog="\b\nExamples:\n  shoal lab status\n  shoal lab status --json")
 def status(
-    which: Which = None, as_json: Annotated[bool, typer.Option("--json", help="One JSON object per lab.")] = False
+    which: Which = None, as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per lab.")] = False
 ) -> None:
-    """Show the labs that are up: hosts, links, packets, and whether this machine keeps up."""
+    """Show the running labs: hosts, links, traffic, and whether the emulation keeps up."""
     from shoal.simulation.lab import find, running
 
     labs = [find(which)] if which is not None else running()
@@ -143,11 +145,11 @@ def status(
 def set_link(
     source: Host,
     target: Host,
-    bandwidth: Annotated[str | None, typer.Option("--bandwidth", help='"10 Mbps"')] = None,
-    latency: Annotated[str | None, typer.Option("--latency", help='One way: "20 ms"')] = None,
-    jitter: Annotated[str | None, typer.Option("--jitter", help='"2 ms"')] = None,
-    loss: Annotated[str | None, typer.Option("--loss", help='"0.1 %"')] = None,
-    corrupt: Annotated[str | None, typer.Option("--corrupt", help='Packets with a wrong bit: "0.1 %"')] = None,
+    bandwidth: Annotated[str | None, typer.Option("--bandwidth", help='Bandwidth, such as "10 Mbps".')] = None,
+    latency: Annotated[str | None, typer.Option("--latency", help='One-way latency, such as "20 ms".')] = None,
+    jitter: Annotated[str | None, typer.Option("--jitter", help='Standard deviation of the latency: "2 ms".')] = None,
+    loss: Annotated[str | None, typer.Option("--loss", help='Packet loss rate, such as "0.1 %".')] = None,
+    corrupt: Annotated[str | None, typer.Option("--corrupt", help='Rate of packets with a flipped bit: "1 %".')] = None,
     one_way: OneWay = False,
     which: Which = None,
 ) -> None:
@@ -173,7 +175,7 @@ def set_link(
 
 
 def _links(do: Literal["cut", "heal"], meaning: str) -> None:
-    """Add a command that does this to a link, or to all of a host."""
+    """Add a command that applies `do` to one link, or to all links of a host."""
 
     def change(host: Host, other: Other = None, one_way: OneWay = False, which: Which = None) -> None:
         from shoal.simulation.lab import Change
@@ -187,7 +189,7 @@ def _links(do: Literal["cut", "heal"], meaning: str) -> None:
 
 
 def _host(do: Literal["pause", "resume", "kill"], meaning: str) -> None:
-    """Add a command that does this to a host."""
+    """Add a command that applies `do` to a host."""
 
     def change(host: Host, which: Which = None) -> None:
         from shoal.simulation.lab import Change
@@ -197,11 +199,11 @@ def _host(do: Literal["pause", "resume", "kill"], meaning: str) -> None:
     lab.command(do, help=meaning, epilog=f"\b\nExample:\n  shoal lab {do} bern")(change)
 
 
-_links("cut", "Cut a link, or all links of a host. What is under way is lost.")
-_links("heal", "Mend a link that was cut, or all links of a host.")
-_host("pause", "Stop all processes of a host, as if it were suspended.")
-_host("resume", "Let the processes of a paused host go on.")
-_host("kill", "End all processes of a host and cut its links, as a power loss does.")
+_links("cut", "Cut a link, or all links of a host. Packets in flight are lost.")
+_links("heal", "Restore a link that was cut, or all links of a host.")
+_host("pause", "Freeze all processes of a host, as if it were suspended.")
+_host("resume", "Resume the processes of a paused host.")
+_host("kill", "Kill all processes of a host and cut its links, as in a power failure.")
 
 
 @lab.command(
@@ -209,30 +211,30 @@ _host("kill", "End all processes of a host and cut its links, as a power loss do
     epilog="\b\nExamples:\n  shoal lab play outage.toml\n  shoal lab play churn.toml -- shoal join INVITATION",
 )
 def play(
-    script: Annotated[Path, typer.Argument(help="A script (TOML).", autocompletion=complete_toml)],
+    script: Annotated[Path, typer.Argument(help="A fault script (TOML).", autocompletion=complete_toml)],
     joining: Annotated[
-        list[str] | None, typer.Argument(metavar="[COMMAND]...", help="What hosts run that join, after --.")
+        list[str] | None, typer.Argument(metavar="[COMMAND]...", help="The command that joining hosts run, after --.")
     ] = None,
     which: Which = None,
 ) -> None:
-    """Let happen what a script says, counted from now. With a command this lasts as long as the script does."""
+    """Apply the events of a fault script, timed from now. With a command, wait until the script ends."""
     from shoal.simulation.lab import find, load_script
 
     found = find(which)
     changes = load_script(script, found.hosts)
     if any(change.do == "join" for change in changes) and not joining:
-        hint = f"add what they run: shoal lab play {script} -- COMMAND"
-        raise UserError("hosts join in it", file=str(script), hint=hint)
+        hint = f"add it: shoal lab play {script} -- COMMAND"
+        raise UserError("its join events need a command", file=str(script), hint=hint)
     typer.echo(f"{len(changes)} changes, the last in {changes[-1].at:g} s")
     found.play(changes, joining=joining or ())
 
 
 @lab.command(epilog="\b\nExamples:\n  shoal lab down\n  shoal lab down --all")
 def down(
-    name: Annotated[str | None, typer.Argument(help="Which lab.", autocompletion=complete_lab)] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Every lab, and what lost ones have left behind.")] = False,
+    name: Annotated[str | None, typer.Argument(help="The lab's name.", autocompletion=complete_lab)] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Stop all labs, and clean up after crashed ones.")] = False,
 ) -> None:
-    """End a lab and everything that runs on its hosts."""
+    """Stop a lab and every process on its hosts."""
     from shoal.simulation.lab import find, running
 
     known = {found.name: found for found in running()}
@@ -276,6 +278,6 @@ def _show(found: Lab) -> None:
         typer.echo(f"  {way['from']} > {way['to']}: {figures}{waiting}{state}")
     if told["late_turns"]:
         share = told["late_turns"] / told["turns"]
-        typer.echo(f"  this machine was late for {share:.2%} of turns, {1e3 * told['latest_s']:.1f} ms at most")
+        typer.echo(f"  the emulation ran late in {share:.2%} of its ticks, by {1e3 * told['latest_s']:.1f} ms at most")
     for note in told["notes"]:
         typer.echo(f"  note: {note}")

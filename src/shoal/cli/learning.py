@@ -1,4 +1,4 @@
-"""``shoal plan --learn``: what planners came to in runs and rehearsals, for the next choice between them."""
+"""``shoal plan --learn``: record the planners' step times, from which ``metainf`` chooses a planner."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ def add_to(app: typer.Typer) -> None:
 
 
 def learn(
-    sources: Annotated[list[Path], typer.Argument(metavar="RUN_OR_JOB...", help="Folders of runs, or job files.")],
+    sources: Annotated[list[Path], typer.Argument(metavar="RUN_OR_JOB...", help="Run folders or job files.")],
     cluster: ClusterFile = None,
     overrides: Overrides = None,
     workers: Workers = None,
     out: Annotated[
-        Path, typer.Option("--out", help="Where to write, or add to (default: profile.json).", show_default=False)
+        Path, typer.Option("--out", help="Profile to create or extend (default: profile.json).", show_default=False)
     ] = Path(NAME),
     as_json: AsJson = False,
 ) -> None:
-    """Keep what a step took in these runs, and what it takes under each planner in rehearsals of these jobs.
+    """Record the step time of each run, and the simulated step time of each job under every planner.
 
-    The planner "metainf" chooses by it, and `shoal plan --compare` shows what it expects. A run has its own cluster and
-    settings; the options are for jobs.
+    The planner "metainf" chooses from these records, and `shoal plan --compare` shows what it expects. --cluster, --set
+    and --workers apply to jobs only; a run has its own cluster and settings.
     """
     from shoal.analysis.probe.profile import save
     from shoal.planners._profile import Profile, read
@@ -51,7 +51,7 @@ def learn(
 
     check_target(out)
     if out.exists():
-        read(out)  # nothing is rehearsed in vain
+        read(out)  # reject an invalid profile before simulating
     with waiting("learning", silent=as_json) as tell:
         cases = [
             _of_run(path) if path.is_dir() else _of_job(*load(path, overrides or [], cluster, workers), tell)
@@ -63,8 +63,8 @@ def learn(
         return
     for path, case in zip(sources, cases, strict=True):
         told = ", ".join(f"{name} {slower:.3g} ×" for name, slower in case.slower.items() if slower)
-        typer.echo(f"{path}, {'measured' if case.measured else 'simulated'}: {told} what computing alone takes")
-    typer.echo(f"\nwrote {out}\n\nfor the choice of a planner to go by it, write into a job:\n")
+        typer.echo(f"{path}, {'measured' if case.measured else 'simulated'}: {told} the pure compute time")
+    typer.echo(f"\nwrote {out}\n\nto choose a planner from it, add to a job:\n")
     typer.echo(f'[plan]\nname = "metainf"\nprofile = {json.dumps(str(out))}')
 
 

@@ -20,7 +20,7 @@ RECIPES = "recipes"
 def add_to(app: typer.Typer) -> None:
     app.command(
         "list",
-        short_help="List every strategy that a job can name.",
+        short_help="List the strategies and recipes that a job can use.",
         epilog="\b\nExamples:\n  shoal list\n  shoal list topology\n  shoal list recipes",
     )(list_strategies)
     app.command(
@@ -34,18 +34,20 @@ def add_to(app: typer.Typer) -> None:
 
 def list_strategies(
     seam: Annotated[
-        str | None, typer.Argument(help="Only the strategies of this seam.", autocompletion=complete_seam)
+        str | None,
+        typer.Argument(metavar="[KIND]", help="List only this kind, such as mixing.", autocompletion=complete_seam),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object per strategy.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per strategy.")] = False,
 ) -> None:
-    """List every strategy that a job can name, with one line each; or the published systems, `recipes`."""
+    """List the strategies that a job can name, one line each. `shoal list recipes` lists the published systems."""
     from shoal.utils.registry import SEAMS, entries
 
     if seam == RECIPES:
         list_recipes(as_json)
         return
     if seam is not None and seam not in SEAMS:
-        raise UserError("no such seam", value=seam, hint=f"write one of {', '.join(sorted([*SEAMS, RECIPES]))}")
+        hint = f"write one of {', '.join(sorted([*SEAMS, RECIPES]))}"
+        raise UserError("no such kind of strategy", value=seam, hint=hint)
     for name in [seam] if seam else list(SEAMS):
         found = entries(name)
         if as_json:
@@ -59,7 +61,7 @@ def list_strategies(
 
 
 def list_recipes(
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object per recipe.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per recipe.")] = False,
 ) -> None:
     """List the published systems that can be run by name, with their papers and claims."""
     from dataclasses import asdict
@@ -72,7 +74,6 @@ def list_recipes(
 
 
 def recipe_lines(name: str, recipe: Recipe) -> list[str]:
-    """What a person is told of a recipe."""
     return [
         f"{name}: {recipe.summary}",
         f"  paper    {recipe.paper}",
@@ -83,7 +84,7 @@ def recipe_lines(name: str, recipe: Recipe) -> list[str]:
 
 
 def show_version(asked: bool) -> None:
-    """``--version``."""
+    """Callback of ``--version``."""
     if asked:
         version()
         raise typer.Exit

@@ -1,7 +1,7 @@
-"""The ``shoal`` command: its commands, and how they end.
+"""The entry point of ``shoal``, and its error handling.
 
-An error that a person or a peer caused is one line on standard error and its own exit status; a traceback means a
-defect of Shoal (or of a model's own code), unless ``--debug`` asks for one.
+An error caused by a user or a peer is one line on standard error, with its own exit status. Without ``--debug``, a
+traceback means a bug in Shoal or in the model's code.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from shoal.cli import (
     labs,
     learning,
     listing,
+    membership,
     models,
     planning,
     predicting,
@@ -46,7 +47,7 @@ from shoal.utils.imports import own_lines
 
 app = typer.Typer(
     name="shoal",
-    help="Train one model on machines that are far apart, unequal and unreliable.",
+    help="Train one PyTorch model on distant, heterogeneous and unreliable machines.",
     cls=Shoal,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
@@ -54,6 +55,7 @@ app = typer.Typer(
 )
 training.add_to(app)
 joining.add_to(app)
+membership.add_to(app)
 planning.add_to(app)
 predicting.add_to(app)
 models.add_to(app)
@@ -92,19 +94,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     reserve_less()
     warnings.formatwarning = _warning
     for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError):  # of a stream that another program has set up
+        with suppress(OSError):  # another program may have set up the stream
             if isinstance(stream, io.TextIOWrapper):
-                stream.reconfigure(errors="replace")  # a terminal without such a character shows a question mark
-    atexit.register(gc.freeze)  # or Python spends a second on searching all of torch for garbage before it ends
+                stream.reconfigure(errors="replace")  # print "?" for characters that the terminal lacks
+    atexit.register(gc.freeze)  # saves a second of garbage collection over torch's objects at exit
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     try:
-        if not _repeats(os.environ):
+        if not _another_rank_reports(os.environ):
             app(args=arguments, prog_name="shoal")
         warnings.simplefilter("ignore", Notice)
         sys.exit(_run_quietly(arguments))
     except ShoalError as error:
-        if isinstance(error, PeerLost) and _repeats(os.environ):
-            time.sleep(LAST_WORD_SECONDS)  # of the one that says it
+        if isinstance(error, PeerLost) and _another_rank_reports(os.environ):
+            time.sleep(REPORTER_PRINT_SECONDS)  # let the reporting rank print first
         elif _debug(arguments):
             traceback.print_exception(error)
         else:
@@ -112,14 +114,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(error.exit_status)
 
 
-SPOKEN_SECONDS = 30.0
-"""How long the one that speaks may take to start: when the first process ends, torchrun ends all."""
-LAST_WORD_SECONDS = 0.5
+REPORTER_START_SECONDS = 30.0
+"""Time that the reporting rank gets to start and print: torchrun kills all ranks as soon as one exits."""
+REPORTER_PRINT_SECONDS = 0.5
 
 
-def _repeats(environment: Mapping[str, str]) -> bool:
-    """Whether this process was started with others by one line, and another one says at their terminal what is wrong
-    with it."""
+def _another_rank_reports(environment: Mapping[str, str]) -> bool:
+    """Whether another rank shares this process's terminal and reports command-line errors for both."""
     with suppress(UserError):
         here = place(environment)
         return here is not None and not here.speaks
@@ -127,24 +128,24 @@ def _repeats(environment: Mapping[str, str]) -> bool:
 
 
 def _run_quietly(arguments: Sequence[str]) -> int:
-    """The exit status, without a word about options that do not exist."""
+    """Run the command and return its exit status, without printing usage errors."""
     try:
         return app(args=arguments, prog_name="shoal", standalone_mode=False) or 0
     except Exception as error:
         if not isinstance(status := getattr(error, "exit_code", None), int):
             raise
         if "TORCHELASTIC_RUN_ID" in os.environ:
-            time.sleep(SPOKEN_SECONDS)
-        return status  # of one of typer's own errors
+            time.sleep(REPORTER_START_SECONDS)
+        return status  # one of typer's usage errors
 
 
 def _warning(message: Warning | str, kind: type[Warning], *where: Any, as_usual: Any = warnings.formatwarning) -> str:
-    """What a person should know is one line, as an error is."""
+    """Format a `Notice` as one line, like an error."""
     return f"shoal: {message}\n" if issubclass(kind, Notice) else as_usual(message, kind, *where)
 
 
 def _debug(arguments: Sequence[str]) -> bool:
-    """Whether ``--debug`` stands before the command, where it belongs."""
+    """Whether ``--debug`` was given before the command."""
     for argument in arguments:
         if not argument.startswith("-"):
             return False

@@ -1,4 +1,4 @@
-"""Open runs in words: who is there, how far away, how fast and doing what; and how friends come. Loads no torch."""
+"""Text for elastic runs: the member table and invitations. Does not import torch."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from shoal.utils.text import aligned, count, size
 
 
 def peer_lines(views: Sequence[View]) -> list[str]:
-    """Args: views: of the workers of this machine."""
+    """The table of ``shoal peers``, from the `views` of this machine's workers."""
     mine = {view.me for view in views}
     others = {seen.peer: seen for view in views for seen in view.others if seen.peer not in mine}
-    rows = [("peer", "doing", "speed", "away", "sent to it", "received")]
+    rows = [("peer", "state", "throughput", "round trip", "sent", "received")]
     rows += [(view.me, _doing(view.doing), _speed(view.doing), "here", "", "") for view in views]
     rows += [_row(others[peer]) for peer in sorted(others, key=lambda peer: (others[peer].part != "member", peer))]
     said = {view.me: view.doing for view in views} | {peer: seen.doing for peer, seen in others.items()}
@@ -24,25 +24,22 @@ def peer_lines(views: Sequence[View]) -> list[str]:
     return aligned([(*row, held) for row, held in zip(rows, ["layers", *layers], strict=True)] if any(layers) else rows)
 
 
-def peer_called(word: str, there: Collection[str]) -> str:
-    """The peer that a person means: one of those who are `there`, by its name or by what comes before the key; or
-    anybody, by the whole name.
+def resolve_peer(word: str, there: Collection[str]) -> str:
+    """Resolve a full name, or the name without its key suffix of one of the connected peers `there`.
 
     Raises:
-        UserError: nobody, or several.
+        UserError: no peer or several peers match.
     """
     found = [word] if word in there else [peer for peer in sorted(there) if peer.rpartition("-")[0] == word]
     if len(found) > 1:
-        raise UserError(
-            f"several are called so: {', '.join(found)}", key="PEER", value=word, hint="write the whole name"
-        )
+        raise UserError(f"several peers match: {', '.join(found)}", key="PEER", value=word, hint="write the whole name")
     if not found and not re.fullmatch("[a-z0-9-]+-[a-z2-7]{8}", word):
-        raise UserError("nobody here is called so", key="PEER", value=word, hint="`shoal peers` has their names")
+        raise UserError("no such peer", key="PEER", value=word, hint="see `shoal peers`")
     return found[0] if found else word
 
 
 def _row(seen: Seen) -> tuple[str, str, str, str, str, str]:
-    doing = {"guest": "taking what it needs to join", "relay": "forwarding"}.get(seen.part) or _doing(seen.doing)
+    doing = {"guest": "downloading to join", "relay": "forwarding"}.get(seen.part) or _doing(seen.doing)
     away = "" if seen.round_trip_s is None else f"{1000 * seen.round_trip_s:.3g} ms"
     away += f" through {seen.through}" if seen.through else ""
     rates = [f"{size(round(rate))}/s" for rate in (seen.sent_bytes_per_s, seen.received_bytes_per_s)]
@@ -50,7 +47,7 @@ def _row(seen: Seen) -> tuple[str, str, str, str, str, str]:
 
 
 def _doing(said: Mapping[str, Any]) -> str:
-    """What a peer says of itself; it may say anything."""
+    """A peer's self-reported state, truncated because it is untrusted."""
     doing, step, steps = (str(said.get(key, ""))[:12] for key in ("doing", "step", "steps"))
     return " ".join(filter(None, (doing, step and f"step {step}/{steps}"))) or "connected"
 
@@ -60,27 +57,26 @@ def _speed(said: Mapping[str, Any]) -> str:
     return f"{count(speed)} tokens/s" if isinstance(speed, int | float) else ""
 
 
-def told(invitation: Invitation) -> dict[str, Any]:
-    """`invitation` for scripts."""
+def invitation_json(invitation: Invitation) -> dict[str, Any]:
     return {"invitation": str(invitation), "name": invitation.admits.name, "expires": invitation.admits.expires}
 
 
 def invitation_text(invitation: Invitation, seconds: float) -> str:
-    """What a person passes on to a friend."""
+    """The invitation with its validity and the command that revokes it."""
     hours = seconds / 3600
     within = f"{hours:.3g} hours" if hours >= 1 else f"{seconds / 60:.3g} minutes"
     name = invitation.admits.name
-    until = f"within {within} friends join with this line; `shoal invite --revoke {name}` ends that"
+    until = f"others can join with this command for {within}; revoke it with `shoal invite --revoke {name}`"
     return f"{until}\n\n  shoal join {invitation}\n"
 
 
-def farther_text(invitation: Invitation, way: str) -> str:
-    """The same invitation, when this machine has found out how it is reached from other networks."""
-    return f"this machine is now known at {way}; send distant friends this line instead\n\n  shoal join {invitation}\n"
+def public_address_text(invitation: Invitation, way: str) -> str:
+    """The updated invitation, once this machine has learnt its public address."""
+    return f"this machine is now reachable at {way}; from other networks, use this\n\n  shoal join {invitation}\n"
 
 
-def wider_text(invitation: Invitation) -> str:
-    """The same invitation, when others have come who can let friends in."""
+def more_members_text(invitation: Invitation) -> str:
+    """The updated invitation, once other members can admit new ones."""
     others = len(invitation.contacts) - 1
-    leads = f"this line leads to {others} other{'s' * (others > 1)}, too, so it holds on when this machine has gone"
+    leads = f"this invitation also lists {others} other{'s' * (others > 1)}, so it works after this machine leaves"
     return f"{leads}\n\n  shoal join {invitation}\n"

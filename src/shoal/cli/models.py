@@ -1,4 +1,4 @@
-"""``shoal plan --layers`` and ``--measure``: what a job's model computes, and how long each layer takes here."""
+"""``shoal plan --layers`` and ``--measure``: list a model's layers, and time them on this machine."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PROFILE_EXAMPLES = """\
 Examples:
   shoal plan job.toml --measure
   shoal plan job.toml --measure --device cuda:1
-  shoal plan job.toml --measure --set batch.micro=4    another size, beside what is there
+  shoal plan job.toml --measure --set batch.micro=4    add another micro-batch size
   shoal plan job.toml --set plan.profile=profile.json
 """
 NAME = "profile.json"
@@ -47,13 +47,13 @@ def add_to(app: typer.Typer) -> None:
 def graph(
     job: JobFile,
     overrides: Overrides = None,
-    ops: Annotated[bool, typer.Option("--ops", help="Every operator instead of layers.")] = False,
-    dot: Annotated[Path | None, typer.Option("--dot", help="Write a drawing of the layers here, for Graphviz.")] = None,
+    ops: Annotated[bool, typer.Option("--ops", help="List operators instead of layers.")] = False,
+    dot: Annotated[Path | None, typer.Option("--dot", help="Write the layer graph to this Graphviz file.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Capture the job's model with its loss as a graph of operators, and show what a planner would see.
+    """Capture the job's model and loss as an operator graph, and list the layers that planners see.
 
-    FLOPs and bytes are per sample. "crosses" is what would travel if the model were cut after this layer.
+    FLOPs and bytes are per sample. "crosses" is the size of the activations sent if the model is split after a layer.
     """
     from shoal import job as jobs
     from shoal.analysis.report.graphs import as_dot, layer_lines, op_lines
@@ -74,20 +74,20 @@ def graph(
 def profile(
     job: JobFile,
     out: Annotated[
-        Path | None, typer.Option("--out", help="Where to write, or add to (default: profile.json beside the job).")
+        Path | None, typer.Option("--out", help="Profile to create or extend (default: profile.json next to the job).")
     ] = None,
     device: Annotated[
-        str | None, typer.Option("--device", help='"cpu", "cuda" or "cuda:1" (default: a GPU if there is one).')
+        str | None, typer.Option("--device", help='Measure "cpu", "cuda" or "cuda:1" (default: a GPU if there is one).')
     ] = None,
-    repeats: Annotated[int, typer.Option("--repeats", min=1, help="Runs of each layer; their median counts.")] = 7,
+    repeats: Annotated[int, typer.Option("--repeats", min=1, help="Timings per layer; the median is used.")] = 7,
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """Time every layer of the job's model on one device of this machine, forward and backward.
+    """Time the forward and backward pass of every layer of the job's model on one device of this machine.
 
-    Plans and rehearsals otherwise take a layer's FLOPs and bytes for its time. Name the file that is written here in
-    the job, and they know which layers are slower than that. Measure on every kind of device that the cluster has, into
-    one file: kinds, dtypes and sizes of micro-batches stand side by side in it.
+    Set plan.profile to the resulting file, and planning and simulation use these timings instead of estimates from
+    FLOPs and bytes. One file can hold several device kinds, dtypes and micro-batch sizes, so measure every kind of
+    device in the cluster into it. A pretrained model is timed with the CPU threads that a worker of the cluster gets.
     """
     from shoal import job as jobs
     from shoal.analysis.probe.profile import SECONDS, save
@@ -97,14 +97,14 @@ def profile(
     from shoal.runtime.launch.slots import on_this_machine
 
     loaded = jobs.load(job, overrides or [])
-    if loaded.model.pretrained is not None:  # its times count as they are, so with the threads of its workers
+    if loaded.model.pretrained is not None:  # its timings are used unscaled, so measure with a worker's threads
         cluster = cluster_of(loaded)
         together = max(Counter(device.host for device in cluster.devices).values())
         loaded = with_threads(loaded, on_this_machine(together))
     target = out or job.parent / NAME
     check_target(target)
     if target.exists():
-        read(target)  # nothing is measured in vain: what is there can be added to
+        read(target)  # reject an invalid profile before measuring
     with waiting("measuring the device", silent=as_json) as tell:
         timings = measure(
             loaded,
@@ -135,7 +135,7 @@ def named_device(said: str | None) -> torch.device:
 
 
 def _table(timings: Sequence[Timing]) -> list[str]:
-    """A row for each layer, and one for all."""
+    """One row per layer, and a total."""
     from shoal.utils import text
 
     first = timings[0]
@@ -153,26 +153,26 @@ def _table(timings: Sequence[Timing]) -> list[str]:
         *(f"{name:{width}}  {1e3 * f:10.3f}  {1e3 * b:11.3f}  {share:>10}" for name, f, b, share in rows),
     ]
     if any(timing.ratio > 1.0 for timing in timings):
-        lines.append("* faster than both speeds allow, as what stays in a cache may be; plans count it as 100%")
+        lines.append("* faster than the roofline allows, as cached data can be; plans count it as 100%")
     return lines
 
 
 def _share(timing: Timing) -> str:
-    """The efficiency; a dash where nothing is counted that it could be a share of."""
+    """The efficiency, or a dash for a layer without counted FLOPs or bytes."""
     if not timing.roofline_s:
         return "–"
     return f"{timing.efficiency:.0%}{'*' * (timing.ratio > 1.0)}"
 
 
 def _next(loaded: Job, job: Path, target: Path) -> list[str]:
-    """What to write into the job."""
+    """Instructions for using the profile in the job."""
     base, file = loaded.base.resolve(), target.resolve()
     if loaded.plan.profile is not None and (base / loaded.plan.profile).resolve() == file:
-        return ["the job names it: plans and rehearsals go by it"]
+        return ["the job already uses it for planning and simulation"]
     said = file.relative_to(base) if file.is_relative_to(base) else file
     return [
         "",
-        f"for plans and rehearsals to go by it, write into {job}:",
+        f"to use it for planning and simulation, add to {job}:",
         "",
         "[plan]",
         f"profile = {json.dumps(str(said))}",

@@ -1,4 +1,4 @@
-"""Options that several commands have, and values with units after a flag."""
+"""Options that several commands share, and parsing of their values."""
 
 from __future__ import annotations
 
@@ -8,26 +8,35 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from shoal.cli.completion import complete_key, complete_run, complete_toml
+from shoal.cli.completion import complete_key, complete_recipe, complete_run, complete_toml
 from shoal.errors import UserError
 
 JobFile = Annotated[Path, typer.Argument(metavar="JOB", help="The job file.", autocompletion=complete_toml)]
 Overrides = Annotated[
     list[str] | None,
     typer.Option(
-        "--set", metavar="KEY=VALUE", help="Overrule a key of the job; repeatable.", autocompletion=complete_key
+        "--set", metavar="KEY=VALUE", help="Override a key of the job file; repeatable.", autocompletion=complete_key
+    ),
+]
+Recipe = Annotated[
+    str | None,
+    typer.Option(
+        "--recipe", help="Apply a published system's settings (`shoal list recipes`).", autocompletion=complete_recipe
     ),
 ]
 ClusterFile = Annotated[
     Path | None,
-    typer.Option("--cluster", help="Instead of the cluster that the job names.", autocompletion=complete_toml),
+    typer.Option("--cluster", help="Use this cluster file instead of the job's.", autocompletion=complete_toml),
 ]
 Workers = Annotated[
-    int | None, typer.Option("--workers", min=1, help="Equal workers on this machine, for a job without a cluster.")
+    int | None, typer.Option("--workers", min=1, help="Workers on this machine, for a job without a cluster file.")
 ]
 ClusterArgument = Annotated[Path, typer.Argument(help="A cluster file.", autocompletion=complete_toml)]
-Run = Annotated[Path, typer.Argument(help="The folder of a run.", autocompletion=complete_run)]
-AsJson = Annotated[bool, typer.Option("--json", help="One JSON object.")]
+Run = Annotated[Path, typer.Argument(help="A run's folder.", autocompletion=complete_run)]
+RunOrRuns = Annotated[
+    Path, typer.Argument(help="A run's folder, or runs/JOB for the job's newest run.", autocompletion=complete_run)
+]
+AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 T = TypeVar("T")
 
@@ -35,7 +44,7 @@ T = TypeVar("T")
 def all_overrides(
     job: Path, overrides: list[str] | None, *, steps: int | None = None, recipe: str | None = None
 ) -> list[str]:
-    """What is laid over a job: the recipe's keys, then what ``--set`` and ``--steps`` say.
+    """The overrides of a job in order: the recipe's, then ``--set``, then ``--steps``.
 
     Raises:
         UserError: there is no such recipe, or it would replace the job's model.
@@ -53,10 +62,10 @@ def all_overrides(
 
 
 def read(flag: str, text: str, parse: Callable[[str], T]) -> T:
-    """What a person wrote after `flag`, such as a quantity with its unit.
+    """Parse the value of `flag`, such as a quantity with its unit.
 
     Raises:
-        UserError: `parse` refuses it; names the flag.
+        UserError: `parse` rejects it; names the flag.
     """
     from shoal.utils.units import WrongValueError
 
@@ -67,8 +76,6 @@ def read(flag: str, text: str, parse: Callable[[str], T]) -> T:
 
 
 def check_target(target: Path) -> None:
-    """Raises:
-    UserError: no file can be written at `target`, which ``--out`` names.
-    """
+    """Raise `UserError` if the ``--out`` path `target` is a folder, or its folder does not exist."""
     if target.is_dir() or not target.parent.is_dir():
         raise UserError("cannot write here", file=str(target), key="--out", hint="name a file in a folder that exists")

@@ -1,4 +1,4 @@
-"""``shoal plan``: who would do what, and how long a step would take, before anything runs."""
+"""``shoal plan``: assign layers to devices and predict the step time, without training."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.completion import complete_recipe
-from shoal.cli.options import ClusterFile, JobFile, Overrides, Workers, all_overrides
+from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides
 from shoal.cli.waiting import Silence, Tell, settled, starting, waiting
 from shoal.errors import UserError
 
@@ -28,50 +27,45 @@ Examples:
   shoal plan job.toml --planner op-fence --planner even
   shoal plan job.toml --explain
   shoal plan job.toml --json --out plan.json
-  shoal plan job.toml --compare      the same job under every mixing, or planner
+  shoal plan job.toml --compare      compare synchronisation algorithms or planners
 """
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Say who would do what, and how long it would take.")(plan)
+    app.command(epilog=EXAMPLES, short_help="Assign layers to devices, and predict memory and step time.")(plan)
 
 
 def plan(
     job: JobFile,
     cluster: ClusterFile = None,
     planner: Annotated[
-        list[str] | None, typer.Option("--planner", help="Instead of the job's planner; repeat it to compare.")
+        list[str] | None, typer.Option("--planner", help="Use this planner instead of the job's; repeat to compare.")
     ] = None,
     overrides: Overrides = None,
-    recipe: Annotated[
-        str | None,
-        typer.Option(
-            "--recipe", help="Plan it as this published system (`shoal list recipes`).", autocompletion=complete_recipe
-        ),
-    ] = None,
+    recipe: Recipe = None,
     workers: Workers = None,
     rehearse: Annotated[
-        bool, typer.Option("--rehearse/--estimate", help="Predict by virtual time, or by formulas alone.")
+        bool, typer.Option("--rehearse/--estimate", help="Predict by simulation, or faster by formulas alone.")
     ] = True,
-    explain: Annotated[bool, typer.Option("--explain", help="List every number the prediction hangs on.")] = False,
-    out: Annotated[Path | None, typer.Option("--out", help="Write the (fastest) plan here, as JSON.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object per plan.")] = False,
+    explain: Annotated[bool, typer.Option("--explain", help="List every input of the prediction.")] = False,
+    out: Annotated[Path | None, typer.Option("--out", help="Write the fastest plan to this JSON file.")] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per plan.")] = False,
     compare: Annotated[
-        bool, typer.Option("--compare", help="Time and price under each mixing, or each planner. See its --help.")
+        bool, typer.Option("--compare", help="Compare algorithms or planners by time and cost. Has its own --help.")
     ] = False,
     layers: Annotated[
-        bool, typer.Option("--layers", help="The model's layers, and what crosses between them. See its --help.")
+        bool, typer.Option("--layers", help="List the model's layers and activation sizes. Has its own --help.")
     ] = False,
     measure: Annotated[
-        bool, typer.Option("--measure", help="Time each layer on this machine, for plans to go by. See its --help.")
+        bool, typer.Option("--measure", help="Time each layer here, for better predictions. Has its own --help.")
     ] = False,
     learn: Annotated[
-        bool, typer.Option("--learn", help="Keep what planners came to, for the next choice. See its --help.")
+        bool, typer.Option("--learn", help="Record planners' results for the metainf planner. Has its own --help.")
     ] = False,
 ) -> None:
-    """Plan a job: which device computes which layers, the memory it takes, and the predicted time of a step.
+    """Plan a job: which device computes which layers, how much memory each needs, and the predicted step time.
 
-    Nothing is trained. Times come from the cluster file, and from `shoal plan --measure` where it has measured.
+    Nothing is trained. Times come from the cluster file, and from `shoal plan --measure` if plan.profile is set.
     """
     from shoal.runtime.launch.forkserver import import_libraries, modules_for
 
@@ -112,9 +106,9 @@ def plan(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Made:
-    """A plan, with the job as it was written (`before`) and as it was planned. `usual_s`: of a step with blocks of the
-    usual size, where better ones were looked for."""
+class _PlanResult:
+    """A plan, with the job as written (`before`) and as planned. `usual_s` is the step time with the default bucket
+    size, if bucket sizes were tuned."""
 
     before: Job
     job: Job
@@ -129,12 +123,12 @@ class _Made:
 
     @property
     def step_s(self) -> float:
-        """Infinite where nothing was predicted."""
+        """Infinite if there is no prediction."""
         return self.plan.prediction.step_s if self.plan.prediction else float("inf")
 
 
-def _timed_here(made: _Made, tell: Tell) -> _Made | None:
-    """`made` with a prediction by the measured speed of the model's blocks, if it has devices on this machine."""
+def _timed_here(made: _PlanResult, tell: Tell) -> _PlanResult | None:
+    """`made` with a prediction from timing the model's blocks; None unless it has devices on this machine."""
     from shoal.analysis.predict.step import step_time
     from shoal.analysis.probe.retime import devices_to_time, retimed
 
@@ -148,7 +142,7 @@ def _timed_here(made: _Made, tell: Tell) -> _Made | None:
     return replace(made, plan=replace(timed, prediction=prediction), notes=(*made.notes, note))
 
 
-def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made:
+def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _PlanResult:
     from shoal.analysis.predict.buckets import USUAL, with_bucket
     from shoal.analysis.predict.planners import fitted, predicted
     from shoal.job import AUTO
@@ -159,12 +153,12 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Made
 
     job = settled(before, cluster, tell=tell)
     found = located(job, lambda: fitted(job, cluster, rehearse=rehearse, progress=partial(tell, 0, 0)))
-    made = _Made(before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes)
+    made = _PlanResult(before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes)
     if rehearse and job.model.pretrained is not None and (timed := _timed_here(made, tell)) is not None:
         return timed
     if before.mixing.bucket != AUTO:
         return made
-    with suppress(UserError):  # some mixings want more blocks than that
+    with suppress(UserError):  # some algorithms need more buckets than the default size gives
         usual = planned(with_bucket(found.job, USUAL)).prediction
         made = replace(made, usual_s=usual and usual.step_s)
     return made

@@ -1,4 +1,4 @@
-"""``shoal plan --compare``: how long a step would take under each mixing or planner, and what it would cost."""
+"""``shoal plan --compare``: predict step time and cost under each synchronisation algorithm or planner."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ Examples:
   shoal plan job.toml --compare --objective dollars --set simulate.jitter=exponential
   shoal plan job.toml --compare --mixing gossip --mixing choco --codec int8 --all
   shoal plan job.toml --compare --workers 8 --json
-  shoal plan job.toml --compare --planner auto      planners instead of mixings
+  shoal plan job.toml --compare --planner auto      compare planners instead
 """
 
 
 class Objective(enum.StrEnum):
-    """What is to be least."""
+    """The quantity to minimise."""
 
     time = "time"
     dollars = "dollars"
@@ -49,9 +49,7 @@ def _names() -> list[str]:
 def _check_names(
     mixings: Sequence[str], topologies: Sequence[str], codecs: Sequence[str], planners: Sequence[str]
 ) -> None:
-    """Raises:
-    UserError: there is none of a name; says which flag gave it.
-    """
+    """Raise `UserError` for an unknown strategy, naming the flag that gave it."""
     from shoal import compress
     from shoal.utils import registry
 
@@ -80,54 +78,55 @@ def predict(
     job: JobFile,
     cluster: Annotated[
         Path | None,
-        typer.Argument(
-            metavar="CLUSTER", help="Instead of the cluster that the job names.", autocompletion=complete_toml
-        ),
+        typer.Argument(metavar="CLUSTER", help="Same as --cluster.", autocompletion=complete_toml),
     ] = None,
     cluster_file: ClusterFile = None,
     objective: Annotated[
-        Objective | None, typer.Option("--objective", help="What is to be least (default: plan.objective of the job).")
+        Objective | None, typer.Option("--objective", help="What to minimise (default: the job's plan.objective).")
     ] = None,
     rehearse: Annotated[
-        bool, typer.Option("--rehearse/--estimate", help="Find step times in virtual time, or by formulas alone.")
+        bool, typer.Option("--rehearse/--estimate", help="Predict by simulation, or faster by formulas alone.")
     ] = True,
     chart: Annotated[
-        bool, typer.Option("--chart", help="Where decentralised mixing wins, as bandwidth and latency vary.")
+        bool, typer.Option("--chart", help="Chart the bandwidths and latencies at which decentralised algorithms win.")
     ] = False,
     mixings: Annotated[
         list[str] | None,
         typer.Option(
-            "--mixing", metavar="NAME", help="Look at this one; repeatable (default: all).", autocompletion=_names
+            "--mixing", metavar="NAME", help="Algorithm to include; repeatable (default: all).", autocompletion=_names
         ),
     ] = None,
     topologies: Annotated[
-        list[str] | None, typer.Option("--topology", metavar="NAME", help="On this one; repeatable (default: all).")
+        list[str] | None,
+        typer.Option("--topology", metavar="NAME", help="Topology to include; repeatable (default: all)."),
     ] = None,
     codecs: Annotated[
         list[str] | None,
-        typer.Option("--codec", metavar="NAME", help="In this one; repeatable (default: without, and once in int8)."),
+        typer.Option("--codec", metavar="NAME", help="Codec to include; repeatable (default: none, and once int8)."),
     ] = None,
     rows: Annotated[
         int | None,
-        typer.Option("--rows", min=1, help="So many mixings, those that exchange everything first (default: all)."),
+        typer.Option(
+            "--rows", min=1, help="Number of algorithms, those that exchange everything first (default: all)."
+        ),
     ] = None,
     everything: Annotated[
-        bool, typer.Option("--all", help="Every topology, not only each mixing's fastest, and all that was left out.")
+        bool, typer.Option("--all", help="Show every topology, not just the fastest, and all excluded choices.")
     ] = False,
     planners: Annotated[
         list[str] | None,
-        typer.Option("--planner", metavar="NAME", help="Compare planners: this one, or for auto all; repeatable."),
+        typer.Option("--planner", metavar="NAME", help="Compare planners instead; repeatable, and auto means all."),
     ] = None,
     overrides: Overrides = None,
     workers: Workers = None,
     as_json: AsJson = False,
 ) -> None:
-    """Predict a data-parallel job under every mixing and topology: step time, bytes, price, and what hides.
+    """Predict a data-parallel job's step time, traffic, cost and overlap under every algorithm and topology.
 
-    A job whose planner cuts the model, and any with --planner, is predicted under every planner instead.
+    With --planner, or for a job whose planner splits the model, planners are compared instead.
 
-    Nothing is trained. Each line says whether its step time is rehearsed or by formula. Ctrl-C ends the search, and
-    shows what has been found.
+    Nothing is trained. Each row says whether its step time is simulated or estimated by formula. Ctrl-C ends the search
+    and shows the results so far.
     """
     from shoal.analysis.predict import LIGHTER, Wanted, crossover, forecasts_of
     from shoal.analysis.predict.choices import Choice
@@ -148,12 +147,12 @@ def predict(
     least = objective.value if objective else asked.plan.objective
     if planners or asked.plan.name != "data-parallel":
         if mixings or topologies or codecs or chart or rows or everything:
-            hint = "leave out what chooses mixings; or --planner, with --set plan.name=data-parallel"
-            raise asked.error("plan.name", "only data-parallel jobs are predicted by mixing", hint=hint)
+            hint = "leave out the options for algorithms; or leave out --planner and --set plan.name=data-parallel"
+            raise asked.error("plan.name", "algorithms are compared only for data-parallel jobs", hint=hint)
         _by_planner(asked, there, planners or (), least, rehearse=rehearse, as_json=as_json)
         return
     with waiting("predicting", silent=as_json) as tell:
-        base = Choice(mixing="all-reduce").job(asked)  # the plan's own mixing does not matter
+        base = Choice(mixing="all-reduce").job(asked)  # the plan does not depend on the algorithm
         plan = located(asked, lambda: planning.plan(base, there))
         found = forecasts_of(asked, there, plan, rehearse=rehearse, wanted=wanted, progress=tell)
         table = crossover(asked, there, plan, progress=tell) if chart and not found.left else None
@@ -200,5 +199,5 @@ def _columns() -> int | None:
 
 def _end(left: int) -> None:
     if left:
-        typer.echo(f"stopped: {left} more were not looked at", err=True)
+        typer.echo(f"stopped with {left} more to evaluate", err=True)
         raise typer.Exit(130)

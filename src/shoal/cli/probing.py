@@ -1,4 +1,4 @@
-"""``shoal probe``: measure what there is, and write it down as a cluster file."""
+"""``shoal probe``: measure devices and links, and write a cluster file."""
 
 from __future__ import annotations
 
@@ -39,40 +39,42 @@ def add_to(app: typer.Typer) -> None:
 def probe(
     out: Annotated[
         Path | None,
-        typer.Option("--out", help="Where to write (default: cluster.toml, or the file to update)."),
+        typer.Option("--out", help="File to write (default: cluster.toml, or the file given to --update)."),
     ] = None,
     workers: Annotated[
         int | None, typer.Option("--workers", min=1, help="Processes on this machine (default: 1, or one per GPU).")
     ] = None,
     cluster: Annotated[
         Path | None,
-        typer.Option("--cluster", help="Names for the devices and hosts.", autocompletion=complete_toml),
+        typer.Option("--cluster", help="Take device and host names from this file.", autocompletion=complete_toml),
     ] = None,
     lab: Annotated[
-        bool, typer.Option("--lab", help="Measure a lab of the machines in --cluster instead of this machine.")
+        bool, typer.Option("--lab", help="Measure an emulation of --cluster instead of this machine.")
     ] = False,
     update: Annotated[
         Path | None,
         typer.Option(
-            "--update", help="Measure again, and keep what is not measured now.", autocompletion=complete_toml
+            "--update", help="Update this file, keeping what is not measured again.", autocompletion=complete_toml
         ),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite a file that is there.")] = False,
-    seconds: Annotated[float, typer.Option("--seconds", min=0.1, help="At most so long for one direction.")] = 4.0,
-    nbytes: Annotated[str, typer.Option("--bytes", help="At most so much for one direction.")] = "1 GB",
-    precision: Annotated[str, typer.Option("--precision", help="Whose speed counts: float32 or bfloat16.")] = "float32",
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    seconds: Annotated[float, typer.Option("--seconds", min=0.1, help="Time limit per link and direction.")] = 4.0,
+    nbytes: Annotated[str, typer.Option("--bytes", help="Traffic limit per link and direction.")] = "1 GB",
+    precision: Annotated[
+        str, typer.Option("--precision", help="Record device speed in float32 or bfloat16.")
+    ] = "float32",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines: the progress, then the result.")] = False,
     operators: Annotated[
-        bool, typer.Option("--operators", help="How long a model's operators take, for plans. See its --help.")
+        bool, typer.Option("--operators", help="Time operators, for better predictions. Has its own --help.")
     ] = False,
     from_run: Annotated[
-        bool, typer.Option("--from-run", help="The speeds that devices attained in a run. See its --help.")
+        bool, typer.Option("--from-run", help="Take device speeds from a finished run. Has its own --help.")
     ] = False,
 ) -> None:
-    """Measure the speed of devices and links, find the islands, and write a cluster file.
+    """Measure devices and links, group hosts into islands, and write a cluster file.
 
-    Alone it measures this machine. Under torchrun (or whatever sets RANK and WORLD_SIZE) it measures all machines that
-    take part and the links between them; the first process writes the file.
+    By itself it measures this machine. Under torchrun, or any launcher that sets RANK and WORLD_SIZE, it measures all
+    participating machines and the links between them, and rank 0 writes the file.
     """
     from shoal.runtime.launch.forkserver import ForkServer
     from shoal.runtime.launch.ranks import place
@@ -80,9 +82,9 @@ def probe(
     here = place()
     server = ForkServer.start() if here is None else None
     if lab and (cluster is None or here is not None):
-        problem, hint = ("there is no cluster to build it of", "add --cluster FILE")
+        problem, hint = ("there is no cluster to emulate", "add --cluster FILE")
         if here is not None:
-            problem, hint = "RANK and WORLD_SIZE are set: the machines are there already", "leave it out"
+            problem, hint = "cannot be used when RANK and WORLD_SIZE are set", "leave it out"
         raise UserError(problem, key="--lab", hint=hint)
     from shoal.analysis.probe import Settings
     from shoal.utils.units import byte_count
@@ -108,8 +110,7 @@ def _check(
     precision: str,
     force: bool,
 ) -> tuple[Path, Cluster | None, Cluster | None]:
-    """Where to write, the cluster to update and the one with the names, if what was asked for is possible: nothing is
-    measured in vain."""
+    """Validate the options before measuring. Returns the output path and the ``--update`` and ``--cluster`` files."""
     from shoal import cluster as clusters
     from shoal.analysis.probe.figures import PRECISIONS
 
@@ -117,13 +118,13 @@ def _check(
         raise UserError("no such precision", key="--precision", value=precision, hint="write float32 or bfloat16")
     if workers is not None and (here or cluster):
         who = "torchrun" if here else f"the cluster {cluster}"
-        problem = f"{who} says how many processes there are"
+        problem = f"{who} sets the number of processes"
         raise UserError(problem, key="--workers", value=workers, hint="leave it out")
-    leads = here is None or here.leads  # the only one that needs the files
+    leads = here is None or here.leads  # only rank 0 needs the files
     target = out or update or DEFAULT_OUT
     if leads:
         if target.exists() and not (force or target == update):
-            hint = "name another with --out, overwrite it with --force, or renew it with --update"
+            hint = "name another with --out, overwrite it with --force, or update it with --update"
             raise UserError("exists already", file=str(target), hint=hint)
         check_target(target)
     names = clusters.load(cluster) if cluster and (leads or cluster.exists()) else None
@@ -149,10 +150,7 @@ def _measure(
     tell: Callable[[Progress], None],
     server: ForkServer | None,
 ) -> Survey | None:
-    """The survey: as one of the processes that somebody else has started, or in processes of our own.
-
-    None at ranks other than the first.
-    """
+    """Measure as one rank of a launcher, or in processes started here. Returns None on ranks other than 0."""
     import os
 
     from shoal.analysis.probe import measure
@@ -164,8 +162,8 @@ def _measure(
     from shoal.runtime.launch.slots import Slot, threads_each
     from shoal.runtime.worlds.slurm import as_torchrun
 
-    # A later `shoal train` under the same launcher gives rank n the n-th device in the order of names: so the devices
-    # are called after their ranks, not after their hosts.
+    # A later `shoal train` under the same launcher gives rank n the n-th device in sorted order, so devices are named
+    # after their ranks rather than their hosts.
     peers = list((named if named and not here else local(here.size if here else workers or gpus() or 1)).peers)
     kinds, numbers = _devices(peers, named)
     together = int(as_torchrun(os.environ).get("LOCAL_WORLD_SIZE", "1")) if here else len(peers)
@@ -197,7 +195,7 @@ def _measure(
 def _measure_lab(
     settings: Settings, cluster: Cluster, tell: Callable[[Progress], None], server: ForkServer | None
 ) -> Survey:
-    """The survey of a lab: its links, and devices that compute as fast as the cluster file says."""
+    """Measure a lab's links, with devices paced to the speeds in the cluster file."""
     from shoal.analysis.probe import measure
     from shoal.simulation import lab as labs
 
@@ -225,7 +223,7 @@ def _names(peers: list[str], named: Cluster | None) -> dict[str, tuple[str, str]
 
 
 def _devices(peers: list[str], named: Cluster | None) -> tuple[dict[str, str], dict[str, int]]:
-    """Kind of each peer's device, where a file says, and its number among those of this machine."""
+    """Each peer's device kind, if a file gives it, and its index among this machine's devices."""
     if named is None:
         return {}, {peer: n for n, peer in enumerate(peers)}
     kinds = {peer: device.kind for peer, device in zip(peers, named.devices, strict=True)}
@@ -259,7 +257,7 @@ def _shown(as_json: bool, *, leads: bool) -> Iterator[Callable[[Progress], None]
 
 
 def _finish(survey: Survey, out: Path, old: Cluster | None, precision: str, as_json: bool) -> None:
-    """Write the file whole, and show what is in it."""
+    """Write the cluster file atomically and summarise it."""
     from datetime import datetime
 
     from shoal.analysis.probe import as_text, merge, to_cluster

@@ -1,4 +1,4 @@
-"""A few recipes bring a model architecture of their own. They may not replace the model that a job names."""
+"""Keeps recipes that have their own model architecture from replacing the job's model."""
 
 from __future__ import annotations
 

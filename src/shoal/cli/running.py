@@ -1,4 +1,4 @@
-"""Running a prepared job in a world, with everything a person sees of it, to its exit status."""
+"""Runs a prepared job in processes, a lab or a simulation, and shows its progress and summary."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ from shoal.utils import registry
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shown:
-    """How a run is shown. What to type next is made of `command`: what started it, without options for resuming; and of
-    `steps`, as typed, if there are some left."""
+    """Display settings of a run. The suggested next command consists of `command`, as typed but without the options for
+    resuming, and of `steps` if the run did not finish."""
 
     world: World
     command: str
@@ -49,7 +49,7 @@ class Shown:
 
 
 class Watching:
-    """Progress and metrics while a run goes on; timeline and summary at its end, however it ends."""
+    """Shows progress and logs metrics during a run; writes its timeline and summary however it ends."""
 
     def __init__(self, prepared: Prepared, shown: Shown) -> None:
         self._prepared, self._shown = prepared, shown
@@ -63,9 +63,9 @@ class Watching:
         self._stack.enter_context(self._prepared.folder.claimed())
         self._stack.enter_context(self._metrics)
         self._stack.enter_context(self._display)
-        if not isinstance(self._display, Live):  # which moves by itself
+        if not isinstance(self._display, Live):  # a live display has its own animation
             self._stack.enter_context(self._heartbeat)
-        for line in (_decided(self._prepared), *codec_lines(self._prepared.plan)):
+        for line in (_opening_line(self._prepared), *codec_lines(self._prepared.plan)):
             self._display.note(line)
         return self
 
@@ -73,31 +73,31 @@ class Watching:
         self._stack.close()
 
     def note(self, text: str) -> None:
-        """Say something about this run that is no report."""
+        """Print a message between the progress lines."""
         self._display.note(text)
 
     def tell(self, report: Report) -> None:
-        """Take in and show a report of the leader."""
+        """Record and show a report from the leader."""
         self._progress(report)
         self._metrics(report)
         self._display(report)
         if report.kind not in UNPRINTED:
             self._heartbeat.reset()
         if report.kind == "start" and self._prepared.resume and not report.fields["first_step"]:
-            self._display.note("no checkpoint to resume from: beginning with the first step")
+            self._display.note("no checkpoint to resume from: starting at the first step")
         for text in report.fields.get("notes", ()):
             self._display.note(text)
 
     def finish(self, outcomes: Mapping[str, Outcome], failures: Sequence[Failure], status: int) -> int:
         """Write the timeline and the summary, show the summary, and return `status`."""
         folder, peers = self._prepared.folder, self._prepared.workers
-        with _or_said(folder.timeline):
+        with _reporting_write_errors(folder.timeline):
             write_timeline(folder, peers)
         logs = last_session({peer: read_events(folder.events(peer)) for peer in peers})
         if not outcomes:  # the leader's last report may be some steps old
             steps = (e.fields["step"] + 1 for events in logs.values() for e in events if e.kind == "step")
             self._progress.step = max([self._progress.step, *steps])
-        if self._prepared.job.run.on_failure == "continue":  # of workers on other machines only the logs tell
+        if self._prepared.job.run.on_failure == "continue":  # remote failures appear only in the logs
             known = {*outcomes, *(each.peer for each in failures)}
             lost = {e.fields["peer"]: e.fields for log in logs.values() for e in log if e.kind == "peer-lost"}
             unknown = sorted(lost.keys() & {*peers} - known) if outcomes else ()
@@ -114,7 +114,7 @@ class Watching:
             command=self._shown.command + (f" --steps {self._shown.steps}" if status and self._shown.steps else ""),
             pace_debt=pace_debts(logs),
         )
-        with _or_said(folder.summary):
+        with _reporting_write_errors(folder.summary):
             summary.write(folder)
         for line in summary.complaints():
             print(f"shoal: {line}", file=sys.stderr)  # noqa: T201
@@ -141,12 +141,12 @@ def in_lab(
     pace: bool = True,
     server: ForkServer | None = None,
 ) -> int:
-    """Train in one process per device, each on its host's place in a lab.
+    """Train in one process per device, each on its emulated host.
 
     Args:
-        name: of a lab that is up, and stays; None brings one up for this run.
-        script: what happens to the lab, counted from the first step.
-        pace: computations take the time of the devices in the cluster file.
+        name: a running lab, which is left running; None starts one for this run.
+        script: faults to inject, timed from the first step.
+        pace: slow computation down to the device speeds in the cluster file.
     """
     run, cluster = prepared.job.run, prepared.cluster
     place = labs.up(cluster, labs.Settings(seed=run.seed)) if name is None else nullcontext(labs.find(name, cluster))
@@ -163,7 +163,7 @@ def in_lab(
                 lab.play(script)
 
         watching.note(
-            f"lab {lab.name!r}: {len(lab.hosts)} hosts; look with shoal lab status, change with shoal lab set"
+            f"lab {lab.name!r}: {len(lab.hosts)} hosts; inspect with shoal lab status, change with shoal lab set"
         )
         coordinator = Coordinator(host=first, port=labs.MEETING_PORT, attempt=secrets.token_hex(8))
         ending = launch_workers(prepared, tell, server, command=command, coordinator=coordinator)
@@ -173,7 +173,7 @@ def in_lab(
 def launch_workers(
     prepared: Prepared, tell: Callable[[Report], None], server: ForkServer | None, **where: Any
 ) -> Ending:
-    """Start the workers of this machine and watch them to their end. Further arguments as of `launch`."""
+    """Start this machine's workers and wait for them to exit. Further arguments are passed to `launch`."""
     run = prepared.job.run
     return launch(
         prepared.folder,
@@ -189,11 +189,11 @@ def launch_workers(
 
 
 def in_virtual_time(prepared: Prepared, shown: Shown, *, script: Sequence[Change] = (), open: bool = False) -> int:
-    """Rehearse in this process. Ctrl-C stops after a step and saves; the second one (timing mode: the first) at once.
+    """Simulate in this process. Ctrl-C saves and stops after the step; a second one, or any in timing mode, at once.
 
     Args:
-        script: what happens meanwhile, counted from the beginning.
-        open: members may come, leave and die.
+        script: faults to inject, timed from the start.
+        open: simulate an elastic run.
 
     Raises:
         Exception: whatever the model's own code raised, after the timeline and the summary were written.
@@ -212,7 +212,7 @@ def in_virtual_time(prepared: Prepared, shown: Shown, *, script: Sequence[Change
             tell=watching.tell,
             should_stop=lambda: signals.asked,
         )
-        _keep(prepared, rehearsal)
+        _write_logs(prepared, rehearsal)
     failures: list[Failure] = []
     if not isinstance(rehearsal.error, KeyboardInterrupt | None):
         failures.append(failure(rehearsal.failed or "the virtual world", rehearsal.error))
@@ -225,14 +225,14 @@ def in_virtual_time(prepared: Prepared, shown: Shown, *, script: Sequence[Change
 
 
 def as_rank(here: RankInfo, make: Make, home: Path, shown: Shown) -> int:
-    """Be one of the processes that torchrun, srun or the like has started. The first one prepares and reports; if
-    the others finish without it, the first of them shows the run afterwards.
+    """Run as one rank under torchrun, srun or a similar launcher. Rank 0 prepares the run and reports; if it fails and
+    the others finish, the first remaining rank shows the run afterwards.
 
     Args:
         home: the folder of the job file.
     """
     with assemble(here, make, home) as team:
-        reports = list[Report]()  # only the leader makes any, unless the run tolerates failures
+        reports = list[Report]()  # only the leader reports, unless the run tolerates failures
         ending = None if here.leads else team.work(reports.append)
         members = [report.fields["peers"] for report in reports if report.kind == "members"]
         if ending is not None and not (ending.outcomes and members and members[-1][0] == team.peer):
@@ -245,16 +245,16 @@ def as_rank(here: RankInfo, make: Make, home: Path, shown: Shown) -> int:
 
 
 @contextmanager
-def _or_said(path: Path) -> Iterator[None]:
-    """A file that cannot be written is no reason not to say how the run has ended."""
+def _reporting_write_errors(path: Path) -> Iterator[None]:
+    """Report a write error and continue, so that the run's summary is still shown."""
     try:
         yield
     except OSError as error:
         print(f"shoal: {path}: cannot be written: {error.strerror}", file=sys.stderr)  # noqa: T201
 
 
-def _decided(prepared: Prepared) -> str:
-    """Where the run is kept, and what was decided for it."""
+def _opening_line(prepared: Prepared) -> str:
+    """The opening line of a run: its folder, algorithm, threads, precision and GPUs."""
     mix, threads = prepared.job.mixing, prepared.job.run.threads or 1
     mixing = mix.name if mix.topology is None else f"{mix.name} on {registry.split(mix.topology)[0]}"
     said = f"run in {prepared.folder.root}: {mixing}, {threads} thread{'s' * (threads > 1)} per worker"
@@ -268,7 +268,7 @@ def _decided(prepared: Prepared) -> str:
 
 
 def _newest_checkpoint(prepared: Prepared) -> str | None:
-    """The newest whole checkpoint in the run's folder, for a run that did not live to name it."""
+    """The newest complete checkpoint of a run that ended before reporting one."""
     try:
         found = latest(prepared.folder.checkpoints, peers=prepared.workers)
     except UserError:
@@ -276,8 +276,8 @@ def _newest_checkpoint(prepared: Prepared) -> str | None:
     return str(found.path) if found else None
 
 
-def _keep(prepared: Prepared, rehearsal: Rehearsal) -> None:
-    """Write what happened in virtual time to the files that a real run has."""
+def _write_logs(prepared: Prepared, rehearsal: Rehearsal) -> None:
+    """Write a simulation's events and spans in the format of a real run."""
     session = secrets.token_hex(8)
     for peer, trace in rehearsal.traces.items():
         log = EventLog(prepared.folder.events(peer), session=session)

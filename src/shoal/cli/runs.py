@@ -1,4 +1,4 @@
-"""``shoal replay``, ``export``, ``compare`` and ``report``: what can be done with a run that there is."""
+"""``shoal replay``, ``export``, ``compare`` and ``report``: commands on an existing run."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shoal.cli.completion import complete_run
-from shoal.cli.options import AsJson, Run
+from shoal.cli.options import AsJson, Run, RunOrRuns
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
 
@@ -26,39 +25,36 @@ Examples:
   shoal export runs/job/1                           the newest checkpoint, into runs/job/1/export
   shoal export runs/job/1 --step 100 --out trained
   shoal export runs/job/1 --layout huggingface      for from_pretrained
-  shoal export runs/job/1 --merge                   the model with its adapter in it
+  shoal export runs/job/1 --merge                   the base model with the adapter merged in
 """
 COMPARE_EXAMPLES = """\
 \b
 Examples:
-  shoal compare runs/job-virtual/1 runs/job/1    the prediction and what came of it
-  shoal compare runs/job/1 runs/job/2            two ways to do the same
+  shoal compare runs/job-virtual/1 runs/job/1    a simulation and the real run
+  shoal compare runs/job/1 runs/job/2            two configurations
 """
 REPORT_EXAMPLES = """\
 \b
 Examples:
   shoal report runs/job/1                   into runs/job/1/report.html
-  shoal report runs/job --out newest.html   of the newest run
+  shoal report runs/job --out newest.html   the job's newest run
 """
-RunOrRuns = Annotated[
-    Path, typer.Argument(help="The folder of a run, or of all runs of a job: the newest.", autocompletion=complete_run)
-]
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command(epilog=REPLAY_EXAMPLES, short_help="Run a recorded run again and compare to the bit.")(replay)
-    app.command(epilog=EXPORT_EXAMPLES, short_help="Write the trained model for others to load.")(export)
-    app.command(epilog=COMPARE_EXAMPLES, short_help="Two runs side by side.")(compare)
-    app.command(epilog=REPORT_EXAMPLES, short_help="A page about a run, to look at or to send.")(report)
+    app.command(epilog=REPLAY_EXAMPLES, short_help="Replay a run and check that it is bitwise identical.")(replay)
+    app.command(epilog=EXPORT_EXAMPLES, short_help="Export the trained model or adapter.")(export)
+    app.command(epilog=COMPARE_EXAMPLES, short_help="Compare two runs side by side.")(compare)
+    app.command(epilog=REPORT_EXAMPLES, short_help="Write a self-contained HTML report of a run.")(report)
 
 
 def replay(
     run: Run,
     as_json: AsJson = False,
 ) -> None:
-    """Run a recorded run again in virtual time, with its order of arrival, and compare every loss to the bit.
+    """Replay a run in simulation, with its recorded message order, and check that every loss is bitwise identical.
 
-    Works on runs that failed or were killed, up to the last step that a worker logged.
+    Works on runs that failed or were killed, up to the last logged step.
     """
     from rich.console import Console
 
@@ -95,7 +91,7 @@ def replay(
     else:
         typer.echo(f"replayed {compared}; the first difference: {found.difference}")
     if ending and not as_json:
-        typer.echo(f"the run itself ended so: {'; '.join(ending)}")
+        typer.echo(f"the original run failed: {'; '.join(ending)}")
     if found.error is not None and not found.equal:
         why = failure("the replay", found.error)
         print(f"shoal: {why.peer} ended early: {why.text}", file=sys.stderr)  # noqa: T201
@@ -105,7 +101,7 @@ def replay(
 
 
 def _ending(folder: RunFolder, recording: Recording) -> list[str]:
-    """How a run that failed ended: as its summary says, or, where its launcher died too, as its workers logged it."""
+    """A run's failures, from its summary or, if its launcher died too, from the workers' logs."""
     try:
         failures = json.loads(folder.summary.read_text(encoding="utf-8"))["failures"]
         return [f"{failure['peer']}: {failure['text']}" for failure in failures]
@@ -115,26 +111,26 @@ def _ending(folder: RunFolder, recording: Recording) -> list[str]:
 
 def export(
     run: Run,
-    out: Annotated[Path | None, typer.Option("--out", help="The folder to write (default: RUN/export).")] = None,
-    step: Annotated[int | None, typer.Option("--step", help="Of which checkpoint (default: the newest).")] = None,
-    peer: Annotated[str | None, typer.Option("--peer", help="Whose model (default: the mean over workers).")] = None,
+    out: Annotated[Path | None, typer.Option("--out", help="Folder to write (default: RUN/export).")] = None,
+    step: Annotated[int | None, typer.Option("--step", help="Step of the checkpoint (default: the newest).")] = None,
+    peer: Annotated[str | None, typer.Option("--peer", help="Export this worker's copy (default: the mean).")] = None,
     layout: Annotated[
         str | None,
         typer.Option(
             "--layout",
-            help="plain or huggingface (default: as the model was that the run began with).",
+            help="plain or huggingface (default: huggingface for pretrained or adapted models, else plain).",
             autocompletion=lambda: ["plain", "huggingface"],
         ),
     ] = None,
-    merge: Annotated[bool, typer.Option("--merge", help="Fold the trained adapter into its model.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite a model that is there.")] = False,
+    merge: Annotated[bool, typer.Option("--merge", help="Merge the trained adapter into the base model.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing model.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Write the model that a run has trained: the mean over its workers, put together from all stages.
+    """Export a run's trained model, averaged over its workers and assembled from all pipeline stages.
 
-    ``plain`` is one safetensors file with the names of the model's own state_dict, to be read with
-    safetensors.torch.load_file; ``huggingface`` is a folder for from_pretrained, with the tokenizer. Neither needs
-    Shoal. Of an adapted model the latter is the adapter alone, as peft reads it; --merge writes the whole model.
+    The plain layout is one safetensors file with the keys of the model's state_dict, for safetensors.torch.load_file.
+    The huggingface layout is a folder for from_pretrained, with the tokenizer; for a LoRA run it holds only the peft
+    adapter, unless --merge is given. Loading either needs no Shoal.
     """
     from shoal.analysis.report.measured import run_folder
     from shoal.runtime.launch.prepare import read
@@ -147,7 +143,7 @@ def export(
     prepared = read(folder)
     target = out or folder.root / "export"
     if (there := [name for name in (FILE, ADAPTER) if (target / name).exists()]) and not force:
-        raise UserError("a model is there", file=str(target / there[0]), hint="write --force, or another --out")
+        raise UserError("a model exists already", file=str(target / there[0]), hint="write --force, or another --out")
     model = prepared.job.model
     layout = layout or ("plain" if model.pretrained is None and model.adapt.name == "none" else "huggingface")
     done = write(prepared.job, newest(folder.checkpoints, step), target, peer=peer, layout=layout, merge_adapter=merge)
@@ -164,9 +160,9 @@ def compare(
     b: RunOrRuns,
     as_json: AsJson = False,
 ) -> None:
-    """Compare two runs, whatever world they lived in: losses, step times, bytes, and what each lane did.
+    """Compare two real or simulated runs: losses, step times, traffic, and time spent computing and communicating.
 
-    Works on runs that failed, were killed or still go on, as far as their logs reach.
+    Also works on failed, killed and active runs, as far as their logs reach.
     """
     from rich.console import Console
 
@@ -187,21 +183,21 @@ def compare(
 def report(
     run: RunOrRuns,
     out: Annotated[
-        Path | None, typer.Option("--out", metavar="FILE", help="Where to write; report.html in the run's folder.")
+        Path | None, typer.Option("--out", metavar="FILE", help="File to write (default: RUN/report.html).")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write one HTML file that shows a run: losses, step times, who waited for whom, links, workers and what happened.
+    """Write an HTML report of a run: losses, step times, waiting between workers, links, workers and events.
 
-    It needs no network and nothing beside it. Works on runs that failed, were killed or still go on, as far as their
-    logs reach.
+    The file is self-contained and opens offline. Also works on failed, killed and active runs, as far as their logs
+    reach.
     """
     from shoal.analysis.report.measured import run_folder
     from shoal.analysis.report.page import write_page
 
     if out is not None and (out.is_dir() or not out.parent.is_dir()):
         problem = "is a folder" if out.is_dir() else "its folder does not exist"
-        raise UserError(problem, key="--out", value=str(out), hint="name a file in a folder that there is")
+        raise UserError(problem, key="--out", value=str(out), hint="name a file in a folder that exists")
     folder = run_folder(run)
     with waiting("reading the logs", silent=as_json):
         page = write_page(folder, out)

@@ -1,4 +1,4 @@
-"""``shoal probe --operators`` and ``--from-run``: how fast devices are at what models do."""
+"""``shoal probe --operators`` and ``--from-run``: device speeds from operator timings or from a finished run."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shoal.cli.completion import complete_run
 from shoal.cli.models import NAME, named_device
-from shoal.cli.options import AsJson, check_target
+from shoal.cli.options import AsJson, RunOrRuns, check_target
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
 
@@ -21,7 +20,7 @@ OPERATORS_EXAMPLES = """\
 \b
 Examples:
   shoal probe --operators
-  shoal probe --operators --device cuda:1 --precision bfloat16    beside what is there
+  shoal probe --operators --device cuda:1 --precision bfloat16    add another device
   shoal plan job.toml --set plan.profile=profile.json
 """
 ATTAINED_EXAMPLES = """\
@@ -39,25 +38,26 @@ def add_to(app: typer.Typer) -> None:
 
 def operators(
     out: Annotated[
-        Path, typer.Option("--out", help="Where to write, or add to (default: profile.json).", show_default=False)
+        Path, typer.Option("--out", help="Profile to create or extend (default: profile.json).", show_default=False)
     ] = Path(NAME),
     device: Annotated[
-        str | None, typer.Option("--device", help='"cpu", "cuda" or "cuda:1" (default: a GPU if there is one).')
+        str | None, typer.Option("--device", help='Measure "cpu", "cuda" or "cuda:1" (default: a GPU if there is one).')
     ] = None,
     precision: Annotated[str, typer.Option("--precision", help="float32 or bfloat16, as run.precision.")] = "float32",
-    threads: Annotated[int, typer.Option("--threads", min=1, help="Of a CPU, as many as a worker will have.")] = 1,
-    seconds: Annotated[float, typer.Option("--seconds", min=1.0, help="About so long.")] = 90.0,
+    threads: Annotated[int, typer.Option("--threads", min=1, help="CPU threads; use as many as a worker will.")] = 1,
+    seconds: Annotated[float, typer.Option("--seconds", min=1.0, help="Approximate total measuring time.")] = 90.0,
     traces: Annotated[
         Path | None,
-        typer.Option("--traces", help="Measure nothing: learn from these traces of torch.profiler, with shapes."),
+        typer.Option(
+            "--traces", help="Fit to these torch.profiler traces, recorded with shapes, instead of measuring."
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Time operators of all sizes on one device of this machine, and learn how long they take.
+    """Time operators over a range of sizes on one device of this machine, and fit a model of their durations.
 
-    Whoever plans or rehearses a job, whatever its model, then knows what its layers take on such a device. Operators
-    and sizes that were not measured take what the device's speeds promise, and that is said. Needs scikit-learn:
-    pip install 'shoal[profile]'.
+    Planning and simulation can then predict the layer times of any model on such a device. Operators and sizes that
+    were not measured fall back to the device's roofline, with a note. Needs scikit-learn: pip install 'shoal[profile]'.
     """
     from shoal.analysis.probe.figures import PRECISIONS
     from shoal.analysis.probe.operators import profile_operators
@@ -71,7 +71,7 @@ def operators(
     check_installed()
     check_target(out)
     if out.exists():
-        read(out)  # nothing is measured in vain: what is there can be added to
+        read(out)  # reject an invalid profile before measuring
     if traces is not None:
         if not (files := find(traces)):
             hint = "name a file, or a folder of them, that torch.profiler has exported"
@@ -93,12 +93,12 @@ def operators(
         typer.echo(json.dumps({"out": str(out), "operators": told}))
         return
     width = max(len(curve.operator) for curve in learned)
-    typer.echo(f"{'operator':{width}}  sizes  off by, forward  backward")
+    typer.echo(f"{'operator':{width}}  sizes   error: forward  backward")
     for curve in learned:
         sides = [f"{side.error:.0%}, {side.error_95:.0%}" if side else "–" for side in (curve.forward, curve.backward)]
         typer.echo(f"{curve.operator:{width}}  {len(curve.sizes):5}  {sides[0]:>15}  {sides[1]:>8}")
-    typer.echo("off by: at sizes that were not learned from, in the median and at the 95th percentile")
-    typer.echo(f"\nwrote {out}\n\nfor plans and rehearsals to go by it, write into a job:\n")
+    typer.echo("error: median and 95th percentile, on held-out sizes")
+    typer.echo(f"\nwrote {out}\n\nto use it for planning and simulation, add to a job:\n")
     typer.echo(f"[plan]\nprofile = {json.dumps(str(out))}")
 
 
@@ -110,17 +110,14 @@ def _errors(curve: Curve) -> dict[str, Any]:
 
 
 def attained(
-    run: Annotated[
-        Path,
-        typer.Argument(help="The folder of a run, or of all runs of a job: the newest.", autocompletion=complete_run),
-    ],
-    out: Annotated[Path, typer.Option("--out", help="Where to write (default: cluster.toml).")] = Path("cluster.toml"),
-    force: Annotated[bool, typer.Option("--force", help="Overwrite a file that is there.")] = False,
+    run: RunOrRuns,
+    out: Annotated[Path, typer.Option("--out", help="Cluster file to write.")] = Path("cluster.toml"),
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Write the cluster of a finished run, with the speeds that its devices attained there.
+    """Write a finished run's cluster file, with the speeds that its devices achieved in that run.
 
-    Whatever is planned or rehearsed with that file computes as long as in the run. Links stay as they were written.
+    Plans and simulations with this file reproduce the run's compute times. Links are left unchanged.
     """
     from shoal import cluster as clusters
     from shoal.analysis.explain import attained as speeds_of

@@ -1,4 +1,4 @@
-"""``shoal show``: how fast a topology agrees, what it sends, and what it looks like."""
+"""``shoal show``: describe a topology, a recipe or a cluster file."""
 
 from __future__ import annotations
 
@@ -35,19 +35,17 @@ SHOW_EXAMPLES = """\
 \b
 Examples:
   shoal show cluster.toml                every device, host and link, with every default
-  shoal show fusionllm                   a published system: what it sets, its paper and claim
-  shoal show ring --workers 8            a topology: how fast it agrees, and what it sends
+  shoal show fusionllm                   a recipe: its settings, paper and claim
+  shoal show ring --workers 8            a topology: its convergence rate and traffic
   shoal show base-k-plus-1 --workers 11 --set k=2
   shoal show fmmd --cluster cluster.toml --bytes "500 MB"
 """
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command("show", short_help="Show a topology, a published system or a cluster file.", epilog=SHOW_EXAMPLES)(
-        show_any
-    )
-    group = typer.Typer(help="Look at who talks to whom.", cls=Group)
-    group.command(short_help="Show how fast a topology agrees, and what it costs.", epilog=EXAMPLES)(show)
+    app.command("show", short_help="Show a topology, a recipe or a cluster file.", epilog=SHOW_EXAMPLES)(show_any)
+    group = typer.Typer(help="Inspect gossip topologies.", cls=Group)
+    group.command(short_help="Show a topology's convergence rate and traffic.", epilog=EXAMPLES)(show)
     # A lone command would become the group itself.
     group.callback()(lambda: None)
     app.add_typer(group, name="topology", hidden=True)
@@ -58,28 +56,28 @@ def show(
         str,
         typer.Argument(
             metavar="NAME",
-            help="One of `shoal list topology`, or package.module:Class; `shoal show` takes recipes and files, too.",
+            help="A name from `shoal list topology` or package.module:Class; for `shoal show`, also a recipe or file.",
             autocompletion=complete_topology,
         ),
     ],
     workers: Annotated[
-        int | None, typer.Option("--workers", min=1, help=f"Equal workers, {WORKERS} by default.")
+        int | None, typer.Option("--workers", min=1, help=f"Number of identical workers (default: {WORKERS}).")
     ] = None,
-    islands: Annotated[int, typer.Option("--islands", min=1, help="Islands that these workers are on.")] = 1,
+    islands: Annotated[int, typer.Option("--islands", min=1, help="Number of islands to spread them over.")] = 1,
     cluster: Annotated[
         Path | None,
-        typer.Option("--cluster", help="The workers and the network of this cluster.", autocompletion=complete_toml),
+        typer.Option("--cluster", help="Use this cluster's workers and links.", autocompletion=complete_toml),
     ] = None,
     options: Annotated[
         list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="An option of the topology; repeatable.")
     ] = None,
-    size: Annotated[str, typer.Option("--bytes", metavar="SIZE", help="Size of the parameters.")] = "100 MB",
-    dot: Annotated[Path | None, typer.Option("--dot", help="Write a drawing here, for Graphviz.")] = None,
+    size: Annotated[str, typer.Option("--bytes", metavar="SIZE", help="Size of the model's parameters.")] = "100 MB",
+    dot: Annotated[Path | None, typer.Option("--dot", help="Write the topology to this Graphviz file.")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Show a topology's contraction and spectral gap per period, partners, bytes per round, and a drawing of each step.
 
-    With a cluster, also the time of a round on its links, as far as rounds share them.
+    With --cluster, also show the time per round on its links, including contention.
     """
     from shoal import topology
     from shoal.analysis.report.topologies import shape_dot, shape_json, shape_lines, shape_of
@@ -119,17 +117,15 @@ def show_any(name: str, *, as_json: bool, **options: Any) -> None:
         typer.echo(json.dumps(asdict(recipe)) if as_json else "\n".join(listing.recipe_lines(name, recipe)))
 
 
-show_any.__doc__ = """Show what a name or a file stands for: a topology, a published system, or a cluster.
+show_any.__doc__ = """Show a topology, a recipe or a cluster file.
 
-Options but --json are for a topology: its contraction and spectral gap per period, partners, bytes per round, and a
-drawing of each step; with a cluster, also the time of a round on its links.
+All options except --json apply only to topologies. For a topology, it shows the contraction and spectral gap per
+period, partners, bytes per round and a drawing of each step; with --cluster, also the time per round on its links.
 """
 
 
 def _refuse(options: Mapping[str, Any], what: str) -> None:
-    """Raises:
-    UserError: an option of a topology was given.
-    """
+    """Raise `UserError` if a topology's option was given for `what`, which is not a topology."""
     usual = {name: parameter.default for name, parameter in signature(show).parameters.items()}
     for name, value in options.items():
         if value != usual[name]:
@@ -144,7 +140,7 @@ def _workers(cluster: Path | None, workers: int | None, islands: int) -> Cluster
         return clusters.local(workers or WORKERS, islands=islands)
     if workers is not None or islands > 1:
         given = "--workers" if workers is not None else "--islands"
-        raise UserError("the cluster says who the workers are", key=given, hint="leave it out")
+        raise UserError("the cluster file defines the workers", key=given, hint="leave it out")
     return clusters.load(cluster)
 
 

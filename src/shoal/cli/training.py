@@ -1,4 +1,4 @@
-"""``shoal train`` and ``shoal simulate``: run a job, in processes or in virtual time."""
+"""``shoal train`` and ``shoal simulate``."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from shoal.cli.completion import complete_lab, complete_recipe, complete_run, complete_toml
-from shoal.cli.options import ClusterFile, JobFile, Overrides, Workers, all_overrides
+from shoal.cli.completion import complete_lab, complete_run, complete_toml
+from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides
 from shoal.cli.waiting import PLANNING, Silence, settled, starting, suggest, waiting
 from shoal.errors import UserError
 
@@ -40,11 +40,11 @@ Examples:
 """
 
 
-FAULTS = "What happens to machines and links, and when (TOML)."
+FAULTS = "A TOML script of timed host and link faults to inject."
 
 
 class World(enum.StrEnum):
-    """Where the workers live."""
+    """Where the workers run."""
 
     processes = "processes"
     lab = "lab"
@@ -52,24 +52,16 @@ class World(enum.StrEnum):
 
 
 Resume = Annotated[
-    bool, typer.Option("--resume", help="Go on from the newest run's last whole checkpoint, if there is one.")
+    bool, typer.Option("--resume", help="Resume the newest run from its last complete checkpoint, if it has one.")
 ]
-Steps = Annotated[
-    int | None, typer.Option("--steps", min=1, help="Steps to train in all; short for --set run.steps=N.")
-]
-Recipe = Annotated[
-    str | None,
-    typer.Option(
-        "--recipe", help="Run it as this published system (`shoal list recipes`).", autocompletion=complete_recipe
-    ),
-]
-Runs = Annotated[Path, typer.Option("--runs", help="Folder of all runs.", autocompletion=complete_run)]
+Steps = Annotated[int | None, typer.Option("--steps", min=1, help="Total steps to train; short for --set run.steps=N.")]
+Runs = Annotated[Path, typer.Option("--runs", help="Folder that stores runs.", autocompletion=complete_run)]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON lines: the reports, then the summary.")]
 
 
 def add_to(app: typer.Typer) -> None:
     app.command(epilog=TRAIN_EXAMPLES, short_help="Train a job, one process per device.")(train)
-    app.command(epilog=SIMULATE_EXAMPLES, short_help="Rehearse a job in virtual time.")(simulate)
+    app.command(epilog=SIMULATE_EXAMPLES, short_help="Simulate a job on a cluster, in virtual time.")(simulate)
 
 
 def train(
@@ -78,8 +70,8 @@ def train(
         World,
         typer.Option(
             "--world",
-            help="Real processes on this machine; the same behind the cluster's own slow links (lab);"
-            " or all workers in virtual time.",
+            help="Run real processes on this machine, real processes behind the cluster's emulated links (lab),"
+            " or a simulation (virtual).",
         ),
     ] = World.processes,
     script: Annotated[
@@ -88,10 +80,10 @@ def train(
     ] = None,
     lab: Annotated[
         str | None,
-        typer.Option("--lab", help="A lab that is up, instead of one for this run.", autocompletion=complete_lab),
+        typer.Option("--lab", help="Use this running lab instead of starting one.", autocompletion=complete_lab),
     ] = None,
     pace: Annotated[
-        bool, typer.Option("--pace/--no-pace", help="In a lab, compute as slowly as the cluster's devices.")
+        bool, typer.Option("--pace/--no-pace", help="In a lab, slow computation to the cluster's device speeds.")
     ] = True,
     resume: Resume = False,
     steps: Steps = None,
@@ -104,15 +96,15 @@ def train(
 ) -> None:
     """Train a job: one process per device of its cluster, on this machine.
 
-    Under torchrun (or whatever sets RANK and WORLD_SIZE) each process becomes one worker instead.
+    Under torchrun, or any launcher that sets RANK and WORLD_SIZE, each process becomes one worker instead.
 
-    Ctrl-C saves a checkpoint and stops; a second one stops at once.
+    Ctrl-C saves a checkpoint and stops; a second Ctrl-C stops at once.
     """
     if script is not None and world is World.processes:
         hint = "add --world lab, or --world virtual"
-        raise UserError("nothing happens to real machines by a file", key="--faults", value=str(script), hint=hint)
+        raise UserError("faults need a lab or a simulation", key="--faults", value=str(script), hint=hint)
     if lab is not None and world is not World.lab:
-        raise UserError("only a lab can be up already", key="--lab", value=lab, hint="add --world lab")
+        raise UserError("only used when training in a lab", key="--lab", value=lab, hint="add --world lab")
     from shoal.runtime.launch.forkserver import ForkServer, modules_for
     from shoal.runtime.launch.ranks import as_started, place
 
@@ -122,7 +114,7 @@ def train(
     with starting(silent=as_json or here is not None, silence=silence):
         from shoal.cli import running
 
-    asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
+    asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
     words = ["--world", world.value] * (world is not World.processes)
     words += ["--faults", str(script)] * (script is not None) + ["--lab", str(lab)] * (lab is not None)
     words += ["--no-pace"] * (not pace)
@@ -147,13 +139,15 @@ def simulate(
     timing: Annotated[
         bool,
         typer.Option(
-            "--timing", help="Compute no values, only how long everything takes: a thousand devices in half a minute."
+            "--timing", help="Simulate timing only, without tensors: a thousand devices take about half a minute."
         ),
     ] = False,
     faults: Annotated[Path | None, typer.Option("--faults", help=FAULTS, autocompletion=complete_toml)] = None,
     open: Annotated[
         bool,
-        typer.Option("--open", help="An open run, with the defaults of `shoal host`: members may join, leave or fail."),
+        typer.Option(
+            "--open", help="Simulate an elastic run with `shoal host` defaults: members join, leave and fail."
+        ),
     ] = False,
     resume: Resume = False,
     steps: Steps = None,
@@ -164,19 +158,19 @@ def simulate(
     runs: Runs = Path("runs"),
     as_json: AsJson = False,
 ) -> None:
-    """Rehearse a job in virtual time: the same code, on the cluster's predicted speeds and links.
+    """Simulate a job: run the training code in virtual time, with the cluster's device speeds and links.
 
-    Without --timing the tensors are real and the losses are those that training gives, to the bit.
+    Without --timing the tensors are real, and the losses are bitwise identical to those of real training.
     """
     if timing and resume:
         raise UserError(
-            "nothing to resume: timing mode computes no values", key="--resume", hint="leave out one of the two"
+            "nothing to resume: timing mode computes no tensors", key="--resume", hint="leave out one of the two"
         )
     silence = Silence()
     with starting(silent=as_json, silence=silence):
         from shoal.cli import running
 
-    asked = _Asked(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
+    asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
     words = ["--timing"] * timing + ["--faults", str(faults)] * (faults is not None) + ["--open"] * open
     prepared, command = asked.prepare("virtual", weights=not timing, elastic=open), asked.command("simulate", words)
     shown = running.Shown(world="timing" if timing else "virtual", command=command, steps=steps, as_json=as_json)
@@ -184,19 +178,19 @@ def simulate(
 
 
 def _script(path: Path | None, prepared: Prepared, open: bool = False) -> Sequence[Change]:
-    """What happens to the machines of a run."""
+    """Load the fault script, if any. Joining and leaving need an elastic run."""
     from shoal.simulation.lab import load_script
 
     changes = [] if path is None else load_script(path, list(prepared.cluster.hosts))
     if not open and (found := next((change for change in changes if change.do in ("join", "leave")), None)):
-        problem, hint = f"nobody can {found.do} a closed run", "rehearse an open one: shoal simulate --open"
+        problem, hint = f"workers cannot {found.do} a fixed-membership run", "use shoal simulate --open"
         raise UserError(problem, file=str(path), key="event.do", value=found.do, hint=hint)
     return changes
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
-    """What a person can ask of both commands."""
+class _RunOptions:
+    """The options that ``train`` and ``simulate`` share."""
 
     job: Path
     resume: bool
@@ -210,8 +204,7 @@ class _Asked:
     silence: Silence
 
     def prepare(self, world: Literal["processes", "lab", "virtual"], **found: Any) -> Prepared:
-        """Args: found: what `shoal.runtime.launch.prepare.prepare` is to know of processes that somebody else has
-        started."""
+        """Plan the run and create its folder. `found` is passed to `shoal.runtime.launch.prepare.prepare`."""
         with waiting(PLANNING, silent=self.as_json, silence=self.silence) as tell:
             from shoal.runtime.launch.prepare import prepare
             from shoal.simulation.jobs import judge
@@ -230,23 +223,23 @@ class _Asked:
                 **found,
             )
         if not self.as_json and not made.resume:
-            self._tell_of_others(made.folder)
+            self._mention_earlier_run(made.folder)
         return suggest(made, silent=self.as_json)
 
-    def _tell_of_others(self, new: RunFolder) -> None:
-        """What there is beside a `new` run to go on with."""
+    def _mention_earlier_run(self, new: RunFolder) -> None:
+        """Say if ``--resume`` found nothing, or if the run before the `new` one was interrupted and can be resumed."""
         from shoal.runtime.launch.prepare import cut_off
 
         runs = new.root.parent
         if self.resume:
-            typer.echo(f"nothing to resume in {runs}: beginning with the first step", err=True)
+            typer.echo(f"nothing to resume in {runs}: starting at the first step", err=True)
         for before in new.newest_first(runs.parent, runs.name)[1:2]:
             if steps := cut_off(before):
-                hint = "to go on with it instead, press Ctrl-C twice and add --resume"
-                typer.echo(f"{before.root} was cut off, and has saved {steps:,} steps; {hint}", err=True)
+                hint = "to resume it instead, press Ctrl-C twice and add --resume"
+                typer.echo(f"{before.root} was interrupted, with a checkpoint at step {steps:,}; {hint}", err=True)
 
     def command(self, name: str, words: list[str]) -> str:
-        """What was typed, without what a person would change when going on."""
+        """The command as typed, without ``--resume``, ``--steps`` and ``--json``."""
         typed = ["shoal", name, str(self.job), *words]
         typed += ["--recipe", str(self.recipe)] * (self.recipe is not None)
         typed += [word for text in self.overrides or () for word in ("--set", text)]

@@ -1,4 +1,4 @@
-"""What a person sees while a command works for more than a moment."""
+"""Progress output for slow phases of a command."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from shoal.runtime.launch.prepare import Prepared
 
 PATIENCE_S = 2.0
-"""What takes less needs no progress."""
+"""Shorter phases show no progress."""
 
 QUIET_S = 3.0
-"""The longest that a log hears nothing."""
+"""The longest time without output."""
 
-NOW_OR_NEVER = """\
-  these may change together with the mixing, not later: to try them press Ctrl-C twice, before the next checkpoint, and
+SWITCH_NOW_HINT = """\
+  these can change only together with the algorithm: to try them, press Ctrl-C twice before the next checkpoint, and
   resume with --set"""
 
 Tell = Callable[[int, int, str], None]
-"""``tell(done, total, what)``; a total of 0 is not counted."""
+"""The progress callback ``tell(done, total, what)``. A total of 0 shows no counter."""
 
 PLANNING = "planning the run"
 
@@ -43,7 +43,7 @@ class Silence:
 
 
 class Heartbeat:
-    """While it is entered, says the `activity` and the time so far whenever `QUIET_S` pass without a `reset`."""
+    """A context that prints the `activity` and elapsed time whenever `QUIET_S` passes without a `reset`."""
 
     def __init__(self, activity: Callable[[], str], say: Callable[[str], None], silence: Silence | None = None) -> None:
         self._activity, self._say, self._over = activity, say, Event()
@@ -59,7 +59,7 @@ class Heartbeat:
         self._thread.join()
 
     def reset(self) -> None:
-        """Something else was printed."""
+        """Call this when something else was printed."""
         self._silence.since = time.monotonic()
 
     def _beat(self) -> None:
@@ -70,13 +70,13 @@ class Heartbeat:
 
 
 def starting(*, silent: bool, silence: Silence | None = None) -> AbstractContextManager[object]:
-    """For the import of PyTorch, which takes seconds."""
+    """A heartbeat for importing PyTorch, which takes seconds."""
     return nullcontext() if silent else Heartbeat(lambda: "loading PyTorch", partial(typer.echo, err=True), silence)
 
 
 @contextmanager
 def waiting(title: str, *, silent: bool, silence: Silence | None = None) -> Iterator[Tell]:
-    """Progress: a status line on a terminal, lines elsewhere once it has taken a while, nothing where `silent`."""
+    """Show progress as a status line on a terminal, as occasional lines elsewhere, or not at all if `silent`."""
     from rich.console import Console
 
     console = Console(stderr=True)
@@ -96,7 +96,7 @@ def _said(done: int, total: int, what: str) -> str:
 
 @contextmanager
 def _lines(now: str, silence: Silence | None) -> Iterator[Tell]:
-    """Says where a command is, whenever that is new and `PATIENCE_S` have passed; also while it tells nothing."""
+    """Print the current phase every `PATIENCE_S` if it has changed, and a heartbeat if it has not."""
     over = Event()
 
     def tell(done: int, total: int, what: str) -> None:
@@ -123,7 +123,7 @@ def _lines(now: str, silence: Silence | None) -> Iterator[Tell]:
 
 
 def suggest(prepared: Prepared, *, silent: bool) -> Prepared:
-    """`prepared`, having said what else to look at if its workers now gossip and did not before."""
+    """Print tuning advice if the run switches to gossip, and return `prepared`."""
     from shoal.analysis.predict.advice import advice, advised, open_still
     from shoal.analysis.report.predicting import advice_lines
 
@@ -133,16 +133,12 @@ def suggest(prepared: Prepared, *, silent: bool) -> Prepared:
     if not prepared.resume:
         typer.echo("\n".join(advice_lines(advice(before, workers))), err=True)
     elif found := open_still(before, job, workers):
-        typer.echo("\n".join([*advice_lines(found), NOW_OR_NEVER]), err=True)
+        typer.echo("\n".join([*advice_lines(found), SWITCH_NOW_HINT]), err=True)
     return prepared
 
 
 def settled(job: Job, cluster: Cluster, *, tell: Tell) -> Job:
-    """`shoal.analysis.predict.settle`, which is loaded only for a job that leaves something of its mixing open.
-
-    Raises:
-        UserError: as that.
-    """
+    """Resolve an "auto" algorithm or bucket size with `shoal.analysis.predict.settle`, imported only if needed."""
     from shoal.job import AUTO
 
     if AUTO not in (job.mixing.name, job.mixing.bucket):

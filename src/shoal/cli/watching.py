@@ -1,4 +1,4 @@
-"""``shoal watch``: a run while it goes on."""
+"""``shoal watch``: follow an active run."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.runs import RunOrRuns
+from shoal.cli.options import RunOrRuns
 
 EXAMPLES = """\
 \b
 Examples:
   shoal watch runs/job
   shoal watch runs/job/1 --text
-  shoal watch runs/job --port 8080    from afar: ssh -L 8080:localhost:8080 HOST
+  shoal watch runs/job --port 8080    remotely: ssh -L 8080:localhost:8080 HOST
 """
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="See a run while it goes on, in a browser or here.")(watch)
+    app.command(epilog=EXAMPLES, short_help="Follow an active run in a browser or the terminal.")(watch)
 
 
 def watch(
     run: RunOrRuns,
     port: Annotated[
         int | None,
-        typer.Option("--port", min=0, max=65535, help="Serve the page there (default: any free one).", metavar="N"),
+        typer.Option("--port", min=0, max=65535, help="Port of the page (default: any free one).", metavar="N"),
     ] = None,
-    text: Annotated[bool, typer.Option("--text", help="Show it in this terminal.")] = False,
+    text: Annotated[bool, typer.Option("--text", help="Show the run in this terminal.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines: every report, then the summary.")] = False,
 ) -> None:
-    """Show what shoal report shows, while the run goes on; Ctrl-C ends this, and not the run.
+    """Show a live version of `shoal report`. Ctrl-C stops watching; the run continues.
 
-    The page opens in a browser of this machine, and nobody else reaches it. Where no browser can open, as over ssh, the
-    run is shown in the terminal instead, unless --port is given. A run that has not begun is waited for.
+    The page is served to this machine only and opens in its browser. Without a display, as over ssh, the run is shown
+    in the terminal unless --port is given. If the run has not started, the command waits for it.
     """
     from shoal.analysis.report.live import await_run, watch_page, watch_text
     from shoal.analysis.report.measured import run_folder
@@ -47,7 +47,7 @@ def watch(
     try:
         follower = await_run(lambda: run_folder(run), tell=lambda waits: typer.echo(waits, err=True))
         if here:
-            _give_way()
+            _lower_priority()
             watch_text(follower, as_json=as_json)
         else:
             watch_page(follower, port=port or 0, ready=lambda address: _open(address, port))
@@ -56,22 +56,22 @@ def watch(
 
 
 def has_screen(environment: Mapping[str, str]) -> bool:
-    """Whether a person can see a window that this process opens."""
+    """Whether this process can open a window that the user sees."""
     if "SSH_CONNECTION" in environment:
         return False
     return sys.platform in ("darwin", "win32") or any(environment.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
 
 
 def _open(address: str, port: int | None) -> None:
-    typer.echo(f"{address}  (Ctrl-C ends this, and not the run)")
+    typer.echo(f"{address}  (Ctrl-C stops watching; the run continues)")
     if has_screen(os.environ):
         webbrowser.open(address)
     elif port:
-        typer.echo(f"from another machine: ssh -L {port}:localhost:{port} THIS-ONE, and open the same address there")
-    _give_way()
+        typer.echo(f"from another machine: ssh -L {port}:localhost:{port} THIS-HOST, and open the same address there")
+    _lower_priority()
 
 
-def _give_way() -> None:
-    """From now on the run comes first."""
+def _lower_priority() -> None:
+    """Lower this process's CPU priority, so that it does not slow the run."""
     with suppress(OSError, AttributeError):
         os.nice(19)

@@ -1,0 +1,155 @@
+"""``shoal leave``, ``peers``, ``invite`` and ``expel``: manage the elastic run that is active on this machine."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli.completion import complete_run
+from shoal.cli.options import AsJson, read
+from shoal.cli.waiting import waiting
+from shoal.errors import UserError
+from shoal.utils.units import seconds
+
+LEAVE_EXAMPLES = "\b\nExample:\n  shoal leave"
+PEERS_EXAMPLES = "\b\nExample:\n  shoal peers"
+INVITE_EXAMPLES = """\
+\b
+Examples:
+  shoal invite --for 1h
+  shoal invite --list
+  shoal invite --revoke mfrggzdf
+"""
+EXPEL_EXAMPLES = """\
+\b
+Examples:
+  shoal expel node-b
+  shoal expel node-b-qmtpriry --because "faulty GPU"
+"""
+
+ElasticRun = Annotated[
+    Path | None,
+    typer.Argument(metavar="[RUN]", help="The run's folder, if several are active here.", autocompletion=complete_run),
+]
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command(epilog=LEAVE_EXAMPLES, short_help="Leave the run; the other members continue.")(leave)
+    app.command(epilog=PEERS_EXAMPLES, short_help="List the members with their state, speed and latency.")(peers)
+    app.command(epilog=INVITE_EXAMPLES, short_help="Create, list or revoke invitations.")(invite)
+    app.command(epilog=EXPEL_EXAMPLES, short_help="Remove a member from the run permanently.")(expel)
+
+
+def leave(run: ElasticRun = None) -> None:
+    """Leave the elastic run on this machine, like Ctrl-C in its terminal. The other members continue."""
+    from shoal.runtime.launch.credentials import find, is_going_on
+
+    there = find(run)
+    os.kill(there.process, signal.SIGTERM)
+    with waiting("leaving", silent=False):
+        while is_going_on(there.folder):
+            time.sleep(0.1)
+    typer.echo(f"left {there.folder}")
+
+
+def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
+    """List the members of the elastic run on this machine, with their state, throughput, latency and traffic."""
+    from shoal.cli.members import peer_lines
+    from shoal.runtime.launch.credentials import Network, find
+
+    there = find(run)
+    views = Network(there.folder).views()
+    if as_json:
+        typer.echo(json.dumps({"folder": str(there.folder), "workers": [asdict(view) for view in views]}))
+    else:
+        typer.echo("\n".join(peer_lines(views) if views else ["this machine's worker is still starting"]))
+
+
+def invite(
+    run: ElasticRun = None,
+    lasting: Annotated[str, typer.Option("--for", metavar="TIME", help="How long the invitation is valid.")] = "24h",
+    revoke: Annotated[
+        list[str] | None,
+        typer.Option("--revoke", metavar="NAME", help="Revoke an invitation, by its name or full text; repeatable."),
+    ] = None,
+    listed: Annotated[
+        bool, typer.Option("--list", help="List the invitations created here, with their expiry times.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Print a new invitation to the elastic run on this machine. Any member can invite.
+
+    A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
+    """
+    from shoal.cli.members import invitation_json, invitation_text
+    from shoal.runtime.launch.credentials import Network, find
+
+    there = find(run)
+    network = Network(there.folder)
+    if revoke:
+        names = [_name_of(word) for word in revoke]
+        network.revoke(names)
+        typer.echo(json.dumps({"revoked": names}) if as_json else f"revoked: {', '.join(names)}")
+    elif listed:
+        made, gone = network.invitations(), network.revoked()
+        rows = [{"name": name, "expires": end, "revoked": name in gone} for name, end in made.items()]
+        lines = [f"{row['name']}  {_until(row['expires'], revoked=row['revoked'])}" for row in rows]
+        typer.echo(json.dumps(rows) if as_json else "\n".join(lines or ["no invitation was created here"]))
+    else:
+        span = read("--for", lasting, seconds)
+        made = network.invite(time.time() + span)
+        typer.echo(json.dumps(invitation_json(made)) if as_json else invitation_text(made, span))
+
+
+def expel(
+    peer: Annotated[str, typer.Argument(metavar="PEER", help="The member's name, as `shoal peers` shows it.")],
+    run: ElasticRun = None,
+    because: Annotated[str, typer.Option("--because", metavar="TEXT", help="Reason shown to the member.")] = "",
+    as_json: AsJson = False,
+) -> None:
+    """Remove PEER permanently from the elastic run on this machine.
+
+    All members learn of it in about a second and continue without PEER, which is notified and stops. Its key is banned,
+    and the invitation that it joined with is revoked.
+    """
+    from shoal.cli.members import resolve_peer
+    from shoal.runtime.launch.credentials import Network, find
+    from shoal.transport.peering.keys import key_part
+
+    network = Network(find(run).folder)
+    views = network.views()
+    others = {seen.peer: seen for view in views for seen in view.others}
+    name = resolve_peer(peer, others)
+    if name in {view.me for view in views}:
+        raise UserError("this is a worker of this machine", key="PEER", value=name, hint="to leave, type: shoal leave")
+    network.expel({key_part(name): because})
+    ended = others[name].came_with if name in others else ""
+    if ended:
+        network.revoke([ended])
+    text = f"expelled: {name}" + (f"; its invitation, {ended}, is revoked" if ended else "")
+    typer.echo(json.dumps({"expelled": name, "revoked": [ended] if ended else []}) if as_json else text)
+
+
+def _name_of(word: str) -> str:
+    """The name of an invitation, given its name or its full text."""
+    from shoal.transport.peering.invitation import MARKER, Invitation
+
+    if MARKER in word.lower():
+        return Invitation.find(word).admits.name
+    if not re.fullmatch("[a-z2-7]{8}", word):
+        raise UserError("no such invitation", key="--revoke", value=word, hint="see `shoal invite --list`")
+    return word
+
+
+def _until(end: int, *, revoked: bool) -> str:
+    if revoked:
+        return "revoked"
+    return f"{'until' if end > time.time() else 'expired'} {time.strftime('%Y-%m-%d %H:%M', time.localtime(end))}"
