@@ -80,8 +80,8 @@ async def untouched(ends: dict[str, End]) -> None:
         ({"version": 99}, "version 99"),
         ({"digest": "deadbeef"}, "plan deadbeef"),
         ({}, "another process already is peer 'b'"),
-        ({"peer": "z"}, "no call of a peer 'z' is expected"),
-        ({"peer": "a"}, "no call of a peer 'a' is expected"),
+        ({"peer": "z"}, "no connection from a peer 'z' is expected"),
+        ({"peer": "a"}, "no connection from a peer 'a' is expected"),
     ],
 )
 def test_who_does_not_belong_is_refused_with_the_reason(change: dict[str, object], why: str) -> None:
@@ -102,7 +102,7 @@ def test_who_does_not_belong_is_refused_with_the_reason(change: dict[str, object
 def test_whoever_means_another_peer_is_told_who_is_here() -> None:
     async def test() -> None:
         async with connected("streams", ["a", "b"]) as ends, caller(ends["a"]) as sock:
-            with pytest.raises(OSError, match="who answers there is 'a'"):
+            with pytest.raises(OSError, match="the peer at that address is 'a'"):
                 await call(sock, ends["b"].meeting.hello, to="c")
             await untouched(ends)
 
@@ -160,7 +160,7 @@ def test_nonsense_costs_a_peer_its_connection(text: bytes) -> None:
         async with impostor() as (end, sock):
             await asyncio.get_running_loop().sock_sendall(sock, text + bytes(64))
             peer, why = await end.lost.get()
-            assert peer == "b" and "sent what is no frame" in why
+            assert peer == "b" and "sent a malformed frame" in why
             assert end.frames.empty()
             with pytest.raises(PeerLost, match="peer 'b'"):
                 await end.send("b", torch.ones(1))

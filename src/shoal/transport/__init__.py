@@ -1,8 +1,7 @@
-"""How bytes really travel between named peers: frames (a small header and the raw bytes of tensors) over a connection.
+"""Point-to-point transports: they carry frames (a small header and raw tensor bytes) between named peers.
 
-A transport moves frames and reports what arrives and who is lost; it knows nothing of training. Implementations: one
-file each, listed by ``shoal list transport``. Tensors are in host memory here; `shoal.transport.staging` brings those
-of a GPU to and fro.
+A transport reports arriving frames and lost peers, and knows nothing about training. Each implementation is one file,
+listed by ``shoal list transport``. Tensors are in host memory; `shoal.transport.staging` copies from and to a GPU.
 """
 
 from shoal.transport._protocol import URGENT, Hello, Meeting, OnFrame, OnLost, Transport, refusal

@@ -1,4 +1,4 @@
-"""The seam's signature, what peers say to each other first, and what a transport is handed to find the others."""
+"""The `Transport` interface, the handshake message, and the rendezvous interface that transports use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal.transport.engines import Store
 from shoal.transport.frame import Frame
 
 URGENT = 1_000_000
-"""Priority of what worlds tell each other: it overtakes all payloads that wait, and may pass one that is on its way."""
+"""Priority of control frames. They overtake all queued payloads, and may overtake one in flight."""
 
 OnFrame = Callable[[Peer, Frame], None]
 OnLost = Callable[[Peer, str], None]
@@ -21,7 +21,7 @@ OnLost = Callable[[Peer, str], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """The first thing a peer says. `run` is the token of one run, `digest` that of the plan it was handed."""
+    """A peer's handshake message. `run` is the token of the run, `digest` the digest of the peer's plan."""
 
     run: str
     peer: Peer
@@ -30,7 +30,7 @@ class Hello:
 
 
 def refusal(mine: Hello, theirs: Hello) -> str | None:
-    """Why `theirs` cannot take part in my run; None if it can."""
+    """The reason for refusing the peer that sent `theirs`; None if it is compatible."""
     if theirs.run != mine.run:
         return "it belongs to another run"
     if theirs.version != mine.version:
@@ -44,24 +44,24 @@ def refusal(mine: Hello, theirs: Hello) -> str | None:
 
 
 class Meeting(Protocol):
-    """Where the peers of one run find one another; handed to a transport by the world."""
+    """The rendezvous of one run, which the world passes to its transport."""
 
     hello: Hello
-    peers: tuple[Peer, ...]  # all of them, me included, sorted
+    peers: tuple[Peer, ...]  # sorted, including this peer
     deadline: float  # seconds for the whole start
     host: str  # the address at which the others reach this machine
-    store: Store  # this run's own corner of the store, for an engine's own rendezvous
+    store: Store  # prefixed for this run; for the rendezvous of Gloo or NCCL
 
     async def exchange(self, topic: str, mine: str) -> dict[Peer, str]:
-        """Tell everybody `mine`, return what everybody told.
+        """All-gather a string: publish `mine` under `topic` and return every peer's value.
 
         Raises:
-            PeerLost: some peer told nothing before the deadline; names all such peers.
+            PeerLost: peers published nothing before the deadline; names all of them.
         """
         ...
 
     def listen(self) -> socket.socket:
-        """A listening, nonblocking TCP socket at `host`, inside the port range that a person allowed.
+        """A listening, nonblocking TCP socket at `host`, within the allowed port range.
 
         Raises:
             UserError: no port of the range is free.
@@ -69,16 +69,16 @@ class Meeting(Protocol):
         ...
 
     def refuse_port_range(self, who: str) -> None:
-        """`who` chooses ports by itself.
+        """Reject a configured port range, because the component `who` chooses its own ports.
 
         Raises:
-            UserError: a person allowed only certain ports.
+            UserError: a port range is configured.
         """
         ...
 
 
 class Transport(Protocol):
-    """Moves frames between me and every other peer. All calls and callbacks are on one event loop.
+    """Carries frames between this peer and every other. All calls and callbacks are on one event loop.
 
     Frames from one peer arrive whole. Those of one priority arrive in the order in which they were sent; a higher
     priority overtakes what is still queued.
@@ -89,8 +89,8 @@ class Transport(Protocol):
 
         Args:
             on_frame: called with each frame that arrives.
-            on_lost: called once per peer whose connection ends, whoever ended it, with the reason in words.
-            pin: receive into page-locked memory, from which a GPU copies by itself.
+            on_lost: called with the reason, once per peer whose connection is ended by either side.
+            pin: receive into page-locked memory, for asynchronous copies to a GPU.
 
         Raises:
             PeerLost: a peer could not be reached, or refused; names it and says why.
@@ -101,7 +101,7 @@ class Transport(Protocol):
     async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
         """Returns when the frame's tensors may be written again. Higher priorities leave first.
 
-        A cancelled send of a frame that has not begun to leave is withdrawn; of one that has, cancellation waits.
+        Cancellation withdraws a frame that is still queued, and waits for one that is partly sent.
 
         Raises:
             PeerLost: the connection ended.
@@ -116,6 +116,6 @@ class Transport(Protocol):
         """Send what is queued, end all connections and leave no thread, socket or port behind.
 
         Args:
-            grace: seconds in which peers may take what was sent to them and end their side; 0 ends at once.
+            grace: seconds for peers to read what was sent and close their side; 0 closes at once.
         """
         ...

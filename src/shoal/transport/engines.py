@@ -1,4 +1,4 @@
-"""Process groups of our own, of Gloo and NCCL; never torch's global default, so nothing of them outlives a run."""
+"""Private Gloo and NCCL process groups. torch's default group is never used, so none outlives a run."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _NEVER_SENT = 0x5A0A  # a tag of Gloo's messages
 
 
 class Work(Protocol):
-    """What an operation hands out; only a thread can wait for it."""
+    """Handle of an asynchronous operation. Waiting for it blocks the thread."""
 
     def wait(self, timeout: timedelta = ...) -> bool: ...
 
 
 class Group(Protocol):
-    """What is used of a process group, of any engine."""
+    """The part of a process group's interface that Shoal uses."""
 
     def rank(self) -> int: ...
     def size(self) -> int: ...
@@ -41,8 +41,8 @@ def gloo_group(store: Store, *, rank: int, size: int, host: str, deadline: float
     """Connect `size` processes with one another; blocks until all have called this with the same store.
 
     Args:
-        host: address to listen on and to offer to the others. Left to itself Gloo takes what the machine's own name
-            resolves to, which on many machines is a loopback address.
+        host: address to listen on and advertise. By default Gloo resolves the host name, which on many machines gives
+            a loopback address.
         deadline: seconds to wait for the others, and the default time-out of the group's operations.
 
     Raises:
@@ -58,7 +58,7 @@ def gloo_group(store: Store, *, rank: int, size: int, host: str, deadline: float
 
 
 def nccl_group(store: Store, *, rank: int, size: int, deadline: float) -> Group:
-    """The same for the calling thread's current CUDA device. Not verified on a GPU yet."""
+    """Like `gloo_group`, with NCCL on the calling thread's current CUDA device. Not verified on a GPU yet."""
     nccl = cast(Any, torch.distributed).ProcessGroupNCCL
     options = nccl.Options()
     options._timeout = timedelta(seconds=deadline)
@@ -66,11 +66,11 @@ def nccl_group(store: Store, *, rank: int, size: int, deadline: float) -> Group:
 
 
 def abandon(groups: Iterable[Group]) -> None:
-    """End everything that waits for anybody in `groups`, which are of no use any more.
+    """Abort all pending operations of `groups`, which are unusable afterwards.
 
-    NCCL can be told so. In Gloo one operation that times out fails the others of its group, but for a send that a peer
-    has begun to take and then stopped taking: that one ends with the group's own time-out. What is asked of a peer that
-    has left fails at once, and ends nothing: so every peer is asked.
+    NCCL has an abort call. In Gloo, one operation that times out fails the others of its group, except a partly
+    received send, which ends with the group's own time-out. A receive from a peer that has left fails at once without
+    that effect, so a receive is posted for every peer.
     """
     for group in groups:
         if not isinstance(group, ProcessGroupGloo):
@@ -83,13 +83,13 @@ def abandon(groups: Iterable[Group]) -> None:
 
 
 def keep(groups: Iterable[Group]) -> None:
-    """Never take `groups` apart, which would wait for what is stuck in them; the process's end does it."""
+    """Leak `groups` until the process exits: their destructors would wait for stuck operations."""
     for group in groups:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
 
 def brief(error: BaseException) -> str:
-    """What a message of Gloo says, without the place in its source and the advice."""
+    """A Gloo error message without its source location and advice."""
     line = (str(error) or type(error).__name__).splitlines()[0]
     text = line.split("] ", 1)[-1] if line.startswith("[") else line
     return text.split(". ", 1)[0][:200]

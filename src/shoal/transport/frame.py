@@ -1,12 +1,12 @@
-"""What travels: a frame is a fixed prefix, a small JSON header and the raw bytes of its tensors. No pickle, ever.
+"""The wire format: a frame is a fixed prefix, a small JSON header and the raw bytes of its tensors. No pickle.
 
     prefix   magic "SHL1" · header bytes (uint32) · payload bytes (uint64), big-endian
     header   {"p": purpose, "t": [kind, step, part], "c": codec, "n": nbytes, "x": [[dtype, [size, ...]], ...]}
-             and in an open run "m": mark, that of the members among whom it was sent
+             and in an elastic run "m": the `Members.mark` under which the frame was sent
     payload  the tensors' elements, contiguous, in the order of the header, in the sender's byte order (little-endian)
 
-Everything that is read is checked against `Limits` before memory is allocated for it, so a peer that sends nonsense
-costs at most ``limits.header_bytes + limits.payload_bytes`` and its connection.
+All input is checked against `Limits` before memory is allocated for it, so a malformed frame costs at most
+``limits.header_bytes + limits.payload_bytes`` and the sender's connection.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ if sys.byteorder != "little":
     raise ImportError("Shoal's frames carry tensors in little-endian byte order; this machine is big-endian")
 
 Purpose = Literal["message", "alive", "bye", "abort", "ready", "go"]
-"""``message`` is a protocol's own; the others are between worlds: a sign of life, a goodbye, the news of a failure, and
-the agreement on the order of an engine's collectives."""
+"""``message`` carries protocol data. The others are control frames: heartbeat, normal exit, failure, and the two steps
+of agreeing on the order of Gloo or NCCL collectives."""
 
 MAGIC = b"SHL1"
 PREFIX = struct.Struct("!4sIQ")
@@ -46,12 +46,12 @@ _Count = Annotated[int, Field(ge=0, lt=2**63)]
 
 
 class Malformed(ValueError):
-    """These bytes are no frame, or one that is refused."""
+    """The bytes are not a valid frame, or exceed the limits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The most that one frame may make its receiver allocate."""
+    """Upper bounds on what a receiver allocates for one frame."""
 
     header_bytes: int = 64 * 1024
     payload_bytes: int = 8 * 1024**3
@@ -61,7 +61,7 @@ class Limits:
 
 
 class _Header(BaseModel):
-    """The header's fields, as they are described above."""
+    """The header fields; see the module docstring."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
@@ -91,7 +91,7 @@ def pack(frame: Frame, *, limits: Limits = LIMITS) -> tuple[bytes, list[Tensor]]
     """The prefix and header of `frame`, and its tensors as flat byte vectors that share memory where they can.
 
     Raises:
-        TypeError: the tag's part holds something else than ints, strings and tuples of them, or a tensor is sparse,
+        TypeError: the tag's part holds anything but ints, strings and tuples of them, or a tensor is sparse,
             quantised or not in host memory.
         ValueError: the frame exceeds `limits`.
     """
@@ -125,7 +125,7 @@ def flat_bytes(tensor: Tensor) -> Tensor:
 
 
 def view(flat: Tensor) -> memoryview:
-    """The memory of a vector of bytes, writable."""
+    """A writable view of a byte tensor's memory."""
     return memoryview(cast(Any, flat.numpy()))
 
 
@@ -151,7 +151,7 @@ def blank(header: bytes | memoryview, payload: int, *, pin: bool = False, limits
 
     Args:
         payload: bytes of the payload, from the prefix; the tensors' sizes must add up to it.
-        pin: allocate page-locked memory, from which a GPU copies by itself.
+        pin: allocate page-locked memory, for asynchronous copies to a GPU.
 
     Raises:
         Malformed: the header is not what `pack` writes, or the sizes do not add up.
@@ -176,10 +176,10 @@ def blank(header: bytes | memoryview, payload: int, *, pin: bool = False, limits
 
 
 def check(frame: Frame) -> None:
-    """Look at values that have arrived: a bool must be 0 or 1, or later computations are undefined.
+    """Validate received values: a bool must be 0 or 1, or later computations are undefined.
 
     Raises:
-        Malformed: it is not.
+        Malformed: a bool has another value.
     """
     for tensor in frame.body.tensors:
         if tensor.dtype is torch.bool and tensor.numel() and int(tensor.view(torch.uint8).max()) > 1:

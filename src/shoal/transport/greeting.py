@@ -1,6 +1,6 @@
-"""The first exchange on a new socket: the caller says who it is and for whom, the answerer accepts or says why not.
+"""The handshake on a new TCP socket: the client names itself and its target, and the server accepts or gives a reason.
 
-Nothing of a caller is believed, and at most `HELLO_BYTES` are read, before it has shown that it belongs to this run.
+Until a client has shown that it belongs to this run, it is untrusted and at most `HELLO_BYTES` are read from it.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ _MAGIC = b"SHLH"
 
 
 class NoGreeting(OSError):
-    """The other side is no peer of Shoal."""
+    """The remote end is not a Shoal peer."""
 
 
 def reason(error: OSError) -> str:
-    """Why a connection could not be made, in the system's own words."""
+    """A short description of a connection error."""
     if isinstance(error, NoGreeting):
         return str(error)
     if isinstance(error, TimeoutError):
@@ -35,24 +35,24 @@ def reason(error: OSError) -> str:
 
 
 async def call(sock: socket.socket, hello: Hello, *, to: Peer) -> str | None:
-    """Introduce myself to peer `to`; returns why I was refused, None if I was accepted.
+    """Perform the client's handshake with peer `to`. Returns the reason for a refusal, or None if accepted.
 
     Raises:
-        OSError: the connection failed, or whoever answers is not `to`.
+        OSError: the connection failed, or the server is not `to`.
     """
     await asyncio.get_running_loop().sock_sendall(sock, _packed({**asdict(hello), "to": to}))
     answer = await _hear(sock)
     if answer.get("peer") != to:
-        raise NoGreeting(f"who answers there is {str(answer.get('peer'))[:80]!r}")
+        raise NoGreeting(f"the peer at that address is {str(answer.get('peer'))[:80]!r}")
     why = answer.get("refused")
     return None if why is None else str(why)
 
 
 async def hear(sock: socket.socket) -> tuple[Hello, Peer]:
-    """What a caller says: its hello, and whom it means.
+    """Read a client's `Hello` and the name of the peer that it wants to reach.
 
     Raises:
-        OSError: the connection failed, or the caller does not speak this language.
+        OSError: the connection failed, or the client does not speak this protocol.
     """
     said = await _hear(sock)
     fields = {name: said.get(name) for name in ("run", "peer", "digest", "to")}
@@ -63,7 +63,7 @@ async def hear(sock: socket.socket) -> tuple[Hello, Peer]:
 
 
 def answer(sock: socket.socket, me: Peer, refused: str | None) -> None:
-    """Tell a caller. Does not wait: the buffer of a socket that has sent nothing yet takes it whole."""
+    """Send the server's reply. Never blocks: it fits into the send buffer of a new socket."""
     sock.send(_packed({"peer": me, "refused": refused}))
 
 
@@ -75,18 +75,18 @@ def _packed(fields: dict[str, Any]) -> bytes:
 async def _hear(sock: socket.socket) -> dict[str, Any]:
     magic, length = _PREFIX.unpack(await _exactly(sock, _PREFIX.size))
     if magic != _MAGIC or length > HELLO_BYTES:
-        raise NoGreeting("whoever speaks there is no peer of Shoal")
+        raise NoGreeting("the remote end is not a Shoal peer")
     try:
         fields = json.loads(await _exactly(sock, length))
     except (ValueError, RecursionError):
         fields = None
     if not isinstance(fields, dict):
-        raise NoGreeting("whoever speaks there is no peer of Shoal")
+        raise NoGreeting("the remote end is not a Shoal peer")
     return fields
 
 
 async def _exactly(sock: socket.socket, length: int) -> bytes:
-    """Byte for byte what was asked for: what follows belongs to the connection."""
+    """Read exactly `length` bytes; later bytes belong to the frame stream."""
     parts = bytearray()
     while len(parts) < length:
         part = await asyncio.get_running_loop().sock_recv(sock, length - len(parts))

@@ -15,10 +15,10 @@ from shoal.transport.peering.keys import public_key
 
 
 class Iroh:
-    """A `Transport`, and the `shoal.transport.peering.Door` of its endpoint: it admits each key of the rendezvous once.
+    """A `Transport` that is also its endpoint's admission control: it admits each key from the rendezvous once.
 
     Args:
-        limits: what one frame may make its receiver allocate.
+        limits: bounds on the allocation for one received frame.
     """
 
     def __init__(self, *, limits: Limits = LIMITS) -> None:
@@ -26,7 +26,7 @@ class Iroh:
         self._links: Endpoint | None = None
 
     async def start(self, meeting: Meeting, *, on_frame: OnFrame, on_lost: OnLost, pin: bool = False) -> None:
-        """See `Transport.start`. Of a pair of peers the one later in the alphabet calls."""
+        """See `Transport.start`. In each pair, the peer whose name sorts later dials."""
         meeting.refuse_port_range('run.transport = "iroh"')
         me, secret, connected = meeting.hello.peer, secrets.token_bytes(32), asyncio.Event()
         keys = await meeting.exchange("key", public_key(secret).hex())
@@ -53,7 +53,7 @@ class Iroh:
             await asyncio.wait_for(connected.wait(), meeting.deadline)
         except TimeoutError:
             peer = min(self._expected.values())
-            why = f"did not connect within {meeting.deadline:g} s ({links.trouble(peer) or 'no call came'})"
+            why = f"did not connect within {meeting.deadline:g} s ({links.trouble(peer) or 'no incoming connection'})"
             raise PeerLost(peer, 0, f"{why}; does UDP pass between the machines?") from None
 
     def greeting(self, to: bytes) -> bytes:

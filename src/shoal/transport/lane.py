@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class Job(Generic[T]):
-    """One function and the future of its result. Whoever takes the claim first, the thread or a withdrawal, has it."""
+    """A function and the future of its result. The thread and `withdraw` race for `claim`; the winner owns the job."""
 
     __slots__ = ("claim", "done", "fn")
 
@@ -29,7 +29,7 @@ class Job(Generic[T]):
             raise
 
     async def withdraw(self) -> None:
-        """Take the function back, or wait for its end if it has begun."""
+        """Remove the job from the queue, or wait for it to finish if it has started."""
         if self.done.done():
             return
         if self.claim.acquire(blocking=False):
@@ -39,12 +39,12 @@ class Job(Generic[T]):
 
 
 class Lane:
-    """One daemon thread with a queue. Python cannot stop a thread: one that is stuck in a foreign call at the end is
-    left behind as a daemon, so that it can delay nobody's exit.
+    """A daemon thread with a job queue. Python cannot stop a thread, so one that is stuck in native code is left
+    behind; as a daemon it does not delay the exit.
 
     Args:
-        prepare: called first, in the thread (thread-local settings of an engine). If it fails, so does every job.
-        loop: None: the running one.
+        prepare: runs first in the thread, to set thread-local state. If it fails, so does every job.
+        loop: the running loop by default.
     """
 
     def __init__(
@@ -59,29 +59,29 @@ class Lane:
 
     @property
     def idle(self) -> bool:
-        """Nothing runs here and nothing waits."""
+        """Whether no job is running or queued."""
         return not self._open
 
     def job(self, fn: Callable[[], T]) -> Job[T]:
-        """Run `fn` after all that was handed in before."""
+        """Queue `fn` behind all earlier jobs."""
         job = Job(fn, self._loop.create_future())
         self._open.add(job)
         self._jobs.put(job)
         return job
 
     def submit(self, fn: Callable[[], T]) -> asyncio.Future[T]:
-        """`job` for those who do not care about its end if they are cancelled."""
+        """Like `job`, for callers that need not wait for the function when they are cancelled."""
         return self.job(fn).done
 
     def finish(self) -> None:
-        """End the thread after the function that is running. All open jobs are cancelled; nobody waits any more."""
-        for job in list(self._open):  # a computation may hand in one more
+        """Stop the thread after the running function, and cancel all unfinished jobs."""
+        for job in list(self._open):  # a computation may submit another job
             job.claim.acquire(blocking=False)
             job.done.cancel()
         self._jobs.put(None)
 
     def join(self, seconds: float) -> bool:
-        """Wait for the end of the thread, after `finish`; false if it did not come. Blocks the loop."""
+        """Wait for the thread to exit after `finish`; False on a time-out. Blocks the loop."""
         self._thread.join(seconds)
         return not self._thread.is_alive()
 
@@ -98,7 +98,7 @@ class Lane:
                     result = job.fn()
                 except BaseException as raised:
                     error = raised
-            with suppress(RuntimeError):  # the loop has closed: nobody waits any more
+            with suppress(RuntimeError):  # the loop has closed
                 self._loop.call_soon_threadsafe(self._settle, job, result, error)
             del job, result, error  # keep nothing alive while waiting for the next job
 

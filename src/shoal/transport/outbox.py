@@ -1,4 +1,4 @@
-"""Frames that wait for one connection: the most urgent first, one on its way at a time."""
+"""The send queue of one connection: highest priority first, one frame in flight at a time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ P = TypeVar("P")  # what a transport writes: the packed parts of a frame
 
 
 class _Entry(Generic[P]):
-    """One frame. `done` becomes None when it has left, or the reason why it never will."""
+    """A queued frame. `done` resolves to None once it is sent, or to the reason for the failure."""
 
     __slots__ = ("done", "parts", "started", "withdrawn")
 
@@ -24,10 +24,10 @@ class _Entry(Generic[P]):
 
 
 class Outbox(Generic[P]):
-    """A priority queue before one writer.
+    """A priority queue with a single writer.
 
     Args:
-        write: puts the parts of one frame on the wire; an exception of it ends the connection.
+        write: sends the parts of one frame; an exception ends the connection.
         on_broken: called with the reason when `write` failed.
     """
 
@@ -43,15 +43,15 @@ class Outbox(Generic[P]):
 
     @property
     def idle(self) -> bool:
-        """The connection is up, nothing waits and nothing is on its way."""
+        """Whether the connection is up, with nothing queued or in flight."""
         return self._ended is None and self._idle.is_set()
 
     async def send(self, parts: P, *, step: int, priority: int = 0, begun: bool = False) -> None:
         """Returns when the parts are on the wire. See `Transport.send` for what a cancellation does.
 
         Args:
-            step: for the error's text.
-            begun: a first piece has left already, so the rest goes before everything else and is never withdrawn.
+            step: reported in errors.
+            begun: the frame is partly sent, so the rest goes before everything else and is never withdrawn.
 
         Raises:
             PeerLost: the connection ended before.
@@ -65,18 +65,18 @@ class Outbox(Generic[P]):
             why = await asyncio.shield(entry.done)
         except asyncio.CancelledError:
             if entry.started:
-                await asyncio.wait([entry.done])  # its tensors are lent until it has left
+                await asyncio.wait([entry.done])  # its tensors are borrowed until it is sent
             entry.withdrawn = True
             raise
         if why is not None:
             raise PeerLost(self._peer, step, why)
 
     async def flush(self) -> None:
-        """Returns when nothing waits any more, or the connection has ended."""
+        """Wait until the queue is empty or the connection has ended."""
         await self._idle.wait()
 
     def end(self, why: str) -> None:
-        """The connection is gone: all that waits fails with PeerLost, as does all that is sent from now on."""
+        """Fail all queued and future sends with `PeerLost`."""
         if self._ended is not None:
             return
         self._ended = why

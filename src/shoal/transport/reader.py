@@ -1,4 +1,4 @@
-"""Frames out of a stream of bytes: payloads go straight into their tensors, and what is small is read ahead."""
+"""Parses frames from a byte stream. Payloads are read directly into their tensors; small reads are buffered."""
 
 from __future__ import annotations
 
@@ -9,23 +9,22 @@ from shoal.transport.frame import LIMITS, PREFIX, Frame, Limits, blank, check, f
 
 class Reader:
     """Args:
-    receive: puts at least one byte, and as many as there are, at the beginning of the memory that it is given; returns
-        how many. Ends the stream by an exception.
-    pin: receive into page-locked memory, from which a GPU copies by itself.
+    receive: like ``recv_into``: reads at least one byte and returns the count. Raises at the end of the stream.
+    pin: receive into page-locked memory, for asynchronous copies to a GPU.
     """
 
     def __init__(
         self, receive: Callable[[memoryview], Awaitable[int]], *, pin: bool = False, limits: Limits = LIMITS
     ) -> None:
         self._receive, self._pin, self._limits = receive, pin, limits
-        self._ahead = memoryview(bytearray(PREFIX.size + limits.header_bytes))  # read ahead of what is asked for
+        self._ahead = memoryview(bytearray(PREFIX.size + limits.header_bytes))  # read-ahead buffer
         self._start = self._stop = 0
 
     async def frame(self) -> Frame:
         """The next frame.
 
         Raises:
-            Malformed: what comes is none; nothing more can be read.
+            Malformed: the input is not a frame; the stream is unusable afterwards.
         """
         header, payload = lengths(await self._take(PREFIX.size), limits=self._limits)
         frame = blank(await self._take(header), payload, pin=self._pin, limits=self._limits)

@@ -1,7 +1,7 @@
-"""Between a GPU's memory and the page-locked host memory from which transports send and into which they receive.
+"""Copies between GPU memory and the page-locked host memory that transports send from and receive into.
 
-Each direction has a stream, in which copies follow one another without waiting for the host, and a thread, which waits
-for them. Both go on beside computations and beside each other.
+Each direction has a CUDA stream, whose copies are asynchronous, and a thread that waits for them. Both directions
+overlap with computation and with each other.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from shoal.utils.gpu import Event, Gpu
 T = TypeVar("T")
 
 AHEAD = 2
-"""Messages to one peer that are in host memory at a time: the one that leaves, and the next. The others wait on the
-device: on a slow link a whole model would pile up in page-locked memory."""
+"""Messages per peer that are staged in host memory at a time: the one being sent, and the next. The others stay on the
+GPU; otherwise a whole model would pile up in page-locked memory behind a slow link."""
 
 ALIGNMENT = 64
-"""Bytes at whose multiples tensors begin in a buffer."""
+"""Alignment of tensors in a buffer, in bytes."""
 
 
 class Staging:
-    """The copies of one device; made and called on the loop."""
+    """Stages the messages of one GPU. Create and call it on the event loop."""
 
     def __init__(self, gpu: Gpu) -> None:
         self._gpu = gpu
@@ -43,16 +43,16 @@ class Staging:
 
     @asynccontextmanager
     async def in_host(self, to: Peer, tensors: Sequence[Tensor], priority: int) -> AsyncIterator[tuple[Tensor, ...]]:
-        """What is to be sent to a peer, in host memory while this is entered. What is there already stays as it is.
+        """Yield host copies of `tensors`, valid inside the context. If none is on the GPU, nothing is copied.
 
         Args:
-            priority: who waits longest among the highest is next.
+            priority: higher priorities are staged first, equal ones in order of arrival.
         """
         if not any(map(self._gpu.holds, tensors)):
             yield tuple(tensors)
             return
         async with self._doors[to].open(priority):
-            tensors = [tensor.detach().resolve_conj().resolve_neg() for tensor in tensors]  # no copy does it in time
+            tensors = [tensor.detach().resolve_conj().resolve_neg() for tensor in tensors]  # not left to the copy
             places = layout(tensors)
             buffer = self._buffers.take(places[-1])
             copies = tuple(map(_view, tensors, [buffer[start:] for start in places]))
@@ -64,7 +64,7 @@ class Staging:
                 self._buffers.give(buffer, event)
 
     def to_device(self, tensors: Sequence[Tensor]) -> asyncio.Future[tuple[Tensor, ...]]:
-        """Copies on the device, once they are done, in the order of calls; of tensors in page-locked memory."""
+        """Copy page-locked `tensors` to the GPU. The futures complete in the order of the calls."""
         if not tensors:
             return self._arriving.submit(tuple)
         copies = tuple(torch.empty_like(tensor, device=self._gpu.device) for tensor in tensors)
@@ -78,7 +78,7 @@ class Staging:
         return self._arriving.submit(arrive)
 
     def close(self, seconds: float) -> None:
-        """End both threads; each is waited for so long at most. Blocks."""
+        """Stop both threads, blocking for at most `seconds` on each."""
         for lane in (self._leaving, self._arriving):
             lane.finish()
         for lane in (self._leaving, self._arriving):
@@ -86,7 +86,7 @@ class Staging:
 
 
 class Door:
-    """Lets `AHEAD` through at a time, the most urgent first, and of these who came first."""
+    """A semaphore with `AHEAD` slots, granted by priority and then in order of arrival."""
 
     def __init__(self) -> None:
         self._room, self._number = AHEAD, count()
@@ -102,7 +102,7 @@ class Door:
             try:
                 await turn
             except asyncio.CancelledError:
-                if turn.done() and not turn.cancelled():  # it had its turn at the same instant
+                if turn.done() and not turn.cancelled():  # the slot was granted at the same instant
                     self._leave()
                 raise
         try:
@@ -111,7 +111,7 @@ class Door:
             self._leave()
 
     def _leave(self) -> None:
-        """Hand my place to the next one who still waits."""
+        """Pass the slot to the next waiter."""
         while self._waiting:
             *_, turn = heapq.heappop(self._waiting)
             if not turn.done():
@@ -121,20 +121,20 @@ class Door:
 
 
 class Buffers:
-    """Page-locked memory that is used again: to make it is slow, and keeps the device waiting.
+    """A pool of page-locked buffers. Allocating one is slow and stalls the GPU.
 
-    There are never more buffers than were in use at one time; one that is too small makes room for a larger one.
+    The pool never holds more buffers than were in use at one time; a buffer that is too small is replaced.
 
     Args:
-        make: a buffer of so many bytes.
+        make: allocates a buffer of the given size in bytes.
     """
 
     def __init__(self, make: Callable[[int], Tensor]) -> None:
         self._make = make
-        self._free: list[tuple[Tensor, Event]] = []  # and when the device has done with it
+        self._free: list[tuple[Tensor, Event]] = []  # each is reusable after its event
 
     def take(self, nbytes: int) -> Tensor:
-        """One of at least so many bytes, which nobody else has and the device neither reads nor writes."""
+        """A buffer of at least `nbytes` that neither another caller nor the GPU is using."""
         ready = sorted((k for k, (_, event) in enumerate(self._free) if event.query()), key=self._size)
         fitting = [k for k in ready if self._size(k) >= nbytes]
         if fitting:
@@ -144,7 +144,7 @@ class Buffers:
         return self._make(nbytes)
 
     def give(self, buffer: Tensor, event: Event) -> None:
-        """Whoever took `buffer` needs it no longer, nor does the device once it comes to `event`."""
+        """Return `buffer` to the pool. It is reused once the GPU has reached `event`."""
         self._free.append((buffer, event))
 
     def _size(self, k: int) -> int:
@@ -152,7 +152,7 @@ class Buffers:
 
 
 def layout(tensors: Sequence[Tensor]) -> list[int]:
-    """Where each tensor begins in a buffer, in bytes; and last, where it ends."""
+    """The byte offset of each tensor in a buffer, followed by the total size."""
     sizes = [tensor.numel() * tensor.element_size() for tensor in tensors]
     return list(accumulate((-(-size // ALIGNMENT) * ALIGNMENT for size in sizes), initial=0))
 

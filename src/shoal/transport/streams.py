@@ -16,21 +16,21 @@ from shoal.transport.outbox import Outbox
 from shoal.transport.reader import Reader
 
 HELLO_SECONDS = 10.0
-"""A caller that has not introduced itself by then is hung up on."""
+"""Time limit for a client's handshake."""
 PENDING_CALLERS = 64
-"""Callers that are greeted at once; further ones wait in the listening socket's queue."""
+"""Concurrent handshakes; further clients wait in the listen backlog."""
 
-_TURN_BYTES = 8 * 1024**2  # after so many bytes others get a turn on the loop
-_PIECES = 512  # buffers of one system call; Linux takes 1,024
+_TURN_BYTES = 8 * 1024**2  # yield to the event loop after reading this much
+_PIECES = 512  # buffers per system call; Linux allows 1,024
 _AHEAD_SECONDS = 0.02
-"""How much of the link's time the kernel may hold unsent. Left to itself it takes megabytes: `send` would return long
-before the bytes leave on a slow link, and the next message would share the link with this one instead of following."""
+"""Limit on the kernel's unsent data, in link time. By default it buffers megabytes: on a slow link `send` would return
+long before the bytes leave, and the next message would compete with this one instead of following it."""
 _LEAST_AHEAD, _MOST_AHEAD = 64 * 1024, 4 * 1024**2
-_LAST_WORDS = 1.0  # seconds in which what a peer said before its connection broke may still be read
+_LAST_WORDS = 1.0  # seconds left for reading what a peer sent before its connection broke
 
 
 class _Ended(OSError):
-    """The peer ended its direction."""
+    """The peer shut down its sending side."""
 
 
 class _Connection:
@@ -57,14 +57,14 @@ class _Connection:
         parts = [memoryview(head), *(view(part) for part in flat if part.numel())]
         rest = parts
         if self._outbox.idle:
-            with suppress(OSError):  # the writer meets it again
+            with suppress(OSError):  # the writer will get the same error
                 rest = self._push(parts)
             if not rest:
                 return
         await self._outbox.send(rest, step=frame.tag.step, priority=priority, begun=rest is not parts)
 
     async def close(self, grace: float) -> None:
-        """Send what is queued, then end my direction and wait for the peer to end its own, all within `grace`."""
+        """Flush, shut down the sending side and wait for the peer to do the same, all within `grace`."""
         self._closing = True
         with suppress(TimeoutError):
             async with asyncio.timeout(grace):
@@ -90,7 +90,7 @@ class _Connection:
     # ------------------------------------------------------------------------------------------------- writing
 
     def _push(self, parts: list[memoryview]) -> list[memoryview]:
-        """Hand the kernel what it takes at once; returns what is left, `parts` itself if it took nothing."""
+        """Write without blocking and return the remainder: `parts` itself if nothing was written."""
         try:
             sent = self._sock.sendmsg(parts[:_PIECES])
         except (BlockingIOError, InterruptedError):
@@ -110,12 +110,12 @@ class _Connection:
                 if took := self._loop.time() - began:
                     self._let_ahead(round((before - left) / took * _AHEAD_SECONDS))
         except OSError:
-            # A peer that fails says why before it closes. Let the reader come to that first; it then ends this task.
+            # A failing peer sends the reason before it closes. Let the reader see it first; it then ends this task.
             await asyncio.sleep(_LAST_WORDS)
             raise
 
     def _let_ahead(self, unsent: int) -> None:
-        """Let the kernel hold about so many bytes that it cannot send yet, where the system knows how."""
+        """Limit the kernel's unsent data to about `unsent` bytes, where the platform supports it."""
         unsent = min(max(unsent, _LEAST_AHEAD), _MOST_AHEAD)
         if not self._unsent / 2 < unsent < self._unsent * 2 and hasattr(socket, "TCP_NOTSENT_LOWAT"):
             self._unsent = unsent
@@ -132,15 +132,15 @@ class _Connection:
     # ------------------------------------------------------------------------------------------------- reading
 
     async def _run(self) -> None:
-        why = "its connection was given up"
+        why = "its connection was abandoned"
         try:
             await self._read()
         except Malformed as error:
-            why = f"sent what is no frame: {error}"
+            why = f"sent a malformed frame: {error}"
         except OSError as error:
             why = "its connection closed" if isinstance(error, _Ended) else f"its connection broke: {error}"
         except (MemoryError, RuntimeError) as error:  # page-locked memory is scarce
-            why = f"there is no room for what it sent: {str(error).splitlines()[0] if str(error) else error!r}"
+            why = f"not enough memory for its message: {str(error).splitlines()[0] if str(error) else error!r}"
         finally:
             self._end(why)
             await self._outbox.ended()
@@ -166,7 +166,7 @@ class _Connection:
 
 class Streams:
     """Args:
-    limits: what one frame may make its receiver allocate.
+    limits: bounds on the allocation for one received frame.
     """
 
     def __init__(self, *, limits: Limits = LIMITS) -> None:
@@ -177,7 +177,7 @@ class Streams:
         self._listener: socket.socket | None = None
 
     async def start(self, meeting: Meeting, *, on_frame: OnFrame, on_lost: OnLost, pin: bool = False) -> None:
-        """See `Transport.start`. Of a pair of peers the one later in the alphabet calls."""
+        """See `Transport.start`. In each pair, the peer whose name sorts later dials."""
         self._meeting, self._on_frame, self._on_lost, self._pin = meeting, on_frame, on_lost, pin
         me, loop = meeting.hello.peer, asyncio.get_running_loop()
         until = loop.time() + meeting.deadline
@@ -209,7 +209,7 @@ class Streams:
             task.cancel()
         for arrival in self._arrivals.values():
             if not arrival.cancel() and not arrival.cancelled():
-                arrival.exception()  # has been seen, if anybody was to see it
+                arrival.exception()  # mark it as retrieved
         await asyncio.gather(*(connection.close(grace) for connection in self._connections.values()))
         if self._tasks:
             await asyncio.wait(self._tasks)
@@ -252,14 +252,14 @@ class Streams:
             await room.acquire()
             try:
                 sock, _ = await loop.sock_accept(listener)
-            except OSError:  # too many open files, or the caller has gone again
+            except OSError:  # too many open files, or the client has disconnected
                 room.release()
                 await asyncio.sleep(0.1)
                 continue
             self._keep(loop.create_task(greet(sock), name="greet a caller"))
 
     async def _greet(self, sock: socket.socket) -> None:
-        """Accept or refuse one caller. A refused one leaves no trace, unless it is a peer of this very run."""
+        """Accept or refuse one client. A refusal has no other effect, unless the client is a peer of this run."""
         try:
             theirs, to = await greeting.hear(sock)
             why = self._refusal(theirs, to)
@@ -283,7 +283,7 @@ class Streams:
         if to != mine.peer:
             return f"this is peer {mine.peer!r}, not {to!r}"
         if theirs.peer not in self._arrivals:
-            return f"no call of a peer {theirs.peer!r} is expected"
+            return f"no connection from a peer {theirs.peer!r} is expected"
         if self._arrivals[theirs.peer].done():
             return f"another process already is peer {theirs.peer!r} of this run"
         return None

@@ -108,5 +108,5 @@ def test_partitions_may_overlap() -> None:
 
 @pytest.mark.parametrize("groups", [(), ((),), (("a", "b"), ("b",))])
 def test_a_partition_names_each_peer_once(groups: tuple[tuple[str, ...], ...]) -> None:
-    with pytest.raises(ValueError, match="nobody, or somebody twice"):
+    with pytest.raises(ValueError, match="no peer, or one peer twice"):
         Partition(groups, at=1.0, seconds=math.inf)

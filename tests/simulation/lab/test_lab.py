@@ -311,6 +311,6 @@ def test_a_lab_in_a_user_namespace(own_labs: None) -> None:
     done = subprocess.run(
         argv, capture_output=True, text=True, timeout=60, check=False, preexec_fn=drop_rights, cwd=TESTS
     )
-    if "does not let us make" in done.stderr and "Invalid argument" not in done.stderr:  # that is a fault of ours
+    if "does not allow creating" in done.stderr and "Invalid argument" not in done.stderr:  # that is a fault of ours
         pytest.skip("no user namespaces here")
     assert done.stdout == "hello\n", done.stderr

@@ -44,11 +44,11 @@ one_way = true
     ("event", "problem"),
     [
         ('do = "cut"\nhost = "brn"', "event[0].host: no such host, got 'brn'; did you mean"),
-        ('do = "cut"', "one place too many or too few"),
+        ('do = "cut"', "an event needs exactly one target"),
         ('do = "cut"\nfrom = "oslo"', "a link has two ends"),
-        ('do = "pause"\nfrom = "oslo"\nto = "bern"', "pause is about a host"),
+        ('do = "pause"\nfrom = "oslo"\nto = "bern"', "pause applies to a host"),
         ('do = "set"\nfrom = "oslo"\nto = "bern"', "nothing to set"),
-        ('do = "cut"\nhost = "bern"\nloss = "1 %"', "cut has no figures"),
+        ('do = "cut"\nhost = "bern"\nloss = "1 %"', "cut takes no link properties"),
         ('do = "explode"\nhost = "bern"', "event[0].do"),
         ('do = "cut"\nhost = "bern"\nlatncy = "1 s"', "latency"),
     ],
@@ -146,14 +146,14 @@ def test_groups_are_cut_off_from_one_another(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("event", "problem"),
     [
-        ('do = "kill"\nevery = "1 s"', "event[0].every: what is repeated has an end"),
-        ('do = "kill"\nhost = "bern"\nfor = "1 s"', "event[0].for: kill does not last"),
+        ('do = "kill"\nevery = "1 s"', "event[0].every: every and until must be given together"),
+        ('do = "kill"\nhost = "bern"\nfor = "1 s"', "event[0].for: kill has no duration"),
         ('do = "kill"\nevery = "1 us"\nuntil = "1 d"', "more than 100,000 times"),
-        ('do = "join"\nhost = "bern"\n[[event]]\nat = "2 s"\ndo = "join"\nhost = "bern"', "takes part already at 2 s"),
+        ('do = "join"\nhost = "bern"\n[[event]]\nat = "2 s"\ndo = "join"\nhost = "bern"', "is already a member at 2 s"),
         ('do = "cut"\ngroups = [["oslo", "brn"]]', "got [['oslo', 'brn']]; did you mean 'bern'?"),
-        ('do = "pause"\ngroups = [["oslo"]]', "pause is about a host"),
-        ('do = "jump-clock"\nhost = "bern"', "a clock jumps by some time"),
-        ('do = "cut"\nhost = "bern"\nback = true', "back is about a clock"),
+        ('do = "pause"\ngroups = [["oslo"]]', "pause applies to a host"),
+        ('do = "jump-clock"\nhost = "bern"', "jump-clock needs by"),
+        ('do = "cut"\nhost = "bern"\nback = true', "back applies only to jump-clock"),
     ],
 )
 def test_mistakes_about_times_and_groups_are_pointed_at(tmp_path: Path, event: str, problem: str) -> None:

@@ -94,7 +94,7 @@ def test_two_homes_meet_through_a_third(lab: Lab) -> None:
     lost = sorted([stubborn.read(), stubborn.read()])
     assert lost == [
         "lost open: its connection closed",
-        "lost other: open, through whom it was connected, does not forward any more",
+        "lost other: its forwarding peer open does not forward any more",
     ]
     one.program.stdin.write("send other 5\n")
     assert "got one 5" in [other.read() for _ in range(3)]

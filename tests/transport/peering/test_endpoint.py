@@ -108,7 +108,7 @@ def test_a_peer_that_died_without_a_word_takes_its_own_place() -> None:
                 assert await a.told.get() == ("met", "b", "")
                 b = await begin("b", "a")
                 b.links.seek("a", a.links.address)
-                assert await a.told.get() == ("lost", "b", "has connected anew")
+                assert await a.told.get() == ("lost", "b", "has reconnected")
                 assert await a.told.get() == ("met", "b", "")
                 del streams  # until here they were open
                 await b.links.close(5.0)
@@ -217,7 +217,7 @@ def test_a_relay_of_the_engine_that_does_not_answer_keeps_nobody_from_meeting() 
     async def test() -> None:
         async with ends("a", "b", relays=["https://relay.invalid"]):
             pass
-        with pytest.raises(UserError, match="no relay's URL"):
+        with pytest.raises(UserError, match="not a relay URL"):
             await begin("c", relays=["relay"])
 
     run(test())
@@ -227,9 +227,9 @@ def test_a_port_that_is_taken_and_an_address_that_is_none_are_refused() -> None:
     async def test() -> None:
         async with ends("a") as peers:
             taken = peers["a"].links.address.split("@")[1].split(",")[0]
-            with pytest.raises(UserError, match=f"no peer can listen at {taken}"):
+            with pytest.raises(UserError, match=f"cannot listen at {taken}"):
                 await begin("b", listen=taken)
-            with pytest.raises(ValueError, match="no address of a peer"):
+            with pytest.raises(ValueError, match="not a peer address"):
                 peers["a"].links.seek("b", "oslo:4500")
 
     run(test())

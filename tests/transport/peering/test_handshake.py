@@ -13,7 +13,7 @@ import pytest
 from shoal.transport.peering import quick_bytes
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import PIECE_BYTES, Rate, pieces
-from shoal.transport.peering.forwarding import Pace
+from shoal.transport.peering.forwarding import RateLimiter
 from shoal.transport.peering.handshake import Calls, Hello, PeerStatus
 
 A, B = bytes(32), b"\1" * 32
@@ -98,13 +98,13 @@ def test_a_rate_forgets() -> None:
 
 
 def test_what_is_forwarded_keeps_to_its_limit() -> None:
-    async def test(pace: Pace) -> float:
+    async def test(pace: RateLimiter) -> float:
         began = asyncio.get_running_loop().time()
         await asyncio.gather(*(pace.spend(1000) for _ in range(5)))
         return asyncio.get_running_loop().time() - began
 
-    assert asyncio.run(test(Pace(50_000))) >= 0.1
-    assert asyncio.run(test(Pace(None))) < 0.1
+    assert asyncio.run(test(RateLimiter(50_000))) >= 0.1
+    assert asyncio.run(test(RateLimiter(None))) < 0.1
 
 
 def binding(write: Any) -> ModuleType:

@@ -54,13 +54,13 @@ def test_a_key_that_others_may_read_is_refused(tmp_path: Path, mode: int) -> Non
 def test_what_is_no_key_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "key").write_text(content)
     (tmp_path / "key").chmod(0o600)
-    with pytest.raises(UserError, match="this is no key; delete it"):
+    with pytest.raises(UserError, match="not a valid key; delete it"):
         machine_secret(tmp_path)
 
 
 def test_a_place_where_no_key_can_be_kept_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(UserError, match=f"{tmp_path}/file/shoal/key: the key cannot be kept here: Not a directory"):
+    with pytest.raises(UserError, match=f"{tmp_path}/file/shoal/key: the key cannot be stored here: Not a directory"):
         machine_secret(tmp_path / "file" / "shoal")
 
 
@@ -75,7 +75,7 @@ def test_a_worker_finds_its_secret_by_its_name() -> None:
     machine = bytes(range(32))
     third = worker_secret(machine, RUN, 3)
     assert secret_of(peer_name("x", public_key(third)), machine, RUN) == third
-    with pytest.raises(UserError, match="is no worker of this machine"):
+    with pytest.raises(UserError, match="is not a worker of this machine"):
         secret_of(peer_name("x", public_key(third)), bytes(32), RUN)
 
 

@@ -55,7 +55,7 @@ def test_who_is_refused_knows_why(monkeypatch: pytest.MonkeyPatch) -> None:
             await stranger.links.close(0)
 
             peers["a"].links.seek("c", peers["b"].links.address)
-            assert await until(lambda: peers["a"].links.trouble("c")) == "who answers there is 'b'"
+            assert await until(lambda: peers["a"].links.trouble("c")) == "the peer at that address is 'b'"
 
     run(test())
 
@@ -72,7 +72,7 @@ def test_who_says_nothing_or_nonsense_is_hung_up_on(monkeypatch: pytest.MonkeyPa
                     await stream.send().write_all(words)
                 assert await hung_up(silent) == "4)"
             assert await note(peers["a"]) == (
-                "not let in: it is no peer of Shoal" if words else "hung up on: it said nothing for 0.3 s"
+                "not let in: it is not a Shoal peer" if words else "disconnected: no handshake within 0.3 s"
             )
 
     run(test())
@@ -111,7 +111,7 @@ def test_many_callers_at_once_are_turned_away(monkeypatch: pytest.MonkeyPatch) -
 
 HEADER = b'{"p":"message","t":["x",0,[]],"c":"","n":0,"x":[["float32",[%s]]]}'
 NONSENSE: dict[str, tuple[bytes, str]] = {
-    "no frame": (b"GET / HTTP/1.1\r\n", "starts with b'GET '"),
+    "a malformed frame": (b"GET / HTTP/1.1\r\n", "starts with b'GET '"),
     "long header": (PREFIX.pack(MAGIC, 2**31, 0), "announces a header of 2147483648"),
     "long payload": (PREFIX.pack(MAGIC, 9, 2**50), "a payload of 1125899906842624 bytes"),
     "no JSON": (PREFIX.pack(MAGIC, 9, 0) + bytes(9), "header: Invalid JSON"),
@@ -135,7 +135,7 @@ def test_a_member_that_sends_no_frame_is_hung_up_on(what: str, monkeypatch: pyte
             await bulk.send().write_all(words)
             event, peer, reason = await peers["a"].told.get()
             assert (event, peer) == ("lost", "b")
-            assert reason.startswith("sent what is no frame: ") and why in reason and "\n" not in reason
+            assert reason.startswith("sent a malformed frame: ") and why in reason and "\n" not in reason
             assert await hung_up(rude) == "2)"
 
     run(test())

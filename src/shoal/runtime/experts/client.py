@@ -1,8 +1,8 @@
-"""Asks the peers that hold experts, and waits for none of them longer than it must.
+"""The client side: queries the peers that hold experts, without waiting for stragglers.
 
-Once every token has `least` answers, the others have a time of grace; whoever is later is left out. Who has answered
-nothing for a while is taken for dead, and is not asked again before it has spoken: a peer that was only away still
-answers what it was asked, and so it is found again.
+Once every token has `least` answers, the remaining peers get a grace period and are then omitted. A peer that has not
+answered for a while is presumed dead and gets no new requests. If it was only unreachable, it still answers its old
+requests, which revives it.
 """
 
 from __future__ import annotations
@@ -18,41 +18,43 @@ from shoal.runtime.experts.host import ANSWER, Ask, Host, check
 
 
 class Asking:
-    """Args:
-    host: answers for the experts that live here.
-    peers: who hold the others.
-    grace_s: what is waited, once there are answers enough.
-    expiry_s: of silence, after which a peer is taken for dead.
+    """Sends expert requests and collects the answers.
+
+    Args:
+        host: serves the local experts.
+        peers: the peers that hold the other experts.
+        grace_s: how long to wait for the rest once there are enough answers.
+        expiry_s: the silence after which a peer is presumed dead.
     """
 
     def __init__(self, world: World, host: Host, peers: Collection[Peer], *, grace_s: float, expiry_s: float) -> None:
         self._world, self._host, self._peers = world, host, sorted(peers)
         self._grace_s, self._expiry_s, self.turns = grace_s, expiry_s, host.turns
         self._numbers = count()
-        self._open: defaultdict[Peer, dict[int, float]] = defaultdict(dict)  # questions without an answer: since when
+        self._open: defaultdict[Peer, dict[int, float]] = defaultdict(dict)  # unanswered request → time sent
         self._heard: dict[Peer, float] = {}
         self._tasks: list[Task[None]] = []
 
     def alive(self, m: int) -> set[Peer]:
-        """Who can be asked in micro-batch `m`."""
+        """The peers that may be queried in micro-batch `m`."""
         there = sum(self._silent_s(peer) < self._expiry_s and 1 << n for n, peer in enumerate(self._peers))
         there = self._world.decide(f"experts alive {m}", there)
         return {peer for n, peer in enumerate(self._peers) if there >> n & 1}
 
     def _silent_s(self, peer: Peer) -> float:
-        """For how long `peer` has owed me an answer without a word."""
+        """How long `peer` has been silent while a request was outstanding."""
         since = max(min(self._open[peer].values(), default=self._world.now()), self._heard.get(peer, 0.0))
         return self._world.now() - since
 
     async def ask(
         self, m: int, asks: Mapping[Peer, Ask], enough: Callable[[Collection[Peer]], bool], *, patient: bool = False
     ) -> dict[Peer, Payload]:
-        """The answers of those who are in time, in the order of peers.
+        """Send `asks` and return the answers that arrive in time, in peer order.
 
         Args:
-            m: the micro-batch, which asks one thing at a time.
-            enough: are these so many that the others get the time of grace?
-            patient: wait for all who live.
+            m: the micro-batch, which makes one call at a time.
+            enough: whether answers from these peers suffice to start the grace period.
+            patient: wait for all live peers.
         """
         answers, news = dict[Peer, Payload](), asyncio.Event()
         self._tasks = [task for task in self._tasks if not task.done()]
@@ -78,7 +80,7 @@ class Asking:
         return {peer: answers[peer] for peer in in_time}
 
     def close(self) -> None:
-        """Wait for nothing any more."""
+        """Cancel all outstanding requests."""
         for task in self._tasks:
             task.cancel()
 

@@ -1,7 +1,7 @@
-"""The experts that live at one peer: they answer whoever asks, all that waits at once.
+"""The server side: runs one peer's local experts, batching all pending requests.
 
-An expert keeps nothing of a forward pass. For the backward pass it is told the inputs again, makes the forward pass
-anew, says what the gradient of the inputs is, and steps its optimizer at once.
+An expert keeps no activations. A backward request carries the inputs again; the expert recomputes the forward pass,
+returns the input gradient, and steps its optimizer at once.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from shoal.utils.finite import finite
 
 ASK, ANSWER = "expert-ask", "expert-answer"
 MOST = 256
-"""Questions that are answered at once."""
+"""The maximum number of requests in one batch."""
 STILL, OTHERS = -2, -1
-"""Urgency of who wants to store the experts, and of what others ask. They wait longer than my own training does."""
+"""Priorities of saving the experts and of remote requests. Both go before local training, since they wait longer."""
 FORWARD_FLOPS, BACKWARD_FLOPS = 2.0, 6.0
-"""For each parameter and token. A backward pass makes the forward pass anew."""
+"""FLOPs per parameter and token. The backward pass includes the recomputed forward pass."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ask:
-    """What somebody who trains wants of the experts of one peer.
+    """A forward or backward request to the experts of one peer.
 
     Args:
-        body: one row for each token, expert by expert; on the way `back` also the gradients of the answers.
-        weight: on the way back, by how much these are more than a mean over samples.
+        body: one input row per token, grouped by expert; in a backward request also the output gradients.
+        weight: in a backward request, the factor by which these gradients exceed a mean over samples.
     """
 
     t: int
@@ -49,7 +49,7 @@ class Ask:
     weight: float | None = None
 
     def tag(self, number: int) -> Tag:
-        """Of the question that has this `number` among those that one peer asks."""
+        """The tag of this request; `number` is the sender's sequence number."""
         return Tag(ASK, self.t, (number, self.layer, "" if self.weight is None else self.weight.hex(), self.asked))
 
     @property
@@ -68,10 +68,10 @@ class Ask:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expert:
-    """One that lives here. `module` and `blocks` are None and empty in timing mode.
+    """A local expert. In timing mode `module` is None and `blocks` is empty.
 
     Args:
-        numel: its parameters.
+        numel: its number of parameters.
     """
 
     numel: int
@@ -84,11 +84,11 @@ class Expert:
             return self.module(inputs)
 
     def backward(self, inputs: Tensor, gradients: Tensor, weight: float, lr: float, clip: float | None) -> Tensor:
-        """The gradient of `inputs`; the expert then takes a step.
+        """Return the gradient of `inputs` and take an optimizer step, unless the parameter gradient is not finite.
 
         Args:
-            weight: by which `gradients` are more than a mean.
-            clip: the largest norm of the mean gradient. One that is not finite is left out.
+            weight: the factor by which `gradients` exceed a mean.
+            clip: the maximum norm of the mean gradient.
         """
         assert self.module is not None
         for block in self.blocks:
@@ -110,10 +110,12 @@ class Expert:
 
 
 class Host:
-    """Args:
-    experts: may change while nobody asks.
-    rate: the learning rate of a step.
-    within: entered for every pass.
+    """Serves the local experts.
+
+    Args:
+        experts: may change while no request is in progress.
+        rate: the learning rate at a step.
+        within: a context that is entered for every pass.
     """
 
     def __init__(
@@ -128,10 +130,10 @@ class Host:
         self._world, self.experts = world, experts
         self._rate, self._clip, self._within = rate, clip, within
         self.turns = PriorityScheduler(world)
-        """One computation after another, my own training's among them: an expert's next answer hangs on their order."""
+        """Serialises all computations, including local training, since an expert's outputs depend on their order."""
 
     def still(self) -> AbstractAsyncContextManager[None]:
-        """No expert changes while this is entered."""
+        """A context in which no expert changes."""
         return self.turns.turn(STILL)
 
     @property
@@ -139,7 +141,7 @@ class Host:
         return [block for _, expert in sorted(self.experts.items()) for block in expert.blocks]
 
     async def serve(self) -> None:
-        """Answer until this is cancelled."""
+        """Serve requests until cancelled."""
         while True:
             try:
                 waiting = [await self._world.recv_any(ASK)]
@@ -154,7 +156,7 @@ class Host:
                 self._world.spawn(self._world.send(message.source, tag, body), ANSWER)
 
     async def answer(self, asks: Sequence[Ask], *, urgency: int) -> list[Payload]:
-        """One for each of `asks`. Those of one expert are computed together."""
+        """One answer for each of `asks`. Requests to the same expert are batched."""
         flops = sum(
             count * self._numel(ask.layer, e) * (BACKWARD_FLOPS if ask.back else FORWARD_FLOPS)
             for ask in asks
@@ -186,7 +188,7 @@ class Host:
         ]
 
     def _together(self, name: Name, asks: Sequence[Ask]) -> Sequence[Tensor]:
-        """What the expert `name` makes of all that `asks` have for it."""
+        """Run the expert `name` on its rows of all `asks` in one batch, and split the result."""
         expert, e = self.experts[name], name[1]
         inputs = torch.cat([_part(ask, e, 0) for ask in asks])
         if not asks[0].back:
@@ -200,7 +202,7 @@ class Host:
 
     def _read(self, message: Message) -> Ask:
         """Raises:
-        BadMessage: it is no question for the experts that are here.
+        BadMessage: the message is not a valid request for the local experts.
         """
         try:
             _, layer, weight, asked = message.tag.part
@@ -221,10 +223,10 @@ class Host:
 
 
 def check(message: Message, rows: int, count: int) -> None:
-    """Has `message` so many tensors, all of them with so many rows, equally wide and finite?
+    """Check that `message` has `count` finite tensors of equal width, each with `rows` rows.
 
     Raises:
-        BadMessage: no.
+        BadMessage: it does not.
     """
     tensors, source, tag = message.body.tensors, message.source, message.tag
     fit = len(tensors) == count and all(t.ndim == 2 and t.is_floating_point() for t in tensors)

@@ -1,17 +1,17 @@
-"""A micro-batch on its way through a model whose experts are elsewhere.
+"""The forward and backward pass of one micro-batch through a model with remote experts.
 
-Its passes are cut where a layer needs experts. What crosses a cut is taken out of the graph, so that the backward pass
-can stop there, too, until the experts have said what the gradient of their inputs is::
+Both passes pause at each expert layer. Tensors that cross such a cut are detached from the autograd graph, so that the
+backward pass can also stop there until the experts have returned their input gradients::
 
     question = passage.begin(alive)
     while question is not None:
-        question = passage.go_on(answers, alive)     # what peers have made of their inputs
+        question = passage.go_on(answers, alive)     # the experts' outputs
     question = passage.back(norm)
     while question is not None:
-        question = passage.go_back(answers)          # the gradients of these inputs
+        question = passage.go_back(answers)          # the experts' input gradients
 
-Whoever is missing in `answers` is left out of the mixture, and adds nothing to a gradient. Everything here computes,
-and never communicates.
+Peers missing from `answers` are left out of the mixture and contribute no gradient. This module only computes; it never
+communicates.
 """
 
 from __future__ import annotations
@@ -30,20 +30,19 @@ from shoal.errors import UserError
 from shoal.models.mixture import Chosen, Mixture
 
 Asked = tuple[tuple[int, int], ...]
-"""Which experts of a layer, and for how many tokens each."""
+"""(expert, number of tokens) for each requested expert of a layer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
-    """What a layer asks of the peers that hold its experts.
+    """A layer's requests to the peers that hold its experts.
 
     Args:
         layer: its number among the model's `Mixture` layers.
-        asked: peer → what it is to compute.
-        bodies: peer → inputs, one row for each of these tokens, expert by expert; on the way back also the gradients of
-            its answers. Empty in timing mode.
-        of: for every token and choice the peer's number in `asked`, -1 for none; [N, k] on the host. None in timing
-            mode.
+        asked: peer → the experts that it is to run.
+        bodies: peer → one input row per token, grouped by expert; in the backward pass also the output gradients.
+            Empty in timing mode.
+        of: the index in `asked` of the peer for each token and choice, or -1; [N, k] on the CPU. None in timing mode.
     """
 
     layer: int
@@ -52,7 +51,7 @@ class Question:
     of: Tensor | None = None
 
     def enough(self, heard: Collection[Peer], least: int) -> bool:
-        """Has every token `least` answers, or as many as it has asked for?"""
+        """Whether every token has `least` answers, or all that it asked for."""
         if self.of is None:
             return len(heard) >= min(least, len(self.asked))
         there = torch.tensor([*(peer in heard for peer in self.asked), False])  # the last one is -1
@@ -60,7 +59,7 @@ class Question:
         return bool((there[self.of].sum(1) >= asked.clamp(max=least)).all())
 
     def among(self, peers: Mapping[Peer, Tensor]) -> Question:
-        """The way back of it: only for those who have answered, with the gradients of what they said."""
+        """The backward requests for the `peers` that answered, given the gradients of their outputs."""
         asked = {peer: asked for peer, asked in self.asked.items() if peer in peers}
         places = {peer: n for n, peer in enumerate(asked)}
         assert self.of is not None
@@ -74,8 +73,8 @@ class Question:
 
 @dataclass(slots=True, kw_only=True)
 class _Cut:
-    """`before` has history: inputs [N, D], scores and the other tensors. `behind` are the leaves that go on from there:
-    scores and the others; `answers` those that came. `rows`: the tokens that each peer was asked about."""
+    """The state at one expert layer. `before` holds the inputs [N, D], scores and other tensors with their autograd
+    history; `behind` detached copies of all but the inputs; `rows` the tokens that were sent to each peer."""
 
     layer: Mixture
     question: Question
@@ -87,10 +86,12 @@ class _Cut:
 
 
 class Passage:
-    """Args:
-    model: has a ``walk``, see `shoal.models.mixture`.
-    batch: makes it, when the passage begins.
-    homes: for each of the layers the peers that hold its experts, in their order.
+    """A micro-batch's resumable forward and backward pass.
+
+    Args:
+        model: has a ``walk``, see `shoal.models.mixture`.
+        batch: produces the micro-batch; called by `begin`.
+        homes: for each layer, the peer that holds each expert.
     """
 
     def __init__(
@@ -106,17 +107,17 @@ class Passage:
         self._cuts: list[_Cut] = []
         self._total = torch.zeros(())
         self.loss = self.weight = 0.0
-        """Once the last layer is through: the sum over targets, and their number."""
+        """After the forward pass: the loss summed over targets, and the number of targets."""
 
     def begin(self, alive: Collection[Peer]) -> Question | None:
-        """Up to the first layer of experts. Those of `alive` can be chosen."""
+        """Run forward to the first expert layer. Only experts on the peers in `alive` can be chosen."""
         self._batch = tuple(self._make_batch())
         args, more = _StandIn(self._model).hear(self._loss, self._batch)
         self._walk = self._model.walk(*args, **more)  # type: ignore[operator]
         return self._ask(None, alive)
 
     def go_on(self, answers: Mapping[Peer, Tensor], alive: Collection[Peer]) -> Question | None:
-        """Up to the next layer of experts; None: the loss is there."""
+        """Run forward to the next expert layer; None once the loss is computed."""
         cut, learns = self._cuts[-1], torch.is_grad_enabled()
         cut.behind = leaves = [t.detach().requires_grad_(t.requires_grad) for t in cut.before[1:]]
         cut.answers = {peer: answer.detach().requires_grad_(learns) for peer, answer in answers.items()}
@@ -153,13 +154,13 @@ class Passage:
         return question
 
     def back(self, norm: float) -> Question | None:
-        """Back from the loss over `norm` to the last layer of experts; None: there is none."""
+        """Backpropagate the loss divided by `norm` to the last expert layer; None if there is none."""
         if self._total.requires_grad:
             (self._total / norm).backward()
         return self._ask_back()
 
     def go_back(self, answers: Mapping[Peer, Tensor]) -> Question | None:
-        """Back to the layer before; None: all is done."""
+        """Backpropagate to the previous expert layer; None once the pass is complete."""
         cut = self._cuts.pop()
         inputs = torch.zeros_like(cut.before[0])
         for peer, gradient in sorted(answers.items()):
@@ -191,8 +192,8 @@ class _Called(Exception):
 
 
 class _StandIn(nn.Module):
-    """Takes the place of `model` in a loss, which calls it in the midst of its own computation: first to hear with
-    what, and then to hand over the output."""
+    """Replaces `model` in a call of the loss function: first to capture the model's arguments, then to supply its
+    output."""
 
     def __init__(self, model: nn.Module, output: Any = None) -> None:
         super().__init__()
@@ -206,7 +207,7 @@ class _StandIn(nn.Module):
             return getattr(self.__dict__["behind"], name)
 
     def hear(self, loss: Loss, batch: tuple[Tensor, ...]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """With what `loss` calls the model."""
+        """The arguments with which `loss` calls the model."""
         with suppress(_Called):
             loss(self, batch)
         if self._inputs is None:

@@ -1,8 +1,8 @@
-"""Where the experts of an open run live after somebody has come or gone.
+"""The placement of experts after a membership change.
 
-All say which experts they have, and of which others they keep a copy; each computes the same from it. An expert stays
-where it is. One that was lost goes on from its newest copy, at who has kept it, and without any it begins anew. Then
-those who have most give some away, until all have about as many.
+Every member reports its experts and its backup copies, and all compute the same placement from the reports. An expert
+stays where it is. A lost one continues from its newest copy, on the peer that holds the copy, or is reinitialised if
+there is none. Then experts move from the fullest peers until all hold about equally many.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from shoal.core.world import Peer
 
 Name = tuple[int, int]
-"""A layer's number and an expert's in it."""
+"""(layer number, expert number)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lodging:
-    """What one member says: the experts that live with it, after so many steps as it has `done`, and those of which it
-    keeps a copy, with its step."""
+    """One member's report: the steps that it has `done`, its experts (`lives`), and its backup copies with their
+    steps."""
 
     done: int = 0
     lives: tuple[Name, ...] = ()
@@ -28,19 +28,19 @@ class Lodging:
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """Where an expert lives, and who has its state; None: nobody."""
+    """The `peer` that is to hold an expert, and the `source` of its state; None if the state is lost."""
 
     peer: Peer
     source: Peer | None
     copied: bool = field(default=False, kw_only=True)
-    """Is that state a copy?"""
+    """Whether that state is a backup copy."""
 
 
 def homes(experts: Collection[Name], said: Mapping[Peer, Lodging]) -> dict[Name, Home]:
-    """Of all `experts`, among those who have `said` something."""
+    """Place all `experts` on the members that have reported."""
     lives: dict[Name, Peer] = {}
     copies: dict[Name, tuple[int, Peer]] = {}
-    for peer, one in sorted(said.items(), key=lambda each: each[1].done):  # where two halves meet, the further one's
+    for peer, one in sorted(said.items(), key=lambda each: each[1].done):  # after a partition, the side ahead wins
         lives |= dict.fromkeys(one.lives, peer)
         for name, step in one.copies:
             copies[name] = max(copies.get(name, (-1, peer)), (step, peer))

@@ -1,8 +1,8 @@
-"""Flows: the ways that micro-batches take through pools of peers, found without a centre.
+"""Decentralised routing of micro-batches through pools of peers.
 
-A stage of the model is held by a pool of peers. A flow is one way for a micro-batch: from a data node through a peer of
-every stage and back to the data node. `Router` is one place in the protocol that finds them: it knows its neighbours
-alone. `Finder` runs the routers of one peer, through its `World`.
+Each pipeline stage is held by a pool of peers. A flow is the path of one micro-batch: from a data node through one peer
+of every stage and back to the data node. `Router` is one node of the protocol that finds flows, and knows only its
+neighbours. `Finder` runs the routers of one peer through its `World`.
 """
 
 from shoal.runtime.flows.finding import Finder, flows_of

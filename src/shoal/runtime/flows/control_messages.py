@@ -1,7 +1,7 @@
-"""Short words between peers, which arrive in timing mode, too.
+"""Small JSON control messages that also work in timing mode.
 
-Tensors have no values there, so a word travels where a message names its encoding. It costs no bytes in either mode:
-what the protocol says is small beside what it is about.
+Tensors have no values in that mode, so the message travels in the payload's codec field. It counts as zero bytes in
+both modes, since it is small compared with the activations.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from shoal.core.world import Message, Payload, World
 
 
 def said(world: World, word: Mapping[str, Any]) -> Payload:
-    """`word`, which JSON can hold, on its way."""
+    """Encode the JSON-compatible `word` as a payload."""
     return letter(word, counted=False) if world.numeric else Payload((), 0, json.dumps(word))
 
 
 def heard(message: Message) -> dict[str, Any]:
-    """What `said` was given; tuples are lists, and keys texts.
+    """Decode a payload of `said`. Tuples become lists, and keys strings.
 
     Raises:
         BadMessage: the message holds anything else.

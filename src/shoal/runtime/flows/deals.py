@@ -1,4 +1,4 @@
-"""What each place has to change so that flows take other ways."""
+"""The edits that each node must make to reroute flows."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from shoal.runtime.flows.messages import Edit, End, Place, Turn
 
 
 class Edits:
-    """The parts of a deal, by place."""
+    """The edits of one transaction, by node."""
 
     def __init__(self) -> None:
         self.at: dict[Place, list[Edit]] = {}
@@ -16,21 +16,21 @@ class Edits:
         self.at.setdefault(end[0], []).append(Edit(end[1], data, up, down))
 
     def swap(self, mine: End, theirs: End, data: Peer, down: End, other: End) -> None:
-        """Two flows of one data node go on where the other did."""
+        """Swap the downstream paths of two flows of one data node."""
         self._add(mine, data, down=(down, other))
         self._add(theirs, data, down=(other, down))
         self._add(down, data, up=(mine, theirs))
         self._add(other, data, up=(theirs, mine))
 
     def move(self, mine: End, theirs: End, data: Peer, up: End, down: End) -> None:
-        """A flow passes there instead of here."""
+        """Move a flow from this node to the other."""
         self._add(mine, data, up=(up, None), down=(down, None))
         self._add(theirs, data, up=(None, up), down=(None, down))
         self._add(up, data, down=(mine, theirs))
         self._add(down, data, up=(mine, theirs))
 
     def exchange(self, mine: End, theirs: End, a: tuple[Peer, End, End], b: tuple[Peer, End, End]) -> None:
-        """Flow `a` passes there, and `b` here."""
+        """Move flow `a` to the other node, and flow `b` to this one."""
         for here, there, (_, up, down), (data, other_up, other_down) in ((mine, theirs, a, b), (theirs, mine, b, a)):
             self._add(here, data, up=(up, other_up), down=(down, other_down))
             self._add(other_up, data, down=(there, here))

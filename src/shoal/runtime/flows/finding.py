@@ -1,7 +1,7 @@
-"""Routers at work: every peer of the pools runs its own, and they find flows for the micro-batches of a step.
+"""Runs one peer's routers to find flows for the micro-batches of a step.
 
-They talk in rounds: each sends one message to every neighbour and waits for one of each. So neither clocks nor the
-order of arrival decide anything, and a run repeats to the bit. Neighbours that are lost on the way are left out.
+The protocol is synchronous: in each round a peer sends one message to every neighbour and waits for one from each.
+Neither clocks nor arrival order affect the result, so runs are reproducible. Neighbours that fail are left out.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from shoal.runtime.flows.router import Around, Router
 
 NOTES = "flow-notes"
 ROUNDS, COOLING, CALM, LAST = 80, 0.95, 0.75, 8
-"""So many rounds. Over the first `CALM` of them the temperature falls by `COOLING` each time; then only what is better
-is accepted, and in the `LAST` nothing more is proposed, so that flows are whole in the end."""
+"""The annealing schedule. During the first `CALM` of the `ROUNDS`, the temperature is multiplied by `COOLING` each
+round; then only improvements are accepted. The `LAST` rounds propose nothing, so that all flows end up complete."""
 HOT = 0.15
-"""Of what a way costs on average: the temperature at first. Hotter, 80 rounds are too few."""
+"""The initial temperature, relative to the mean edge cost. For a higher one, 80 rounds are too few."""
 KNOWN = 8
-"""Places of a stage that a place knows, at most: of a thousand peers nobody can hear all."""
+"""The number of neighbours per stage to which a node is limited, so that the protocol scales to a thousand peers."""
 DRAWN = 1024
 
 
@@ -36,8 +36,8 @@ class Finder:
     """Args:
     pools: the peers of each stage, sorted; the first and the last are the data nodes.
     count: micro-batches of a step.
-    seconds: that one takes me, forth and back, in all of my stages.
-    nbytes: for each stage what it hands on with a micro-batch.
+    seconds: this peer's forward and backward time for one micro-batch, over all its stages.
+    nbytes: each stage's output size per micro-batch.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Finder:
         self._routers: dict[Place, Router] = {}
 
     async def go(self) -> None:
-        """Take part in finding flows; `records` has mine then."""
+        """Run the protocol. Afterwards `records` returns this peer's part of the flows."""
         self._told = await self._swap(0, {peer: self._facts(peer) for peer in self._near})
         self._begin()
         heat = HOT * self._mean_cost()
@@ -73,7 +73,7 @@ class Finder:
             letters: dict[Peer, list[Any]] = {peer: [] for peer in self._near}
             for place, router in self._routers.items():
                 for to, note in router.out:
-                    letters.get(to[0], []).append([place[1], to[1], written(note)])  # the lost hear nothing
+                    letters.get(to[0], []).append([place[1], to[1], written(note)])  # dropped for failed peers
                 router.out.clear()
             heard = await self._swap(n, {peer: {"notes": notes} for peer, notes in letters.items()})
             for peer, said in heard.items():
@@ -81,14 +81,14 @@ class Finder:
                     self._routers[self._world.me, there].hear((peer, here), note)
 
     def records(self) -> list[Any]:
-        """What I know of flows, as JSON can hold it; `flows_of` puts it together."""
+        """This peer's part of the flows, as JSON; `flows_of` combines those of all peers."""
         return [
             [place[1], [[number, hop.up, hop.down] for number, hop in router.hops.items()]]
             for place, router in self._routers.items()
         ]
 
     async def _swap(self, n: int, letters: Mapping[Peer, Mapping[str, Any]]) -> dict[Peer, Mapping[str, Any]]:
-        """Round `n`: what each neighbour says."""
+        """Exchange the messages of round `n` with all neighbours."""
         world, tag = self._world, Tag(NOTES, self._t, (n,))
         for peer in self._near:
             world.spawn(self._send(peer, tag, letters[peer]), NOTES)
@@ -105,7 +105,7 @@ class Finder:
         return heard
 
     async def _send(self, peer: Peer, tag: Tag, said: Mapping[str, Any]) -> None:
-        with suppress(PeerLost):  # I find out when I wait for it
+        with suppress(PeerLost):  # the matching receive reports it
             await self._world.send(peer, tag, control_messages.said(self._world, said))
 
     def _notes(self, peer: Peer, said: Mapping[str, Any]) -> list[tuple[int, int, Note]]:
@@ -134,8 +134,8 @@ class Finder:
             self._routers[place] = router
 
     def _capacity(self, place: Place) -> int:
-        """Flows that I may carry: my share of a step's micro-batches, by how fast I am among those of my pool that I
-        know. Data nodes feed all of them, and no more."""
+        """The number of flows that `place` may carry: its share of the micro-batches, by its speed relative to the
+        known peers of its pool. The capacities of the data nodes add up to exactly the number of micro-batches."""
         pool = [peer for peer in self._pools[place[1]] if peer in self._told or peer == self._world.me]
         speeds = {peer: 1.0 / max(1e-9, self._told.get(peer, {}).get("seconds", self._seconds)) for peer in pool}
         size = self._count * len(pool) / len(self._pools[place[1]])
@@ -144,7 +144,7 @@ class Finder:
         return math.ceil(size * speeds[self._world.me] / sum(speeds.values()) - 1e-9)
 
     def _cost(self, place: Place, other: Place) -> float:
-        """Of the way between two neighbours; both find the same."""
+        """The cost of the edge between two neighbours; both compute the same value."""
         if place[1] == other[1] or place[0] == other[0]:
             return 0.0
         told, link = self._told[other[0]], self._world.link(other[0])
@@ -156,7 +156,7 @@ class Finder:
         )
 
     def _mean_cost(self) -> float:
-        """What a way costs here on average."""
+        """The mean cost of this peer's edges."""
         costs = [cost for r in self._routers.values() for cost in (*r.around.before.values(), *r.around.after.values())]
         return sum(costs) / len(costs) if costs else 0.0
 
@@ -167,8 +167,8 @@ class Finder:
 
 
 def known(pools: Sequence[Sequence[Peer]], place: Place) -> list[Place]:
-    """The places that `place` knows, which know it, too: those of its stage and of the ones before and after it, or of
-    large pools the ones that stand opposite."""
+    """The neighbours of `place`, a symmetric relation: the nodes of its own and the adjacent stages or, in large
+    pools, those at a similar relative position."""
     peer, stage = place
     at = pools[stage].index(peer) / len(pools[stage])
     found = []

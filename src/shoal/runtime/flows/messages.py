@@ -1,4 +1,4 @@
-"""What places say to each other about flows, and how it crosses the wire."""
+"""The messages of the flow protocol and their JSON encoding."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from typing import Any, NamedTuple
 from shoal.core.world import Peer
 
 Place = tuple[Peer, int]
-"""A peer in a stage. A data node has two: flows begin at its first and end at its last."""
+"""A node of the flow graph: a peer in a stage. A data node has two; flows begin at its first and end at its last."""
 End = tuple[Place, int]
-"""One end of a link between two places: a place, and the number that it gives to the flow."""
+"""One end of a link between two nodes: a node, and its local number for the flow."""
 
 
 class Offers(NamedTuple):
-    """These flows lead from here to their data nodes, and nobody sends anything into them yet: (number, data node,
-    cost from here on). To the stage before."""
+    """Advertises to the previous stage the flows that reach their data node but have no upstream yet: (number, data
+    node, downstream cost)."""
 
     open: tuple[tuple[int, Peer, float], ...]
 
 
 class Take(NamedTuple):
-    """Request Flow: let my flow `mine` go on through your `hop`."""
+    """Request Flow: continue the sender's flow `mine` through the receiver's `hop`."""
 
     mine: int
     hop: int
 
 
 class Taken(NamedTuple):
-    """The answer. `cost` is from here on; None: no."""
+    """The reply to `Take`. `cost` is the downstream cost; None refuses."""
 
     mine: int
     hop: int
@@ -35,9 +35,9 @@ class Taken(NamedTuple):
 
 
 class Tell(NamedTuple):
-    """My flow `mine` is linked with your `hop`, and costs so much on my side of the link.
+    """The sender's flow `mine` is linked with the receiver's `hop`, and has this `cost` on the sender's side.
 
-    `turn` counts how often its ends have changed.
+    `turn` is the flow's version: how often its ends have changed.
     """
 
     hop: int
@@ -47,7 +47,7 @@ class Tell(NamedTuple):
 
 
 class Gone(NamedTuple):
-    """My flow `mine` is not linked with your `hop`, as you told me at your `turn`; None: `mine` is over."""
+    """The sender's `mine` is not linked with `hop`, as the receiver claimed at version `turn`. None: it was dropped."""
 
     hop: int
     mine: int
@@ -55,12 +55,12 @@ class Gone(NamedTuple):
 
 
 class Look(NamedTuple):
-    """Request Change or Redirect, to another place of the stage: have you anything better for my flow?
+    """Request Change or Redirect: asks another node of the stage for alternatives to a flow.
 
     Args:
-        hop: its number here.
+        hop: the flow's number at the sender.
         data: its data node.
-        up, down: where it comes from and goes to.
+        up, down: its upstream and downstream ends.
     """
 
     hop: int
@@ -70,8 +70,8 @@ class Look(NamedTuple):
 
 
 class Other(NamedTuple):
-    """A flow that is shown for a change: its data node and ends, its costs before and behind this place, and those of
-    the ways to and from its neighbours."""
+    """A flow offered for an exchange: its data node and ends, its total upstream and downstream costs, and the costs
+    of its incoming and outgoing edges."""
 
     hop: int
     data: Peer
@@ -84,13 +84,13 @@ class Other(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """The answer to `Look`.
+    """The reply to `Look`.
 
     Args:
-        hop: as it was asked.
-        before, after: what the ways of the flow would cost if it passed here.
-        room: the number that it would get; None: there is no room.
-        others: what it could change with.
+        hop: as in the request.
+        before, after: the flow's incoming and outgoing edge costs if it passed through the sender.
+        room: the number that it would get there; None if the sender is at capacity.
+        others: flows that it could be exchanged with.
     """
 
     hop: int
@@ -101,13 +101,13 @@ class Seen(NamedTuple):
 
 
 Turn = tuple[End | None, End | None]
-"""One end of a flow: what it was, and what it is to be."""
+"""One end of a flow: its old and its new value."""
 
 
 class Edit(NamedTuple):
-    """What a deal changes at one place: the ends of the flow `hop`, which is then one of `data`. None: that end stays.
+    """A transaction's change at one node: new ends for the flow `hop`, and its data node. None leaves an end as it is.
 
-    A flow both of whose ends were nothing is new; one both of whose ends are to be nothing is dropped.
+    If both old ends are None the flow is created; if both new ends are None it is dropped.
     """
 
     hop: int
@@ -125,7 +125,7 @@ class Edit(NamedTuple):
 
 
 class Ask(NamedTuple):
-    """Can this be changed? Then leave it as it is until I say `Do`."""
+    """Prepare phase: if the edits are possible, lock their flows until `Do`."""
 
     deal: int
     edits: tuple[Edit, ...]
@@ -137,7 +137,7 @@ class Answer(NamedTuple):
 
 
 class Do(NamedTuple):
-    """Change it now; or, if not `yes`, forget it."""
+    """Commit the transaction or, if not `yes`, abort it."""
 
     deal: int
     yes: bool
@@ -150,15 +150,15 @@ KINDS: dict[str, type[Any]] = {
 
 
 def written(note: Note) -> list[Any]:
-    """As JSON can hold it."""
+    """Encode a message for JSON."""
     return [type(note).__name__, *note]
 
 
 def read(raw: Any) -> Note:
-    """What `written` was given.
+    """Decode the output of `written`.
 
     Raises:
-        ValueError: it is none.
+        ValueError: it is malformed.
     """
     try:
         name, *fields = raw

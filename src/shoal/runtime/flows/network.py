@@ -1,4 +1,4 @@
-"""What ways between places cost, and flows put together from what each place knows of them."""
+"""Edge costs, and the assembly of complete flows from each node's local records."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from shoal.core.world import Peer
 from shoal.runtime.flows.messages import End, Place
 
 Flow = tuple[Peer, ...]
-"""The way of a micro-batch: who computes each stage. It ends where it began, at its data node."""
+"""The path of a micro-batch: the peer for each stage. It ends where it began, at its data node."""
 Pair = tuple[float, float]
 Records = Mapping[Place, Sequence[tuple[int, End | None, End | None]]]
-"""What each place says of its flows: (number, where it comes from, where it goes)."""
+"""Each node's flows, as (number, upstream end, downstream end)."""
 
 
 def way_cost(compute: Pair, latency: Pair, size: float, rate: Pair) -> float:
-    """Seconds of a way between two places, there and back on average: ``(c_i + c_j) / 2 + (λ_ij + λ_ji) / 2 + 2 size /
-    (β_ij + β_ji)``, with what a micro-batch takes to compute at both, and the latency and rate of both directions."""
+    """The cost of an edge in seconds, averaged over both directions: ``(c_i + c_j) / 2 + (λ_ij + λ_ji) / 2 + 2 size /
+    (β_ij + β_ji)``, from a micro-batch's compute time at both nodes, and each direction's latency and bandwidth."""
     return sum(compute) / 2 + sum(latency) / 2 + 2 * size / sum(rate)
 
 
 def in_turn(flows: Sequence[Flow]) -> list[Flow]:
-    """`flows` in an order in which those that share a place follow each other as late as can be."""
+    """Order `flows` so that those that share a node are as far apart as possible."""
     left, used, found = list(flows), Counter[Place](), list[Flow]()
     while left:
         places = [[(peer, stage) for stage, peer in enumerate(flow)] for flow in left]
@@ -33,7 +33,7 @@ def in_turn(flows: Sequence[Flow]) -> list[Flow]:
 
 
 def put_together(records: Records, last: int) -> list[Flow]:
-    """The flows that are whole: both ends of every link agree, and the last place is the first one's. Sorted."""
+    """The complete flows, sorted: both ends of every link agree, and the flow ends at the peer where it began."""
     known = {(place, number): (up, down) for place, hops in records.items() for number, up, down in hops}
     found = []
     for start, (_, down) in known.items():

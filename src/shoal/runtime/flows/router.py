@@ -1,16 +1,16 @@
-"""One place of the decentralised min-cost flow protocol: it knows its neighbours alone.
+"""One node of the decentralised min-cost flow protocol. It knows only its neighbours.
 
-Flows are built backwards. Each data node ends as many as it can feed; a place with room asks the cheapest place behind
-it for one that is open (*Request Flow*), and then offers it to the stage before, at its own cost, until the data node
-itself takes it. Places of one stage improve what there is: they swap where two flows go next (*Request Change*), or one
-takes over a flow as a whole (*Request Redirect*). What costs more by Δ is accepted with probability exp(-Δ/T), while T
-falls (simulated annealing). What counts is the dearer of two flows, then their sum.
+Flows are built backwards. Each data node terminates as many flows as it can feed. A node with spare capacity requests
+the cheapest open flow of the next stage (*Request Flow*) and offers it to the previous stage, with its own cost added,
+until the data node takes it. Nodes of one stage improve existing flows: they swap two downstream paths (*Request
+Change*), or one takes over a flow (*Request Redirect*). A change that costs Δ more is accepted with probability
+exp(-Δ/T) at a falling T (simulated annealing). The objective is the larger of the two flows' costs, then their sum.
 
-A change concerns up to four places, which all agree to it first, so flows stay whole. When a place is lost in the
-middle of that, links may disagree: both ends of a link tell each other of it after every change, and give it up if the
-other end knows nothing of it. What has lost its way is mended, or released up to its data node.
+A change involves up to four nodes and uses a two-phase commit, so flows stay complete. If a node fails during a commit,
+links may disagree: both ends of a link confirm it after every change, and drop it if the other end does not know it. A
+broken flow is repaired, or released up to its data node.
 
-Source: Blagoev et al., "Go With The Flow", arXiv 2509.21221. The notes and the way of agreeing are ours.
+Source: Blagoev et al., "Go With The Flow", arXiv 2509.21221. The messages and the commit protocol are Shoal's own.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ from shoal.runtime.flows.messages import (
 )
 
 PATIENCE = 4
-"""Turns that a flow without a way on is kept before it is released."""
+"""Rounds for which a flow without a downstream end is kept before it is released."""
 SHOWN = 8
-"""Flows that an answer to `Look` offers for a swap."""
+"""Flows that a reply to `Look` offers for a swap."""
 LOOKS = 0.25
-"""Share of its flows that a place asks others about in a turn. With all of them, most deals meet another one."""
+"""Fraction of its flows that a node tries to improve per round. With all of them, most transactions would conflict."""
 CROWDED = 0.25
-"""By which share a way costs more for each other flow on it. With 0 a step over ten places takes a quarter longer."""
+"""Relative extra cost of an edge for each other flow on it. With 0, a step over ten nodes takes a quarter longer."""
 TINY = 1e-12
 
 
 @dataclass(slots=True)
 class Hop:
-    """A flow's passage through one place. `head` is its cost from the data node to here, `tail` from here back to it.
+    """A flow at one node. `head` is its cost from the data node to here, `tail` from here back to the data node.
 
-    `lock` is who decides about it at the moment: nobody else may change it.
+    `lock` is the node that alone may change it at the moment.
     """
 
     data: Peer
@@ -63,19 +63,19 @@ class Hop:
     head: float = 0.0
     tail: float = 0.0
     lock: Place | None = None
-    turn: int = 0  # how often its ends have changed: what is said of an older link does not count
+    turn: int = 0  # version of its ends; messages about an older link are ignored
     waited: int = 0
-    news: bool = True  # my neighbours have to hear of it
+    news: bool = True  # the neighbours need an update
 
     def link(self, up: End | None, down: End | None) -> None:
-        """Its ends are these from now on. What it costs there is known when they tell."""
+        """Set new ends. The costs are updated when the neighbours report them."""
         self.head = self.head if up else 0.0
         self.up, self.down, self.turn, self.news = up, down, self.turn + 1, True
 
 
 @dataclass(slots=True)
 class _Deal:
-    """A change that I have proposed: what it does where, and who has not answered."""
+    """A transaction that this node has proposed: its edits, and the nodes that have not voted yet."""
 
     edits: Mapping[Place, Sequence[Edit]]
     waiting: set[Place]
@@ -84,7 +84,7 @@ class _Deal:
 
 @dataclass(slots=True)
 class Around:
-    """The neighbours that a place knows: cost of the way from or to each; `beside` are those of its own stage."""
+    """A node's neighbours: the previous and the next stage with their edge costs, and its own stage (`beside`)."""
 
     before: dict[Place, float] = field(default_factory=dict)
     beside: set[Place] = field(default_factory=set)
@@ -92,8 +92,8 @@ class Around:
 
 
 class Router:
-    """Its owner calls `hear` with every note that arrives (those of one sender in their order), `act` from time to
-    time, `lose` and `meet` when neighbours go and come; and sends what is in `out`.
+    """The owner calls `hear` for every message (in order per sender), `act` once per round, and `lose` and `meet`
+    when neighbours leave and join. It sends the messages in `out`.
 
     Args:
         last: number of the last stage, where flows end.
@@ -115,7 +115,7 @@ class Router:
             self.hops = {self._number(): Hop(me[0]) for _ in range(capacity)}
 
     def act(self, temperature: float | None) -> None:
-        """My turn: mend, take more, tell, and improve; None for `temperature`: propose nothing more."""
+        """One round: repair, extend, improve and report flows. With None for `temperature`, propose no changes."""
         self._repair()
         self._extend()
         if temperature is not None and 0 < self.me[1] < self._last and self.around.beside:
@@ -128,7 +128,7 @@ class Router:
         self._tell()
 
     def meet(self, place: Place, cost: float) -> None:
-        """A neighbour has come, over a way of this cost."""
+        """Add a neighbour whose edge has this cost."""
         if place[1] == self.me[1]:
             self.around.beside.add(place)
         elif place[1] < self.me[1]:
@@ -138,7 +138,7 @@ class Router:
             self.around.after[place] = cost
 
     def lose(self, place: Place) -> None:
-        """A neighbour is gone, without a word."""
+        """Remove a failed neighbour."""
         self.around.before.pop(place, None)
         self.around.after.pop(place, None)
         self.around.beside.discard(place)
@@ -185,7 +185,7 @@ class Router:
     # ---------------------------------------------------------------------------------------------- Request Flow
 
     def _repair(self) -> None:
-        """Flows that lead nowhere: those that nobody feeds are dropped, others need another way on."""
+        """Reconnect flows without a downstream end, or drop them if they have no upstream or have waited too long."""
         if self.me[1] == self._last:
             return
         for number, hop in list(self.hops.items()):
@@ -200,7 +200,7 @@ class Router:
                 hop.waited += 1
 
     def _extend(self) -> None:
-        """As long as there is room: the cheapest flows that are open behind me."""
+        """Request the cheapest open flows of the next stage, up to this node's capacity."""
         if self.me[1] == self._last:
             return
         while len(self.hops) < self.capacity:
@@ -213,7 +213,7 @@ class Router:
             self._ask_for(number, hop, *found)
 
     def _cheapest(self, data: Peer | None) -> tuple[Place, int] | None:
-        """Of what is offered: the place and its number. None for `data`: of any data node."""
+        """The node and number of the cheapest offer for the data node `data`; None means any data node."""
         best, found = math.inf, None
         for place, offers in self._offers.items():
             away = self.around.after.get(place, math.inf)
@@ -256,7 +256,7 @@ class Router:
     # ---------------------------------------------------------------------------------------------------- links
 
     def _tell(self) -> None:
-        """What has changed, to both ends of each flow; and what is open, to the stage before."""
+        """Report changed flows to both their ends, and open flows to the previous stage."""
         for number, hop in self.hops.items():
             if hop.news and hop.lock is None:
                 hop.news = False
@@ -301,7 +301,7 @@ class Router:
     # ----------------------------------------------------------------------------- Request Change, Request Redirect
 
     def _show(self, source: Place, note: Look) -> None:
-        """What I could do for a flow of `source`."""
+        """Reply to `Look` with the alternatives that this node can offer."""
         before, after = self._ways(note.up, note.down)
         if math.isinf(before + after):
             return
@@ -316,8 +316,7 @@ class Router:
             self.out.append((source, Seen(note.hop, before, after, room, tuple(others[:SHOWN]))))
 
     def _ways(self, up: End, down: End, number: int = 0) -> tuple[float, float]:
-        """What it costs to come here from `up`, and to go on to `down`; more for every other flow than `number` that
-        takes the same way."""
+        """The costs of the edges from `up` and to `down`, raised for each flow other than `number` that uses them."""
         before, after = self.around.before.get(up[0], math.inf), self.around.after.get(down[0], math.inf)
         others = [hop for n, hop in self.hops.items() if n != number]
         crowds = (
@@ -327,12 +326,12 @@ class Router:
         return before * (1 + CROWDED * crowds[0]), after * (1 + CROWDED * crowds[1])
 
     def _idle(self) -> int | None:
-        """A flow that nobody feeds, which may make room."""
+        """A flow without an upstream end, which may be dropped to free capacity."""
         free = (number for number, hop in self.hops.items() if hop.up is None and hop.lock is None)
         return None if self.me[1] == self._last else next(free, None)
 
     def _choose(self, source: Place, note: Seen) -> None:
-        """The best that `source` has shown, if it is good enough."""
+        """Propose the best alternative that `source` has offered, if annealing accepts it."""
         hop = self.hops.get(note.hop)
         if hop is None or hop.lock is not None or hop.up is None or hop.down is None:
             return
@@ -373,7 +372,7 @@ class Router:
         self.out += [(place, Ask(number, tuple(edits[place]))) for place in sorted(others)]
 
     def _promise(self, source: Place, note: Ask) -> None:
-        """Can I do my part? Then nobody else touches these flows meanwhile."""
+        """Vote on a transaction, and lock its flows if the vote is yes."""
         good = all(self._can(edit) for edit in note.edits)
         if good:
             self._promised[source, note.deal] = note.edits
@@ -408,7 +407,7 @@ class Router:
         self._change(self._promised.pop((source, number), ()), yes=yes)
 
     def _change(self, edits: Iterable[Edit], *, yes: bool) -> None:
-        """Do my part of a deal, or only forget it. What it costs the neighbours tell."""
+        """Commit or abort the local edits of a transaction. The neighbours report the new costs later."""
         for edit in edits:
             hop = self.hops[edit.hop]
             hop.lock, hop.news = None, True
@@ -426,7 +425,7 @@ class Router:
     # ----------------------------------------------------------------------------------------------------- other
 
     def _again(self) -> None:
-        """Hear what had to wait for a lock."""
+        """Handle the messages that were deferred by a lock."""
         later, self._later = self._later, []
         for source, note in later:
             self.hear(source, note)
@@ -437,6 +436,6 @@ class Router:
 
 
 def _worse(old: tuple[float, float], new: tuple[float, float]) -> float:
-    """By how much the dearer of two flows gets dearer; by how much their sum does, if it does not."""
+    """The increase in the larger of two flows' costs or, if that is unchanged, in their sum."""
     dearer = max(new) - max(old)
     return dearer if abs(dearer) > TINY else sum(new) - sum(old)

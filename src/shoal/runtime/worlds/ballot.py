@@ -1,5 +1,4 @@
-"""What the members of an open run ask each other, and how members are compared and written down; see
-`shoal.runtime.worlds.roster`."""
+"""Proposals and encodings of the membership protocol in `shoal.runtime.worlds.roster`."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from shoal.core.world import Members, Peer
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """What one member asks another."""
+    """A membership proposal as it is sent to a peer."""
 
     number: int
     peers: tuple[Peer, ...]
@@ -23,7 +22,8 @@ class Ask:
 
 @dataclass(slots=True)
 class Ballot:
-    """What I ask: `peers`, `guests` among them, and `leavers`, who do not stay. `broken`: a member is lost."""
+    """A proposal at its coordinator: the new members `peers` (including the newcomers in `guests`) and the departing
+    `leavers`. `broken`: a member has failed. `steps`: the answers so far."""
 
     number: int
     peers: frozenset[Peer]
@@ -39,29 +39,28 @@ class Ballot:
 
     @property
     def ask(self) -> Ask:
-        """What those hear whose turn it is."""
         return Ask(self.number, tuple(sorted(self.asked)), self.broken)
 
     def asks(self, peer: Peer) -> bool:
-        """Is it the turn of `peer`? Members are asked when all newcomers have answered: they wait for nobody else."""
+        """Whether to ask `peer` now. Members are asked after all newcomers have answered, so none waits for one."""
         return peer in self.guests or (peer in self.asked and self.guests <= self.steps.keys())
 
 
-class Bell:
-    """Wakes all who wait for something to change."""
+class Notifier:
+    """A condition variable without a lock."""
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self._loop = loop
         self._waits: list[Future[None]] = []
 
     async def heard(self) -> None:
-        """Returns when it rings."""
+        """Wait for the next `ring`."""
         wait = self._loop.create_future()
         self._waits.append(wait)
         await wait
 
     def ring(self, error: Exception | None = None) -> None:
-        """With an error: it is what they hear."""
+        """Wake all waiters, raising `error` in them if one is given."""
         waits, self._waits = self._waits, []
         for wait in waits:
             if not wait.done():
@@ -69,7 +68,7 @@ class Bell:
 
 
 def first_members(peers: Iterable[Peer]) -> Members:
-    """Of those who begin an open run together."""
+    """The initial membership of an elastic run."""
     there = tuple(sorted(peers))
     return Members(0, there, 0, mark_of(0, there))
 
@@ -79,7 +78,7 @@ def rank(members: Members) -> tuple[int, int, int]:
 
 
 def mark_of(epoch: int, *about: object) -> int:
-    """Another number for every other roster; larger for a later epoch."""
+    """A number that identifies a membership, and is larger for a later epoch."""
     return (epoch << 32) + int.from_bytes(hashlib.sha256(repr(about).encode()).digest()[:4], "big")
 
 

@@ -1,9 +1,8 @@
-"""Messages that have arrived at one peer and were not taken yet, and who waits for which.
+"""One peer's received but unconsumed messages, and its pending receives.
 
-Both worlds put messages in and take them out here, so "first in, first out per (source, tag)", "what had arrived before
-a peer was lost can still be taken" and "no wait without a deadline" mean the same in both. A message for which someone
-already waits is handed over directly. Not thread-safe: everything happens on the loop. An inbox holds whatever is put
-in; bounding that (credit, `discard`) is the caller's part.
+Both worlds use this class, so they share three guarantees: messages are FIFO per (source, tag), messages that arrived
+before their sender was lost can still be received, and every wait has a deadline. It is not thread-safe and not
+bounded; limiting its size (by credit or `discard`) is up to the caller.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ CallLater = Callable[[float, Callable[[], object]], object]
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class _Wait:
-    """One pending take: of a message of `source` with the tag `what`, or of anybody's of the kind `what`."""
+    """A pending receive: of the tag `what` from `source`, or of the kind `what` from any peer."""
 
     future: asyncio.Future[Message]
     seconds: float
@@ -45,11 +44,11 @@ class _Wait:
 
 class Inbox:
     """Args:
-    me: whose inbox it is.
-    members: who sends here; when all others are lost, takes of any message fail too.
-    deadline: seconds that a take without a deadline of its own waits.
-    call_later: arms the timer of the default deadlines; `loop.call_later` unless a virtual world brings its own.
-    open: others may come, so a take of any message never fails for want of somebody who could send one.
+    me: the receiving peer.
+    members: the senders. When all of them are lost, `take_any` fails too.
+    deadline: default time limit of a receive, in seconds.
+    call_later: sets the timer for default deadlines; `loop.call_later` unless a simulation passes its own.
+    open: an elastic run. New senders may join, so `take_any` never fails for lack of senders.
     """
 
     def __init__(
@@ -69,14 +68,14 @@ class Inbox:
         self._arrivals = 0
         self._kinds: dict[str, dict[int, Message]] = {}  # kind → arrival number → message, oldest first
         self._queues: dict[tuple[Peer, Tag], list[int]] = {}  # arrival numbers, oldest first; lists, as most hold one
-        self._waits: dict[tuple[Peer | None, Tag | str], list[_Wait]] = {}  # by source and what, the longest first
-        # Equal deadlines expire in the order in which they were set. Weak: a wait that is over keeps no message alive.
+        self._waits: dict[tuple[Peer | None, Tag | str], list[_Wait]] = {}  # by source and tag or kind, oldest first
+        # Default deadlines expire in FIFO order. Weak references, so that a finished wait keeps no message alive.
         self._default = deque[tuple[float, ref[_Wait]]]()
         self._default_limit = 64
         self._armed = False
 
     def put(self, message: Message) -> None:
-        """A message has arrived. It goes to the longest wait for exactly it, else to the longest that it fits."""
+        """Deliver to the oldest receive for this source and tag, else to the oldest matching `take_any`, else queue."""
         key = message.source, message.tag
         waits = self._waits.get(key)
         if waits is not None:
@@ -88,7 +87,7 @@ class Inbox:
         for wait in list(self._waits.get((None, message.tag.kind), ())):
             try:
                 fits = wait.match is None or wait.match(message)
-            except Exception as error:  # a mistake in the protocol is for the one who waits, not for who delivers
+            except Exception as error:  # an error in `match` belongs to the receiver, not to the transport
                 self._forget(wait)
                 self._finish(wait, error)
                 continue
@@ -132,7 +131,7 @@ class Inbox:
         return await self._wait(_Wait(self._loop.create_future(), seconds, None, kind, match), within)
 
     def look(self, kind: str) -> list[Message]:
-        """Arrived and untaken messages of this kind, in order of arrival."""
+        """The queued messages of this kind, in order of arrival."""
         return list(self._kinds.get(kind, {}).values())
 
     def discard(self, kind: str, before_step: int) -> int:
@@ -144,7 +143,7 @@ class Inbox:
         return len(old)
 
     def purge(self, mark: int) -> None:
-        """Drop what was sent among other members than those of `mark`."""
+        """Drop messages that were sent under a membership other than `mark`."""
         for messages in list(self._kinds.values()):
             for number, message in list(messages.items()):
                 if message.mark not in (0, mark):
@@ -160,12 +159,12 @@ class Inbox:
         self._give_up()
 
     def regroup(self, members: Members) -> None:
-        """From now on these send here."""
+        """Change the set of senders."""
         self._members = members
         self._give_up()
 
     def greet(self, peer: Peer) -> None:
-        """`peer` is there, though it may have been lost before."""
+        """Mark `peer` as connected, even if it was lost before."""
         self._lost.pop(peer, None)
 
     def lost(self, peer: Peer) -> str | None:
@@ -177,7 +176,7 @@ class Inbox:
         return next((peer for peer in peers if peer in self._lost), None) if self._lost else None
 
     def waiting(self) -> list[str]:
-        """What is being waited for, in words."""
+        """Describe the pending receives."""
         return [str(wait) for waits in self._waits.values() for wait in waits]
 
     def __len__(self) -> int:
@@ -186,23 +185,22 @@ class Inbox:
     # ------------------------------------------------------------------------------------------------- waits
 
     def _last_lost(self) -> tuple[Peer, str] | None:
-        """What there is to say of the peer that was lost last, if all others are lost."""
+        """The last lost peer and the reason, if all other peers are lost."""
         peers = self._members.peers
-        if (
-            self._open or not self._lost or len(self._lost) < len(peers) - 1
-        ):  # asked at every loss, by each of a thousand peers
+        # A fast path, since each of a thousand peers gets here on every failure.
+        if self._open or not self._lost or len(self._lost) < len(peers) - 1:
             return None
         if not all(peer in self._lost for peer in peers if peer != self._me):
             return None
         return next(reversed(self._lost.items()))
 
     def _give_up(self) -> None:
-        """Fail the takes of any message, if nobody is left to send one."""
+        """Fail all `take_any` calls if no sender is left."""
         if (last := self._last_lost()) is not None:
             self._fail(None, *last)
 
     def _fail(self, source: Peer | None, gone: Peer, why: str) -> None:
-        """End the waits for `source`, or with None those for anybody: `gone` is, and so nothing comes."""
+        """Fail the receives from `source` (None: from any peer) because `gone` is lost."""
         for key in [key for key in self._waits if key[0] == source]:
             for wait in self._waits.pop(key):
                 self._finish(wait, PeerLost(gone, wait.step, why))
@@ -235,7 +233,7 @@ class Inbox:
             wait.future.set_exception(outcome)
 
     def _forget(self, wait: _Wait) -> None:
-        """`wait` no longer waits; empty queues go with it."""
+        """Unregister `wait`, and delete its queue if that is empty."""
         key = wait.source, wait.what
         waits = self._waits.get(key, [])
         if wait in waits:
@@ -281,7 +279,7 @@ class Inbox:
         return message
 
     def _put_back(self, message: Message) -> None:
-        """A message was handed over to a wait that was cancelled at the same instant: it is first in line again."""
+        """Requeue, at the front, a message whose receive was cancelled at the instant of delivery."""
         key, kind = (message.source, message.tag), message.tag.kind
         if key in self._waits or (None, kind) in self._waits:
             self.put(message)

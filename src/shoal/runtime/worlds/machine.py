@@ -1,5 +1,4 @@
-"""The clock, computations and device copies of a world on a real machine; `shoal.runtime.worlds.process` adds the
-other peers.
+"""The local half of a real world: clock, computations and GPU copies. `shoal.runtime.worlds.process` adds the peers.
 
 All protocol code runs on one event loop; computations run in threads, one per lane.
 """
@@ -32,14 +31,14 @@ T = TypeVar("T")
 
 
 class MachineWorld(PeerWorld):
-    """One peer's outside.
+    """The base class of `ProcessWorld`.
 
     Args:
-        gpu: the device, if it is one; the calling thread is inside.
-        trace: gets spans on the lanes, ``"send"`` and ``"wait"``, and the event log.
-        predicted: what is known of the way to each peer.
-        seconds: what each computation is to take at least (`Pace`); None leaves them as fast as they are.
-        open: members may come and go.
+        gpu: the device if it is a GPU; the calling thread must have entered it.
+        trace: receives the event log, and spans for the lanes, ``"send"`` and ``"wait"``.
+        predicted: the predicted link to each peer.
+        seconds: the minimum duration of a computation (see `Pace`); None runs at full speed.
+        open: an elastic run.
     """
 
     numeric = True
@@ -61,7 +60,7 @@ class MachineWorld(PeerWorld):
         loop = asyncio.get_running_loop()
         inbox = Inbox(loop, me, members, deadline=settings.wait_deadline, open=open)
         super().__init__(me, members, inbox, trace, TaskGroup(loop), settings.seed, {})
-        self._all = self._crew
+        self._all = self._task_group
         self.device, self.gpu = device, gpu
         self.sent_bytes = self.received_bytes = 0
         self._links, self._predicted, self._settings = links, predicted, settings
@@ -96,7 +95,7 @@ class MachineWorld(PeerWorld):
         return self._lanes.busy
 
     async def _at_rest(self) -> None:
-        """Whoever is cancelled has waited for the end of its computation."""
+        """Nothing to do: a cancelled task has already waited for its computation."""
 
     async def run(self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
         """As `World.run`; `timing` is not used. Cancelling waits for the end of a computation that has begun."""
@@ -114,7 +113,7 @@ class MachineWorld(PeerWorld):
     # ------------------------------------------------------------------------------------------------- other
 
     def link(self, to: Peer) -> Link:
-        """What was predicted, or else a link that costs nothing; with the measured latency, where there is one."""
+        """The predicted link, or else an infinitely fast one, with the measured latency if there is one."""
         known = self._predicted.get(to, Link(0.0, float("inf")))
         round_trip = self._links.way(to).round_trip_s if to != self.me and to in self.present else None
         return known if round_trip is None else replace(known, latency_s=round_trip / 2)
@@ -127,7 +126,7 @@ class MachineWorld(PeerWorld):
             self._step, self._steps_are_told = fields["step"], True
 
     def _notice(self, step: int | None) -> None:
-        """Where this peer is, for errors: at the step that it told last, or failing that, of its last message."""
+        """Track the step for error messages: the last reported step or, before any report, that of the last message."""
         if step is not None and not self._steps_are_told:
             self._step = step
 
@@ -144,14 +143,14 @@ class MachineWorld(PeerWorld):
             if done.cancelled():
                 return
             if (error := done.exception()) is not None:
-                self._crew.stop(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+                self._task_group.stop(error if isinstance(error, Exception) else RuntimeError(repr(error)))
                 return
             self.receive(replace(message, body=replace(body, tensors=done.result())))
 
         copying.add_done_callback(put)
 
     def _lose(self, peer: Peer, why: str) -> None:
-        """Waits for `peer` fail, after what it sent before has been taken."""
+        """Fail the receives from `peer`, after its earlier messages have been delivered."""
         if self._staging is None:
             self._inbox.lose(peer, why)
         else:

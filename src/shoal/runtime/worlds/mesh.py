@@ -1,5 +1,4 @@
-"""A transport as `shoal.transport.peering.Links`: the peers of a rendezvous connect once, and a connection that ends
-is gone."""
+"""Adapts a `Transport` to `shoal.transport.peering.Links`: all peers connect once and never reconnect."""
 
 from __future__ import annotations
 
@@ -9,7 +8,7 @@ from shoal.transport.peering import OnMet, Way
 
 
 class Mesh:
-    """Args: pin: as for `Transport.start`."""
+    """A full mesh. `pin` is passed to `Transport.start`."""
 
     address = ""
 
@@ -18,14 +17,14 @@ class Mesh:
         self.send, self.heard, self.close = transport.send, transport.heard, transport.close
 
     async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
-        """Returns when I am connected to all others; `on_met` is never called."""
+        """Returns when all peers are connected; `on_met` is never called."""
         await self._transport.start(self.meeting, on_frame=on_frame, on_lost=on_lost, pin=self._pin)
 
     def seek(self, peer: Peer, address: str) -> None:
-        """Nobody is called again."""
+        """Does nothing: a mesh never redials."""
 
     def forget(self, peer: Peer) -> None:
-        """The connection stays, so that a peer that was only suspended reads that it was given up."""
+        """Keeps the connection, so that a peer that was only suspended can read that it was excluded."""
 
     def told(self, peer: Peer) -> str:
         return ""

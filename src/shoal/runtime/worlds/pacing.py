@@ -1,9 +1,8 @@
-"""Computations stretched to what another device would take, so that unequal devices are honest on equal cores.
+"""Pacing: stretches computations to the duration on another device, to emulate heterogeneous devices on equal cores.
 
-A computation of FLOPs and bytes takes what the cluster file's device would take (`Device.seconds`, as in the virtual
-world); what the real one took is subtracted. Where the real one was slower, the rest of the lane's computations are
-shortened until the time is paid back; what was owed and when it hurt is counted, for then the figures of time are not
-those of the device.
+A computation takes as long as on the cluster file's device (`Device.seconds`, as in a simulation), including its real
+run time. If the real run was slower, later computations of the lane are shortened until the debt is repaid. The debt is
+also counted, because the timings then no longer represent the device.
 """
 
 from __future__ import annotations
@@ -16,12 +15,12 @@ from time import monotonic
 from shoal.core.world import Work
 
 LEAST_S = 50e-6
-"""Nobody sleeps for less: it would take longer than it should. What is left over is owed to the next computation."""
+"""The shortest sleep; a shorter one would overshoot. The remainder carries over to the next computation."""
 
 
 @dataclass(slots=True)
 class PaceCount:
-    """Seconds of all computations: what they should take, and by how much the real ones took longer."""
+    """Totals in seconds: the target durations, and the amounts by which real computations exceeded them."""
 
     asked_s: float = 0.0
     debt_s: float = 0.0
@@ -31,7 +30,7 @@ class Pace:
     """The pace of one peer's lanes.
 
     Args:
-        seconds: how long the device would take.
+        seconds: the duration of a computation on the emulated device.
     """
 
     def __init__(self, seconds: Callable[[Work], float]) -> None:
@@ -41,11 +40,11 @@ class Pace:
         self.count = self.of_steps = PaceCount()
 
     def room(self, lane: str, seconds: float) -> float:
-        """How long a computation of `seconds` may take on `lane`, what the lane owes subtracted."""
+        """The target duration `seconds` less the debt of `lane`."""
         return max(0.0, seconds - self._owed.get(lane, 0.0))
 
     def hold(self, lane: str, seconds: float, start: float) -> float:
-        """The real computation began at `start` and has ended: wait in its thread until it is due; returns its end."""
+        """Block the thread of a finished computation that began at `start` until it is due; returns the end time."""
         ended = monotonic()
         self.count.asked_s += seconds
         self.count.debt_s += max(0.0, ended - start - seconds)
@@ -57,14 +56,14 @@ class Pace:
         return ended
 
     def forgive(self) -> None:
-        """Forget what was owed and counted: the first step loads code and fills caches, as no other does."""
+        """Reset debts and totals. The first step is not representative: it loads code and fills caches."""
         self._owed.clear()
         self.count = PaceCount()
 
     def note(self) -> None:
-        """A step has ended: what was counted until now belongs to steps, and not to what comes after the last one."""
+        """Snapshot the totals at the end of a step, so that work after the last step is not reported."""
         self.of_steps = replace(self.count)
 
     def stop(self) -> None:
-        """Let nobody wait any more: the world has ended."""
+        """End all current and future waits."""
         self._stopped.set()

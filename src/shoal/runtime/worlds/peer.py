@@ -1,4 +1,4 @@
-"""What a peer's world does in the same way whatever its clock: take messages and note it, draw numbers, keep tasks."""
+"""The logic that real and simulated worlds share: receiving, membership changes, replay, randomness and tasks."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ Take = tuple[str, Peer, int, tuple[Hashable, ...]]
 """(kind, source, step, part) of a message that `recv_any` took, or (what, "", choice, ()) of a decision."""
 
 ROSTER = "roster"
-"""The kind of message in which worlds agree on the members of an open run."""
+"""The message kind of the membership protocol."""
 IDLE_S = 0.005
-"""A peer that does not compute at two moments so far apart waits for others."""
+"""Polling interval for detecting that a peer has stopped computing and only waits for others."""
 
 Replay = Mapping[str, deque[tuple[Peer, Tag]]]
-"""What one peer's `recv_any` must take and `decide` choose, in this order per kind; when it runs out, what arrives
-first and what the protocol itself would choose."""
+"""The recorded results of one peer's `recv_any` and `decide`, in order per kind. When they run out, both behave
+normally."""
 
 
 def replay_of(takes: Iterable[Take]) -> Replay:
@@ -44,16 +44,16 @@ class PeerWorld(ABC):
     """The half of `shoal.core.world.World` that all worlds share."""
 
     def __init__(
-        self, me: Peer, members: Members, inbox: Inbox, trace: Trace, crew: TaskGroup, seed: int, replay: Replay
+        self, me: Peer, members: Members, inbox: Inbox, trace: Trace, tasks: TaskGroup, seed: int, replay: Replay
     ) -> None:
         self.me, self.members = me, members
         self._loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
-        self._inbox, self._trace, self._crew, self._seed, self._replay = inbox, trace, crew, seed, replay
+        self._inbox, self._trace, self._task_group, self._seed, self._replay = inbox, trace, tasks, seed, replay
         self.roster: Roster | None = None
-        """Of an open run."""
+        """The membership protocol; None in a fixed-membership run."""
         self._undisturbed = 0
-        self._early: list[Message] = []  # of members of whom I have not heard yet
-        self._past: set[int] = set()  # marks of those among whom I am no more
+        self._early: list[Message] = []  # sent under a membership that this peer has not entered yet
+        self._past: set[int] = set()  # marks of earlier memberships
         self._attempt: asyncio.Task[Any] | None = None
         self._lasting = False
 
@@ -65,29 +65,29 @@ class PeerWorld(ABC):
 
     @abstractmethod
     def _notice(self, step: int | None) -> None:
-        """This peer is about to take a message, of `step` if that is known."""
+        """Hook called before a receive, with its `step` if that is known."""
 
     @abstractmethod
     async def _sum(self, x: Tensor, peers: Sequence[Peer], tag: Tag, nbytes: int | None, order: Sequence[Key]) -> None:
-        """What `collective` does."""
+        """The implementation of `collective`."""
 
     @abstractmethod
     async def _planned(self, t: int) -> Members:
-        """`regroup` in a closed run."""
+        """`regroup` in a fixed-membership run."""
 
     @abstractmethod
     def _computes(self) -> bool:
-        """Is a computation running or waiting for its turn?"""
+        """Whether a computation is running or queued."""
 
     @abstractmethod
     async def _at_rest(self) -> None:
-        """Returns when no computation runs, and forgets those that have not begun: nobody wants their results."""
+        """Drop the queued computations and wait for the running ones."""
 
     @property
     def peers(self) -> tuple[Peer, ...]:
         return self.members.peers
 
-    # ------------------------------------------------------------------------------------------------ open runs
+    # --------------------------------------------------------------------------------------------- elastic runs
 
     @property
     def open(self) -> bool:
@@ -119,13 +119,13 @@ class PeerWorld(ABC):
         return members
 
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
-        before, crew = (self._crew, self._attempt, self._lasting), TaskGroup(self._loop, forgives=self._forgives)
-        self._crew, self._lasting = crew, lasting
-        main = self._attempt = crew.spawn(coro, "attempt")
+        before, tasks = (self._task_group, self._attempt, self._lasting), TaskGroup(self._loop, forgives=self._forgives)
+        self._task_group, self._lasting = tasks, lasting
+        main = self._attempt = tasks.spawn(coro, "attempt")
         if self.roster is not None and self.roster.interrupted:
             self.interrupt(*self.roster.interrupted)
         try:
-            await crew.over
+            await tasks.over
             return main.result()
         except PeerLost as lost:
             if main.done() and not main.cancelled() and main.exception() is None:
@@ -134,9 +134,9 @@ class PeerWorld(ABC):
                 self.roster.missed(lost.peer, lost.why)
             raise
         finally:
-            await crew.wind_up()
+            await tasks.wind_up()
             await self._at_rest()
-            self._crew, self._attempt, self._lasting = before
+            self._task_group, self._attempt, self._lasting = before
             if self.roster is not None and self.roster.interrupted:
                 self.interrupt(*self.roster.interrupted)
 
@@ -149,21 +149,21 @@ class PeerWorld(ABC):
             self._undisturbed -= 1
 
     def interrupt(self, peer: Peer, why: str) -> None:
-        """What is under way cannot be finished, for `peer` is lost: end it as soon as this peer only waits."""
+        """Abort the current attempt because `peer` has failed, as soon as no local computation is running."""
         if self._attempt is not None and not self._lasting:
-            self._fade(self._crew, PeerLost(peer, 0, why))
+            self._fade(self._task_group, PeerLost(peer, 0, why))
 
-    def _fade(self, crew: TaskGroup, error: PeerLost, idle: int = 0) -> None:
-        if crew.over.done() or self._crew is not crew:
+    def _fade(self, tasks: TaskGroup, error: PeerLost, idle: int = 0) -> None:
+        if tasks.over.done() or self._task_group is not tasks:
             return
         idle = 0 if self._undisturbed or self._computes() else idle + 1
         if idle > 2:
-            crew.stop(error)
+            tasks.stop(error)
         else:
-            self._loop.call_later(IDLE_S, self._fade, crew, error, idle)
+            self._loop.call_later(IDLE_S, self._fade, tasks, error, idle)
 
     def _forgives(self, task: asyncio.Task[Any], error: BaseException) -> bool:
-        """In an open run a loss is what `interrupt` makes of it; whoever awaits the task hears of it at once."""
+        """In an elastic run, route a task's `PeerLost` through `interrupt`. Its awaiters get it at once."""
         if self.roster is None or task is self._attempt or not isinstance(error, PeerLost):
             return False
         self.interrupt(error.peer, error.why)
@@ -175,7 +175,7 @@ class PeerWorld(ABC):
         return PeerLost(peer, 0, why)
 
     def _enter(self, members: Members) -> None:
-        """These take part from now on. What was broken off before a loss never arrives after it."""
+        """Switch to a new membership. Messages of an aborted attempt are never delivered afterwards."""
         before, self.members = self.members, members
         self._inbox.regroup(members)
         if members.mark != before.mark:
@@ -187,11 +187,11 @@ class PeerWorld(ABC):
                     self._inbox.put(message)
 
     def _mark(self, to: Peer) -> int:
-        """Of a message to `to`."""
+        """The membership mark for a message to `to`."""
         return self.members.mark if to in self.members.peers else 0
 
     def receive(self, message: Message) -> None:
-        """A message has arrived."""
+        """Route an arriving message to the roster or the inbox, or hold it for a later membership."""
         if self.roster is not None and message.tag.kind == ROSTER:
             (text,) = message.tag.part
             self.roster.take(message.source, str(text))
@@ -218,7 +218,7 @@ class PeerWorld(ABC):
             message = await self._inbox.take(tag, source, within)
             if match is not None and not match(message):
                 raise ShoalError(
-                    f"the replay has left the recorded run: {self.me!r} would not have taken {source!r}'s {tag}"
+                    f"the replay diverged from the recorded run: {self.me!r} would not have taken {source!r}'s {tag}"
                 )
         else:
             message = await self._inbox.take_any(kind, match, within)
@@ -254,7 +254,7 @@ class PeerWorld(ABC):
         await self._sum(x, peers, tag, nbytes, order)
 
     def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-        return self._crew.spawn(coro, name)
+        return self._task_group.spawn(coro, name)
 
     def rng(self, *key: Hashable) -> Generator:
         return generator(self._seed, *key)

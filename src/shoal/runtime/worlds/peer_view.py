@@ -1,4 +1,4 @@
-"""What one peer of an open run knows of the others, and what it has told them; see `shoal.runtime.worlds.roster`."""
+"""One peer's view of the membership, and its message channel; see `shoal.runtime.worlds.roster`."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from shoal.runtime.worlds.ballot import rank
 
 @dataclass(slots=True)
 class PeerView:
-    """Args:
-    members: the newest that I know to be one of; None before I am let in.
-    here: whom I am connected to, and me.
-    elsewhere: peers who are one of others than I, with those who are there.
-    guests: who knock.
-    anew: members who have died and begun anew: they know of nothing.
-    leavers: members who want to leave.
-    answered: the epoch of those whom I have answered while I was nowhere a member.
-    departs: I want to leave.
+    """What one peer knows about the others.
+
+    Args:
+        members: the newest membership known to include this peer; None before it has joined.
+        here: the connected peers, including this one.
+        elsewhere: peers that belong to another membership → its reachable members.
+        guests: peers that ask to join.
+        restarted: members that have crashed and restarted without their state.
+        leavers: members that want to leave.
+        answered: the epoch of the membership whose proposal this peer answered before it was a member of any.
+        departs: whether this peer wants to leave.
     """
 
     me: Peer
@@ -29,7 +31,7 @@ class PeerView:
     here: set[Peer]
     elsewhere: dict[Peer, Members] = field(default_factory=dict[Peer, Members])
     guests: set[Peer] = field(default_factory=set[Peer])
-    anew: set[Peer] = field(default_factory=set[Peer])
+    restarted: set[Peer] = field(default_factory=set[Peer])
     leavers: set[Peer] = field(default_factory=set[Peer])
     answered: int = -1
     departs: bool = False
@@ -38,17 +40,17 @@ class PeerView:
         return self.members is not None and peer in self.members.peers
 
     def there(self) -> set[Peer]:
-        """The members who take part with me, as far as I know."""
+        """The members that are known to be connected and still in this membership."""
         assert self.members is not None
-        return {p for p in self.members.peers if p in self.here and p not in self.elsewhere and p not in self.anew}
+        return {p for p in self.members.peers if p in self.here and p not in self.elsewhere and p not in self.restarted}
 
     def first(self) -> Peer:
-        """Of those: who asks where there is something to agree on."""
+        """The coordinator: the first reachable member, preferring one that is not leaving."""
         there = self.there()
         return min(there - self.leavers or there)
 
     def preferred(self) -> Members | None:
-        """Members that I would rather be one of than of mine."""
+        """Another reachable membership that outranks this peer's own, and that it should therefore join."""
         reachable = [theirs for theirs in self.elsewhere.values() if {*theirs.peers} <= self.here]
         best = max(reachable, key=rank, default=None)
         if best is None or self.departs:
@@ -58,37 +60,37 @@ class PeerView:
         return best
 
     def knocks(self, peer: Peer, does: bool) -> None:
-        """Whether `peer` wants to be let in, which only those can want who are outside."""
-        outside = not self.is_member(peer) or peer in self.anew
+        """Record whether `peer` asks to join. Only non-members and restarted members can."""
+        outside = not self.is_member(peer) or peer in self.restarted
         (self.guests.add if does and outside else self.guests.discard)(peer)
 
     def unknown_to(self, peer: Peer) -> set[Peer]:
-        """Whose addresses `peer` may not know: those of newcomers, and to a newcomer everybody's."""
+        """Peers whose addresses `peer` may lack: all newcomers and, if `peer` is a newcomer, all members."""
         members = () if self.members is None or self.is_member(peer) else self.members.peers
         return {*self.guests, *members} - {peer}
 
     def gone(self, peer: Peer) -> None:
-        """I am not connected to `peer` any more."""
+        """Record that `peer` has disconnected."""
         self.here.discard(peer)
         self.guests.discard(peer)
         self.elsewhere.pop(peer, None)
 
     def adopt(self, members: Members) -> None:
-        """These are the newest."""
+        """Make `members` the newest membership."""
         self.members = members
         self.guests -= set(members.peers)
-        self.anew = set()
+        self.restarted = set()
         self.leavers &= {*members.peers}
         self.elsewhere = {p: theirs for p, theirs in self.elsewhere.items() if p not in members.peers}
 
 
-class Notes:
-    """What I tell the others, each thing once, and whether what they tell me is new.
+class NoteChannel:
+    """Numbers the protocol's messages, drops duplicate and stale ones, and spreads peer addresses.
 
     Args:
-        tell: sends a note to a peer that I am connected to.
-        address: how others reach me at the moment.
-        on_address: told how a peer can be reached.
+        tell: sends a message to a connected peer.
+        address: returns this peer's current address.
+        on_address: called with a peer and its new address.
     """
 
     def __init__(
@@ -96,17 +98,17 @@ class Notes:
     ) -> None:
         self._me, self._tell, self._address, self._on_address = me, tell, address, on_address
         self._said = 0
-        self._told: dict[Peer, str] = {}  # what each was told last
+        self._told: dict[Peer, str] = {}  # the last message to each peer
         self._heard: dict[Peer, int] = {}
         self._addresses: dict[Peer, str] = {}
 
     def begin(self, peer: Peer) -> None:
-        """`peer` and I are connected anew."""
+        """Reset the state for a new connection to `peer`."""
         self._heard.pop(peer, None)
         self._told.pop(peer, None)
 
     def again(self, *peers: Peer) -> None:
-        """Say everything once more: to these; without any to all."""
+        """Let the next message to these peers (by default all) through even if it is a duplicate."""
         for peer in peers or [*self._told]:
             self._told.pop(peer, None)
 
@@ -124,13 +126,13 @@ class Notes:
         return True
 
     def learn(self, peer: Peer, where: Mapping[Peer, str], here: Iterable[Peer]) -> None:
-        """`peer` says where others are. Of those who are `here` only they themselves know."""
+        """Record the addresses that `peer` reports. For a peer that is connected (`here`), only its own word counts."""
         for other, address in where.items():
             if other != self._me and self._addresses.get(other) != address and (other == peer or other not in here):
                 self._addresses[other] = address
                 self._on_address(other, address)
 
     def where(self, peers: Iterable[Peer]) -> dict[Peer, str]:
-        """The addresses of `peers`, and mine, as far as they are known."""
+        """The known addresses of `peers` and of this peer."""
         found = {p: self._addresses.get(p, "") for p in sorted(peers)} | {self._me: self._address()}
         return {peer: address for peer, address in found.items() if address}

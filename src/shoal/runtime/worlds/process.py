@@ -1,8 +1,8 @@
 """The real world: one peer per process, connected to the others by `shoal.transport.peering.Links`.
 
-Peers either meet at a rendezvous and begin together (`run_process`), or come one by one (`run_open`). In an elastic
-world a `Roster` agrees on who takes part; in any other, the loss of a peer ends the run. Either way a peer runs its
-program, says goodbye, and leaves no thread, socket or port behind.
+Peers either start together at a rendezvous (`run_process`) or join one by one (`run_open`). In an elastic run a
+`Roster` agrees on the membership; otherwise a peer's failure ends the run. Either way a peer runs its program,
+announces its exit, and leaves no thread, socket or port behind.
 """
 
 from __future__ import annotations
@@ -43,21 +43,21 @@ Program = Callable[["ProcessWorld"], Coroutine[Any, Any, T]]
 
 EXCLUDED = "excluded"
 LOSS_GRACE = 0.25
-"""Seconds that a program has to end by itself when a peer is lost, before it is ended from outside. Waits for that peer
-fail at once, with their own step; this is for a program that waits for something else, or computes."""
+"""Seconds that a program gets to end by itself after a peer has failed, before it is cancelled. Receives from that peer
+fail at once, with their own step; this covers a program that is computing or waiting for something else."""
 COMPUTE_GRACE = 1.0
-"""Seconds that a computation has to end (at its next mark) when the world has failed."""
+"""Seconds that a computation gets to stop (at its next mark) when the world has failed."""
 FAILURE_GRACE = 1.0
-"""Seconds in which the others may take the news of this peer's failure."""
+"""Seconds allowed for reporting this peer's failure to the others."""
 
 
 class ProcessWorld(MachineWorld):
-    """One peer's outside.
+    """Implements `shoal.core.world.World` for one process.
 
     Args:
         links: not yet started.
-        first: who begin the run together; nobody, if I join one that goes on.
-        more: as `MachineWorld` takes it.
+        first: the initial members; empty when joining a run in progress.
+        more: passed to `MachineWorld`.
     """
 
     def __init__(
@@ -68,9 +68,9 @@ class ProcessWorld(MachineWorld):
         self._meeting = links.meeting if isinstance(links, Mesh) else None
         self._others = Peers(self.me, lambda: self.present, links, deadline=settings.peer_deadline, on_gone=self._gone)
         self._addresses: dict[Peer, str] = {}
-        self._tasks: set[asyncio.Task[None]] = set()  # sends that nobody awaits
+        self._tasks: set[asyncio.Task[None]] = set()  # background sends
         self._watch: asyncio.Task[None] | None = None
-        self._culprit: Peer | None = None  # the peer whose loss ends this run
+        self._culprit: Peer | None = None  # the peer whose failure ends this run
         self._ending: asyncio.TimerHandle | None = None
         self._closed = False
         self._engine: Engine | None = None
@@ -88,7 +88,7 @@ class ProcessWorld(MachineWorld):
             )
             self.roster.here.update(first)
         elif settings.collective == "engine" and self._meeting is not None:
-            self._meeting.refuse_port_range("the engine of collectives")
+            self._meeting.refuse_port_range('run.collective = "engine"')
             lead_engines(self._meeting.host)
             self._engine = Engine(
                 self.me,
@@ -105,9 +105,9 @@ class ProcessWorld(MachineWorld):
     # ---------------------------------------------------------------------------------------------- messages
 
     async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
-        """As `World.send`. A higher `priority` overtakes messages to the same peer that still wait for their turn.
+        """As `World.send`. A higher `priority` overtakes queued messages to the same peer.
 
-        Bounded by the peer's deadline: a peer that lives takes what is sent to it, one that is silent is given up.
+        Bounded by the peer deadline: a live peer reads what is sent to it, and a silent one is declared failed.
         """
         if to == self.me or not (self.open or to in self.peers):
             raise ValueError(f"{self.me!r} cannot send to {to!r}: peers of this run are {', '.join(self.peers)}")
@@ -120,13 +120,13 @@ class ProcessWorld(MachineWorld):
             await (self._hand_over_or_abandon if self.open else self._hand_over)(to, frame, priority)
         except PeerLost:
             if self._culprit not in (None, to):
-                await asyncio.sleep(2 * LOSS_GRACE)  # `to` has stopped for the same reason as this one is about to
+                await asyncio.sleep(2 * LOSS_GRACE)  # `to` stopped because of the culprit; let that error win
             raise
         args = {"to": to, "bytes": body.nbytes, **tag.told}
         self._trace.span(Span(self.me, "send", tag.kind, start, self.now(), args))
 
     async def _hand_over_or_abandon(self, to: Peer, frame: Frame, priority: int) -> None:
-        """After a loss nobody waits for what has half left: it arrives among other members, and is dropped there."""
+        """After a failure, do not wait for a partly sent frame: the receiver drops it by its outdated mark."""
         task = self._loop.create_task(self._hand_over(to, frame, priority), name=f"send to {to}")
         try:
             await asyncio.shield(task)
@@ -142,11 +142,11 @@ class ProcessWorld(MachineWorld):
     def _keep(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody wants to know
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # ignore errors
         return task
 
     async def _sum(self, x: Tensor, peers: Sequence[Peer], tag: Tag, nbytes: int | None, order: Sequence[Key]) -> None:
-        """The ring's messages, or the engine's own sum in an order that all peers share."""
+        """All-reduce over the ring, or through Gloo or NCCL in an order that all peers share."""
         position(peers, self.me)
         self._notice(tag.step)
         if self._engine is None:
@@ -163,7 +163,7 @@ class ProcessWorld(MachineWorld):
 
     def _arrived(self, peer: Peer, frame: Frame) -> None:
         if self._inbox.lost(peer) is not None:
-            return  # it was given up, and speaks again
+            return  # it was declared failed
         try:
             if frame.purpose == "message":
                 self.received_bytes += frame.body.nbytes
@@ -175,20 +175,19 @@ class ProcessWorld(MachineWorld):
                 self._all.stop(PeerLost(self.me, self._step, f"was given up by {peer!r}: {frame.tag.part[0]}"))
             else:
                 if frame.purpose in ("bye", "abort"):
-                    self._addresses.pop(peer, None)  # it knows where we are if it comes back
+                    self._addresses.pop(peer, None)  # if it rejoins, it dials
                 self._others.take(peer, frame)
         except (LookupError, TypeError, ValueError) as error:
             what = frame.tag.kind if frame.purpose == "message" else frame.purpose
-            self._others.gone(peer, f"sent a {what!r} that makes no sense: {error!r}"[:500])
+            self._others.gone(peer, f"sent a malformed {what!r}: {error!r}"[:500])
 
-    # ------------------------------------------------------------------------------------------- who is there
+    # --------------------------------------------------------------------------------------------- membership
 
     async def _planned(self, t: int) -> Members:
-        """Who begins a closed run stays until its end."""
         return self.members
 
     def seek(self, peer: Peer, address: str) -> None:
-        """`peer` can be reached at `address`."""
+        """Dial `peer` at `address`, and again if its connection fails."""
         self._addresses[peer] = address
         self._links.seek(peer, address)
 
@@ -200,7 +199,7 @@ class ProcessWorld(MachineWorld):
         self.roster.met(peer)
 
     def _gone(self, peer: Peer, why: str, failed: bool) -> None:
-        """Waits for `peer` fail. If it has failed, so does this peer, unless the world is elastic and has started."""
+        """Fail the waits for `peer`. If it has failed, so does this peer, unless the run is elastic and has started."""
         self._lose(peer, why)
         if failed or self.open:
             self.event("peer-lost" if failed else "peer-ended", peer=peer, step=self._step, why=why)
@@ -215,13 +214,13 @@ class ProcessWorld(MachineWorld):
             self._culprit = peer
             self._ending = self._loop.call_later(LOSS_GRACE, self._all.stop, PeerLost(peer, self._step, why))
 
-    # ----------------------------------------------------------------------------------------- life and death
+    # ---------------------------------------------------------------------------------------------- life cycle
 
     async def live(self, program: Program[T], known: Mapping[Peer, str]) -> T:
-        """Connect, run the program and all that it spawns, then say goodbye or what went wrong.
+        """Connect, run the program and the tasks that it spawns, then report its exit or failure to the peers.
 
         Args:
-            known: members → their addresses, of a run that goes on.
+            known: member → address, when joining a run in progress.
 
         Raises:
             PeerLost: a peer of the rendezvous is missing, refused, or was lost before all were connected.
@@ -238,7 +237,7 @@ class ProcessWorld(MachineWorld):
             await self.close(0.0)
 
     async def _begin_together(self, meeting: Meeting) -> None:
-        """Returns when all are connected to all, which is the time 0."""
+        """Wait until all peers are connected to each other, and set the clock to 0."""
 
         async def get_ready() -> None:
             if self._engine is not None:
@@ -269,19 +268,19 @@ class ProcessWorld(MachineWorld):
         return result
 
     async def _leave(self, last_words: Coroutine[Any, Any, None], grace: float) -> None:
-        """I take part no more, and look for nobody."""
+        """Leave the membership, stop dialling, send the final frames and close."""
         if self.roster is not None:
             self.roster.close()
         for peer in self._addresses.keys() - {*self.present}:
             self._links.forget(peer)
         self._addresses.clear()
-        with suppress(TimeoutError):  # somebody does not take them; the connection's end will tell
+        with suppress(TimeoutError):  # a peer that does not read them sees the connection close
             async with asyncio.timeout(grace):
                 await last_words
         await self.close(grace)
 
     async def close(self, grace: float) -> None:
-        """End everything that this world has started. What has been said is given `grace` seconds to arrive."""
+        """Release all resources of this world. Sent frames get `grace` seconds to arrive."""
         if self._closed:
             return
         self._closed = True
@@ -290,7 +289,7 @@ class ProcessWorld(MachineWorld):
         if self._pace is not None:
             self.event("pace", asked_s=self._pace.of_steps.asked_s, debt_s=self._pace.of_steps.debt_s)
         if self._all.over.done():
-            self._all.over.exception()  # has been seen
+            self._all.over.exception()  # mark it as retrieved
         if self._watch is not None:
             self._watch.cancel()
             await asyncio.wait([self._watch])
@@ -315,14 +314,14 @@ async def take_part(
     seconds: Callable[[Work], float] | None = None,
     **chosen: Unpack[WorldKeywords],
 ) -> T:
-    """Run ``await program(world)`` as `links.me`, and end `links`. Arguments and errors as for `run_process`.
+    """Run ``await program(world)`` as `links.me`, then close `links`. Arguments and errors as for `run_process`.
 
     Args:
-        known: members → their addresses, of an open run that goes on. Nobody: I begin it.
-        predicted: links to the others, until more is known.
+        known: member → address, to join an elastic run in progress. If empty, this peer starts the run.
+        predicted: predicted links to the others.
 
     Raises:
-        Late: nobody lets me in.
+        Late: this peer was not admitted in time.
     """
     device, settings = device or torch.device("cpu"), replace(settings or WorldSettings(), **chosen)
     first = links.meeting.peers if isinstance(links, Mesh) else () if known else (links.me,)
@@ -334,7 +333,7 @@ async def take_part(
 def run_open(
     program: Program[T], settings: WorldSettings, *, links: Callable[[], Links], device: torch.device, **more: Any
 ) -> T:
-    """`take_part` in an event loop of its own; `links` makes them on it."""
+    """Run `take_part` in a new event loop, on which `links` is called."""
 
     async def live() -> T:
         return await take_part(program, settings, links=links(), device=device, **more)
@@ -357,19 +356,19 @@ def run_process(
     seconds: Callable[[Work], float] | None = None,
     **chosen: Unpack[WorldKeywords],
 ) -> T:
-    """Be peer `me`: find the others, run ``await program(world)``, say goodbye; returns what the program returned.
+    """Find the other peers, run ``await program(world)`` as peer `me`, and return its result.
 
-    Tasks that the program has spawned are awaited before its result counts. Nothing is left behind, whatever happens.
+    Tasks that the program has spawned are awaited before its result counts. All resources are released in every case.
 
     Args:
-        settings: the defaults if there are none; what is `chosen` overrules them.
+        settings: world settings; the keywords in `chosen` override them.
         peers: all peers of the run, `me` included.
-        coordinator: where the peers find one another; read from the environment by default. One peer needs none.
+        coordinator: the rendezvous; read from the environment by default. A single peer needs none.
         device: where to compute; the CPU by default.
-        digest: of the plan; peers with another one refuse each other.
+        digest: the plan's digest; peers with different digests refuse each other.
         elastic: once all are connected, the others continue when one fails.
         links: predicted links to the others.
-        seconds: how long computations are to take, for a device that is not here; None: as long as they do.
+        seconds: target duration of a computation, to emulate another device; None runs at full speed.
 
     Raises:
         PeerLost: a peer did not come, died, fell silent or failed; names it and the step.
@@ -380,7 +379,9 @@ def run_process(
     settings = replace(settings or WorldSettings(), **chosen)
     device = device or torch.device("cpu")
     if device.type not in KINDS:
-        raise UserError("nothing trains on it", key="device.kind", value=device.type, hint=f"write {one_of(KINDS)}")
+        raise UserError(
+            "not a supported device kind", key="device.kind", value=device.type, hint=f"write {one_of(KINDS)}"
+        )
     if me not in peers or len(set(peers)) != len(peers):
         raise ValueError(f"{me!r} must be one of distinct peers, got {list(peers)}")
 

@@ -1,4 +1,4 @@
-"""This machine's addresses and ports: what it may offer to others, and where it may listen."""
+"""This machine's addresses and ports: which to advertise, and where to listen."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ INTERFACE = "SHOAL_INTERFACE"
 PORT_RANGE = "SHOAL_PORT_RANGE"
 _SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
 FAR = ("198.18.0.1", "2001:db8::1")
-"""Addresses that nobody has (RFC 2544 and 3849): the route to them is the route to everywhere."""
+"""Unassigned addresses (RFC 2544 and 3849): the route to them is the default route."""
 
 
 def offered_host(route: str, setting: str | None) -> str:
-    """The address to offer to the others.
+    """The address to advertise to the other peers.
 
     Args:
         route: the address of the route to the store, used if nothing is set.
@@ -53,8 +53,8 @@ def offered_host(route: str, setting: str | None) -> str:
 
 
 def lead_engines(host: str, environment: MutableMapping[str, str] = os.environ) -> None:
-    """Let NCCL and Gloo use the interface of `host`, this machine's address on the way to the others, unless somebody
-    has chosen one. Left to themselves they take another that they prefer."""
+    """Point NCCL and Gloo at the interface that has the address `host`, unless the user has chosen one. By default
+    they may pick another."""
     for name, known in interfaces().items():
         if host in known:
             environment.setdefault("NCCL_SOCKET_IFNAME", f"={name}")  # without the sign it is a prefix
@@ -62,7 +62,7 @@ def lead_engines(host: str, environment: MutableMapping[str, str] = os.environ) 
 
 
 def route(target: str) -> str | None:
-    """This machine's address on the way to the address `target`; None if there is no way. Nothing is sent."""
+    """The source address of this machine's route to `target`; None if there is no route. Nothing is sent."""
     with suppress(OSError), socket.socket(family(target), socket.SOCK_DGRAM) as probe:
         probe.connect((target, 9))
         return probe.getsockname()[0]
@@ -105,7 +105,7 @@ def is_loopback(address: str) -> bool:
 
 
 def loopback(host: str) -> str | None:
-    """The loopback address that the name or address `host` has; None if others could mean another machine by it."""
+    """The loopback address that `host` resolves to; None unless it resolves to loopback addresses only."""
     with suppress(OSError):
         found = sorted({str(where[0]) for *_, where in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)})
         if found and all(map(is_loopback, found)):
@@ -114,10 +114,10 @@ def loopback(host: str) -> str | None:
 
 
 def ask_again_soon() -> None:
-    """Let the system's resolver repeat a question after one second, not five, unless somebody has set it.
+    """Make the DNS resolver retry after one second instead of five, unless the user has configured it.
 
-    Call it before the first name is looked up. torch asks for a name at every connection to a store (see
-    `naming_seconds`), so that now and then a run started five seconds late for one lost packet.
+    Call it before the first lookup. torch makes a lookup for every connection to a store (see `naming_seconds`), so
+    one lost packet would delay the start by five seconds.
     """
     os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:3")
 
@@ -128,9 +128,9 @@ def as_torch_calls(address: str) -> str:
 
 
 def naming_seconds(address: str) -> float:
-    """How long the system takes to say which name `address` has, or that it has none.
+    """How long a reverse DNS lookup of `address` takes, successful or not.
 
-    torch asks for the name of whatever its store connects to, for its log, and waits for the answer.
+    torch's store makes a blocking reverse lookup of every address that it connects to, for its log.
     """
     began = monotonic()
     with suppress(OSError):
@@ -167,7 +167,7 @@ def listen(host: str, ports: range | None, *, needed: int) -> socket.socket:
     """A nonblocking socket that listens at `host`, on the first free port of `ports` or on any.
 
     Args:
-        needed: how many ports the peers on this machine need together, for the error's text.
+        needed: the number of ports that all peers on this machine need; reported in errors.
 
     Raises:
         UserError: the range has too few ports, or none of it is free, or `host` cannot be listened on.
@@ -196,7 +196,7 @@ def listen(host: str, ports: range | None, *, needed: int) -> socket.socket:
 
 
 def port_owner(port: int) -> str:
-    """Who listens on `port` of this machine, as far as this process may see: ``"process 123 (python)"``."""
+    """The process that listens on `port`, if this process may see it: ``"process 123 (python)"``."""
     inodes: set[str] = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError):

@@ -1,8 +1,8 @@
-"""The threads in which one peer computes: one per lane, made when it is first used.
+"""The compute threads of one peer: one per lane, created on first use.
 
 Grad mode, the number of intra-op threads, the current device and the current CUDA stream are thread-local in torch, so
-every lane sets its own. On a GPU a lane has a stream of its own, which follows what the loop has asked for before; a
-computation has ended when the device has ended it, and a mark is reached when the device has reached it.
+every lane sets its own. On a GPU each lane has its own stream, which waits for the work that the event loop queued
+earlier. Computations finish, and marks are reached, when the GPU gets there, not when the host does.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from shoal.utils.gpu import Event, Gpu
 T = TypeVar("T")
 
 INLINE_BYTES = 256 * 1024
-"""Computations without FLOPs that touch less run on the loop itself if their lane is idle: handing such a one to a
-thread and back costs more than doing it."""
+"""A computation without FLOPs that touches fewer bytes runs on the event loop if its lane is idle: the hand-over to a
+thread would cost more than the work."""
 
 MARKS = "marks"
 
@@ -37,11 +37,11 @@ OnSpan = Callable[[str, str, float, float], None]
 
 
 class Stopped(RuntimeError):
-    """Raised by a mark when the world has ended: the computation's results are wanted by nobody."""
+    """Raised at a mark to abort a computation after the world has closed."""
 
 
 class Reached:
-    """The keys that a computation has reached, in order, each not before it is due. None in the `queue` is the end."""
+    """The keys that a computation has marked, in order, each released when it is due. None in `queue` is the end."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.queue: asyncio.Queue[tuple[Hashable] | None] = asyncio.Queue()
@@ -53,7 +53,7 @@ class Reached:
             self.queue.put_nowait((key,))
             return
         self._held.append(key)
-        self._loop.call_later(max(0.0, due - monotonic()), self._release)  # whichever timer it is, the oldest goes
+        self._loop.call_later(max(0.0, due - monotonic()), self._release)  # any timer releases the oldest key
 
     def close(self) -> None:
         while self._held:
@@ -68,11 +68,11 @@ class Reached:
 class Lanes:
     """Args:
     device: where to compute.
-    gpu: the same, if it is one.
-    seed: of the job; together with `Work.seed` it seeds a computation.
+    gpu: the device if it is a GPU.
+    seed: the job's seed; together with `Work.seed` it seeds a computation.
     threads: intra-op threads of each lane.
     on_span: called on the loop with lane, label, start and stop (`time.monotonic`) of each computation.
-    pace: stretches computations; None leaves them as fast as they are.
+    pace: stretches computations; None runs them at full speed.
     """
 
     def __init__(
@@ -91,7 +91,9 @@ class Lanes:
         self._lanes: dict[str, Lane] = {}
         if gpu is not None:
             self._lanes[MARKS] = Lane("marks", gpu.select)  # it only waits
-        self._dice = threading.Lock()  # the default generators belong to the process: one seeded computation at a time
+        self._rng_lock = (
+            threading.Lock()
+        )  # the default generators belong to the process: one seeded computation at a time
         self._stopped = False
         self._loop = asyncio.get_running_loop()
 
@@ -119,7 +121,7 @@ class Lanes:
             await job.withdraw()
 
     def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
-        """As `World.beside`. On a GPU `fn` follows what the calling thread has asked for."""
+        """As `World.beside`. On a GPU, `fn` runs after the work that the calling thread has queued."""
         done, asked = Future[T](), None if self._gpu is None else self._gpu.event()
 
         def compute() -> None:
@@ -136,7 +138,7 @@ class Lanes:
         return partial(self._awaited, done, work.label)
 
     def _awaited(self, done: Future[T], label: str) -> T:
-        """What comes of `done`; the computation stalls until then."""
+        """Block until `done` has its result, and record the wait as a stall."""
         if done.done():
             return done.result()
         start = monotonic()
@@ -147,7 +149,7 @@ class Lanes:
                 self._loop.call_soon_threadsafe(self._on_span, "stall", label, start, monotonic())
 
     def _result(self, done: Future[T]) -> T:
-        """Once the world has ended nobody may be there to do it."""
+        """Poll for the result, since the job may never run once the world has closed."""
         while True:
             try:
                 return done.result(timeout=1.0)
@@ -159,11 +161,11 @@ class Lanes:
 
     @property
     def busy(self) -> bool:
-        """Does anything run, or wait for its turn?"""
+        """Whether any computation is running or queued."""
         return any(not lane.idle for name, lane in self._lanes.items() if name != MARKS)
 
     async def settled(self) -> None:
-        """Returns when what the loop itself has asked of the device is done."""
+        """Wait for the GPU work that the event loop itself has queued."""
         asked = self._asked()
         if asked is not None:
             await self._lanes[MARKS].submit(asked.synchronize)
@@ -175,14 +177,14 @@ class Lanes:
         return self._lanes[name]
 
     def prepare(self) -> None:
-        """Settings of the calling thread."""
+        """Initialise the calling thread's torch settings."""
         torch.set_num_threads(self._threads)
         torch.set_grad_enabled(True)
         if self._gpu is not None:
             self._gpu.enter()
 
     def until_done(self) -> None:
-        """Wait, in the calling thread, until the device has done what that has asked for."""
+        """Block until the GPU has finished the work that the calling thread has queued."""
         if self._gpu is not None:
             self._gpu.event().synchronize()
 
@@ -203,7 +205,7 @@ class Lanes:
         return tiny and (work.lane not in self._lanes or self._lanes[work.lane].idle)
 
     def _asked(self) -> Event | None:
-        """What a computation has to follow: all that the loop has asked of the device and that is not done yet."""
+        """An event after the GPU work that the loop has queued; None if that work is done."""
         if self._gpu is None:
             return None
         event = self._gpu.event()
@@ -213,7 +215,7 @@ class Lanes:
         start = monotonic()
         if self._gpu is not None and asked is not None:
             self._gpu.follow(asked)
-        with self._dice if work.seed else nullcontext(), seeded(self._seed, work.seed, self._device):
+        with self._rng_lock if work.seed else nullcontext(), seeded(self._seed, work.seed, self._device):
             result = fn()
         self.until_done()
         if self._pace is not None:
@@ -237,7 +239,7 @@ class Lanes:
         return self._compute(partial(fn, mark), work, asked)
 
     def _when_reached(self, event: Event | None, then: Callable[[], None]) -> None:
-        """On the loop: `then` at once, or on a GPU when all that was recorded before `event` is done; in order."""
+        """Call `then` on the loop: at once on a CPU, or when the GPU has reached `event`. Calls keep their order."""
         if self._gpu is not None:
             wait = self._lanes[MARKS].submit(event.synchronize if event is not None else lambda: None)
             wait.add_done_callback(lambda _: then())

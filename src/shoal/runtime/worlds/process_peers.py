@@ -1,8 +1,8 @@
-"""Who of the other processes is alive, and how they learn that this one is, has finished or has failed.
+"""Failure detection between processes: heartbeats, and announcements of exit and failure.
 
-A peer ends in one of three ways. It says goodbye when its program has returned: then only those who still wait for it
-are disappointed. It says what went wrong, and where, when its program has failed. Or it ends without a word: its
-connection closes at once if it was killed, and it stays silent if it hangs or its network is gone.
+A peer ends in one of three ways. If its program returns, it sends ``bye``, and only peers that still wait for it fail.
+If its program fails, it sends ``abort`` with the cause and the step. Otherwise it sends nothing: its connection closes
+at once if it was killed, and stays silent if it hangs or loses its network.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from shoal.errors import Late, PeerError, PeerLost, ShoalError
 from shoal.transport import URGENT, Frame
 
 TICKS = 10
-"""The deadline in which a silent peer is given up has so many ticks; a sign of life is sent on every second one."""
+"""Ticks per peer deadline; a heartbeat is sent on every second tick."""
 
 TEXT_LIMIT = 2000
 
 
 OnGone = Callable[[Peer, str, bool], None]
-"""Told who is gone, why, and whether it failed: did not finish its program, so the run cannot go on as planned."""
+"""Called with the peer, the reason, and whether it failed, that is, ended without finishing its program."""
 
 
 class Speaker(Protocol):
-    """What moves frames."""
+    """The part of a transport that failure detection uses."""
 
     async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None: ...
     def heard(self, peer: Peer) -> int: ...
@@ -36,8 +36,8 @@ class Speaker(Protocol):
 
 class Peers:
     """Args:
-    who: whom this peer is to hear of, `me` perhaps among them; asked anew whenever it matters who is there.
-    deadline: seconds after which a peer that is silent is given up.
+    who: returns the peers to monitor at the moment; may include `me`.
+    deadline: seconds of silence after which a peer counts as failed.
     on_gone: called once for each peer that is gone.
     """
 
@@ -48,15 +48,15 @@ class Peers:
         self._me, self._transport, self._deadline, self._on_gone = me, transport, deadline, on_gone
         self._gone: dict[Peer, bool] = {}  # whether it failed
         self._signs: dict[Peer, asyncio.Task[None]] = {}
-        self._parting: list[asyncio.Task[None]] = []  # words to those that have failed
+        self._parting: list[asyncio.Task[None]] = []  # ``abort`` frames to failed peers
 
     @property
     def alive(self) -> list[Peer]:
-        """Those that are neither finished nor lost."""
+        """The peers that have neither finished nor failed."""
         return [peer for peer in self._who() if peer != self._me and peer not in self._gone]
 
     def take(self, peer: Peer, frame: Frame) -> None:
-        """A frame that is not a message of a protocol."""
+        """Handle a control frame."""
         if frame.purpose == "bye":
             self.gone(peer, "has finished", failed=False)
         elif frame.purpose == "abort":
@@ -65,12 +65,12 @@ class Peers:
             if culprit in self.alive and culprit != peer:
                 self.gone(culprit, f"{why} (says {peer!r})")
             if self._gone.get(culprit):
-                self._gone.setdefault(peer, False)  # it stops because of the culprit, as this peer will: no news
+                self._gone.setdefault(peer, False)  # it stops because of the culprit, as this peer will
             else:
                 self.gone(peer, f"gave this peer up: {why}" if culprit == self._me else why)
 
     def back(self, peer: Peer) -> None:
-        """`peer` is there again."""
+        """Record that `peer` has reconnected."""
         self._gone.pop(peer, None)
 
     def gone(self, peer: Peer, why: str, *, failed: bool = True) -> None:
@@ -80,10 +80,10 @@ class Peers:
         self._on_gone(peer, why, failed)
 
     async def watch(self) -> None:
-        """Give signs of life, and give up those who show none. Runs until it is cancelled.
+        """Send heartbeats and time out silent peers, until cancelled.
 
-        Silence is counted in ticks of this process's own loop, so that one that was itself stopped or asleep for a
-        while does not take all others for dead when it wakes. Bytes of a large message on their way count as signs.
+        Silence is counted in ticks of this process's own loop, so a process that was itself suspended does not declare
+        all others dead when it wakes. The bytes of a large message in flight count as heartbeats.
         """
         heard, silent = {peer: self._transport.heard(peer) for peer in self.alive}, Counter[Peer]()
         tick = 0
@@ -105,25 +105,25 @@ class Peers:
             self._signs.clear()
 
     def _give_signs(self) -> None:
-        """One to each, unless the last one is still waiting for its turn behind a large message."""
+        """Send a heartbeat to each peer, unless the previous one is still queued behind a large message."""
         for peer in self.alive:
             if peer not in self._signs or self._signs[peer].done():
                 sign = self.tell(peer, Frame(Tag("alive"), purpose="alive"))
-                self._signs[peer] = asyncio.get_running_loop().create_task(sign, name=f"sign of life to {peer}")
+                self._signs[peer] = asyncio.get_running_loop().create_task(sign, name=f"heartbeat to {peer}")
 
     async def say_goodbye(self) -> None:
-        """This peer's program has returned, and all that it sent has left."""
+        """Announce a normal exit, behind all queued messages."""
         await self._tell_all(Frame(Tag("bye"), purpose="bye"), priority=-URGENT)
 
     async def say_failure(self, error: BaseException, step: int) -> None:
-        """This peer's program has failed at `step`. If another peer is the cause, that one is named, and told too,
-        without waiting for it: it may only have been asleep."""
+        """Announce this peer's failure at `step`. If another peer caused it, that peer is named. Failed peers are told
+        too, since they may only have been suspended, but are not waited for."""
         culprit, why = blame(error, self._me, step)
         frame = Frame(Tag("abort", step, (culprit, why[:TEXT_LIMIT])), purpose="abort")
         self._parting = [
             asyncio.get_running_loop().create_task(self.tell(peer, frame)) for peer in self._gone if self._gone[peer]
         ]
-        await asyncio.sleep(0)  # they begin; the end of the transport ends them
+        await asyncio.sleep(0)  # start them; closing the transport ends them
         await self._tell_all(frame, priority=URGENT)
 
     async def _tell_all(self, frame: Frame, *, priority: int) -> None:
@@ -135,7 +135,7 @@ class Peers:
 
 
 def blame(error: BaseException, me: Peer, step: int) -> tuple[Peer, str]:
-    """Which peer is the cause of my `error` at `step`, and what it did. A peer that is merely late is not a culprit."""
+    """The peer that caused `error` at `step`, and the reason. A peer that is merely late is not blamed."""
     if isinstance(error, PeerError) and not isinstance(error, Late):
         return error.peer, error.why
     if isinstance(error, (asyncio.CancelledError, KeyboardInterrupt)):

@@ -1,11 +1,11 @@
-"""How the processes of one run find one another: a key-value store that all know, and addresses that all can reach.
+"""The rendezvous: the processes of a run find one another through a key-value store.
 
-The store is torch's `TCPStore`, at ``MASTER_ADDR:MASTER_PORT`` as torchrun, scripts and Shoal's own launcher set them,
-or where srun's tasks meet. It is kept by the launcher if there is one (``TORCHELASTIC_USE_AGENT_STORE``), else by the
-first peer.
+The store is torch's `TCPStore` at ``MASTER_ADDR:MASTER_PORT``, as set by torchrun, a script or Shoal's launcher, or as
+derived from srun's variables. The launcher hosts it if there is one (``TORCHELASTIC_USE_AGENT_STORE``), else the first
+peer.
 
-A peer offers the address of its route to the store, whatever its host name resolves to. ``SHOAL_INTERFACE`` (an
-interface's name, or one of this machine's addresses) and ``SHOAL_PORT_RANGE`` (``40000-40050``) overrule that.
+A peer advertises the source address of its route to the store, regardless of its host name. ``SHOAL_INTERFACE`` (an
+interface name or a local address) overrides that, and ``SHOAL_PORT_RANGE`` (``40000-40050``) restricts its ports.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ class Coordinator:
 
     Args:
         host: a name or an address; IPv6 addresses without brackets.
-        kept: somebody who is not a peer keeps the store (a launcher); otherwise the first peer does.
-        attempt: distinguishes runs that use one store one after another. What a launcher tells is the same for all its
-            rounds: see `shoal.runtime.worlds.rounds`.
+        kept: a launcher hosts the store; otherwise the first peer does.
+        attempt: distinguishes successive runs on one store. A launcher keeps it the same across restarts: see
+            `shoal.runtime.worlds.rounds`.
     """
 
     host: str
@@ -93,10 +93,10 @@ def from_environment(env: Mapping[str, str] = os.environ) -> Coordinator:
 
 @contextmanager
 def keep_store(host: str = "127.0.0.1", port: int = 0) -> Iterator[Coordinator]:
-    """Keep a store for the workers that this process starts. Port 0 takes a free one.
+    """Host a store for the workers that this process starts. Port 0 picks a free one.
 
     Raises:
-        UserError: the port is taken; says by whom.
+        UserError: the port is taken; names the process that holds it.
     """
     addresses.ask_again_soon()
     store = _serve(host, port, 60.0)
@@ -112,8 +112,8 @@ async def meet(
     """Find the store and, through it, all other peers of the run.
 
     Args:
-        coordinator: None in a run of one peer, which has nobody to find.
-        digest: of the plan that this peer was handed; peers with another one refuse each other.
+        coordinator: None in a run of one peer.
+        digest: the digest of this peer's plan; peers with different digests refuse each other.
         deadline: seconds for the whole start.
 
     Raises:
@@ -129,14 +129,14 @@ async def meet(
         store, host = await _find(coordinator, me, min(peers), allowed, deadline)
         where = str(coordinator)
     found = Rendezvous(store, me=me, peers=peers, host=host, where=where, deadline=deadline, until=until, ports=allowed)
-    del store  # kept by `found` alone, which lets go of it
+    del store  # only `found` may hold it, so that `close` releases it
     return await found.join(digest)
 
 
 async def _find(
     coordinator: Coordinator, me: Peer, first: Peer, allowed: range | None, deadline: float
 ) -> tuple[Store, str]:
-    """This run's corner of the store, and this machine's address as the others reach it."""
+    """The store, prefixed for this run, and the address that this machine advertises."""
     addresses.ask_again_soon()
     lane = Lane("find the store")
     try:
@@ -161,11 +161,11 @@ class Rendezvous:
     """The peers of one run; a `shoal.transport.Meeting`. Made by `meet`, ended by `close`.
 
     Args:
-        store: this run's own corner of a store.
-        host: this machine's address, as the others reach it.
+        store: prefixed for this run.
+        host: the address that this machine advertises.
         where: the store's address, for errors.
         deadline: seconds for the whole start, which ends at `until` of the loop's clock.
-        ports: those on which listening is allowed; None for all.
+        ports: the ports that may be listened on; None for all.
     """
 
     hello: Hello
@@ -188,7 +188,7 @@ class Rendezvous:
         self._lane = Lane("rendezvous")
 
     async def join(self, digest: str = "") -> Rendezvous:
-        """Claim my name, and wait for everybody else. Closes itself if that fails, which it may as `meet` does."""
+        """Claim this peer's name and wait for all others. Raises as `meet` does, after closing itself."""
         with ExitStack() as undo:
             undo.callback(self.close)
             run = await self._settle("run", secrets.token_hex(16))
@@ -214,7 +214,7 @@ class Rendezvous:
         return self
 
     async def exchange(self, topic: str, mine: str) -> dict[Peer, str]:
-        """Tell everybody `mine` under `topic`, and return what each peer told.
+        """All-gather a string: publish `mine` under `topic` and return every peer's value.
 
         Raises:
             PeerLost: peers are missing at the deadline; names them.
@@ -248,13 +248,13 @@ class Rendezvous:
             )
 
     def close(self) -> None:
-        """Let go of the store."""
+        """Release the store."""
         self._lane.finish()
         self._lane.join(1.0)
         vars(self).pop("store", None)
 
     def _check(self, told: Mapping[Peer, dict[str, Any]]) -> None:
-        """Are all of one plan and version, and can everybody reach everybody?"""
+        """Check that all peers have the same plan and version, and advertise mutually reachable addresses."""
         mine = told[self._me]
         self._neighbours = sum(about["machine"] == mine["machine"] for about in told.values())
         for peer, about in told.items():
@@ -265,16 +265,16 @@ class Rendezvous:
                 raise UserError(
                     f"peer {peer!r} offers {about['host']}, which no other machine can reach",
                     hint=f"on its machine, set {addresses.INTERFACE} to the interface that the others can reach, "
-                    "or MASTER_ADDR everywhere to an address that is no loopback address",
+                    "or set MASTER_ADDR on all machines to an address other than loopback",
                 )
             if addresses.family(about["host"]) != addresses.family(self.host):
                 raise UserError(
                     f"{peer!r} offers {about['host']}, {self._me!r} {self.host}: IPv4 and IPv6 do not reach each other",
-                    hint=f"write MASTER_ADDR as an address of one family, or set {addresses.INTERFACE} to such a one",
+                    hint=f"use one address family for MASTER_ADDR, or set {addresses.INTERFACE} to such an address",
                 )
 
     async def _settle(self, key: str, mine: str) -> str:
-        """The value of `key`, which is `mine` if nobody has set it before."""
+        """Set `key` to `mine` unless it is set already, and return its value."""
         return (await self._ask(partial(self.store.compare_set, key, "", mine))).decode()
 
     async def _ask(self, question: Callable[[], T]) -> T:
@@ -285,7 +285,7 @@ class Rendezvous:
 
 
 def _serve(host: str, port: int, deadline: float) -> TCPStore:
-    """Left to itself torch's store listens at all addresses; at a loopback one it is for this machine alone."""
+    """Host a store. torch listens on all addresses by default; for a loopback `host`, listen only there."""
     serve = partial(TCPStore, host, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=deadline))
     try:
         if alone := addresses.loopback(host):
@@ -294,7 +294,7 @@ def _serve(host: str, port: int, deadline: float) -> TCPStore:
         return serve(port=port)
     except (DistError, OSError) as error:
         if "EADDRINUSE" not in str(error) and getattr(error, "errno", None) != errno.EADDRINUSE:
-            raise ShoalError(f"cannot keep a store at {addresses.spoken(host, port)}: {brief(error)}") from None
+            raise ShoalError(f"cannot host a store at {addresses.spoken(host, port)}: {brief(error)}") from None
         raise UserError(
             f"taken by {addresses.port_owner(port)}",
             key="MASTER_PORT",
@@ -308,11 +308,11 @@ def _connect(coordinator: Coordinator, deadline: float) -> TCPStore:
         wait = timedelta(seconds=deadline)
         return TCPStore(coordinator.host, coordinator.port, is_master=False, wait_for_workers=False, timeout=wait)
     except DistError as error:
-        raise ShoalError(f"what answers at {coordinator} is no store: {brief(error)}") from None
+        raise ShoalError(f"the server at {coordinator} is not a store: {brief(error)}") from None
 
 
 async def _reach(coordinator: Coordinator, keeper: Peer | None, lane: Lane, deadline: float) -> str:
-    """My address on the way to the store. Tries, until it is there, every address that the coordinator's name has."""
+    """The local address of a connection to the store. Retries all of the coordinator's addresses until one answers."""
     loop = asyncio.get_running_loop()
     until, pause = loop.time() + deadline, _FIRST_PAUSE
     while True:
@@ -342,6 +342,6 @@ async def _reach(coordinator: Coordinator, keeper: Peer | None, lane: Lane, dead
             f"nothing answered within {deadline:g} s ({said})",
             key="MASTER_ADDR, MASTER_PORT",
             value=str(coordinator),
-            hint="is whoever started this worker still alive, and is the address reachable from here?",
+            hint="is the launcher of this worker still running, and is the address reachable from here?",
         )
     raise PeerLost(keeper, 0, f"keeps the store, but nothing answered at {coordinator} within {deadline:g} s ({said})")

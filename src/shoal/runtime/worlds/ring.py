@@ -2,7 +2,7 @@
 
 The vector is cut into n chunks. Chunk c starts at peer c and travels once around the ring; each peer adds its own part,
 so the sum is ``((x[c] + x[c+1]) + x[c+2]) + ...`` whatever arrives first: the bits depend on the order of the peers
-alone. A second round hands the finished chunks out. Each peer sends 2(n-1) chunks, which is the least any all-reduce
+alone. A second round distributes the finished chunks. Each peer sends 2(n-1) chunks, which is the least any all-reduce
 can send (Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
 
 Two peers would send each other one half in each round. They send the whole vector at once instead: as many bytes, the
@@ -70,14 +70,14 @@ async def ring_all_reduce(
             out = message.one(own[chunk], finite=False)
         if k >= n - 2:
             done[chunk] = out
-    # The last send goes on by itself: it carries no part of `x`, and nobody here waits for it. But it has begun, so its
-    # bytes count.
+    # The last send continues in the background, since it borrows no part of `x`. Yield once so that it starts and its
+    # bytes are counted.
     await world.sleep(0.0)
     await world.run(partial(_write, x, done, n), Work("reduce", touched_bytes=2.0 * sum(costs), lane="serve"))
 
 
 async def _swap(world: World, x: Tensor, flat: Tensor, other: Peer, tag: Tag, nbytes: int) -> None:
-    """The sum of two: each sends all that it has, and adds what comes once its own has left."""
+    """All-reduce of two peers: each sends its whole vector, and adds the other's once its own has left."""
     both = Tag(tag.kind, tag.step, (*tag.part, "ring", 0))
     sending = world.spawn(world.send(other, both, Payload((flat,), nbytes)), f"ring {tag.kind}")
     message = await world.recv(both, source=other)
@@ -87,7 +87,7 @@ async def _swap(world: World, x: Tensor, flat: Tensor, other: Peer, tag: Tag, nb
 
 
 def position(peers: Sequence[Peer], me: Peer) -> int:
-    """The place of `me` on the ring.
+    """The rank of `me` in the ring.
 
     Raises:
         ValueError: `me` is not among `peers`, or one is named twice.
@@ -117,7 +117,7 @@ def ring_sum(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def _add(message: Message, own: Tensor) -> Tensor:
-    """The travelling chunk plus mine, in the tensor that arrived: no part of `x` is written while it is being sent."""
+    """Add the local chunk into the received one, so that no part of `x` is written while it is being sent."""
     return message.one(own, finite=False).add_(own)
 
 

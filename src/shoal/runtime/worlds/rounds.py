@@ -1,9 +1,8 @@
-"""One start of several processes, told apart from those before it.
+"""Distinguishes one start of a set of processes (a round) from earlier ones on the same store.
 
-torchrun starts its processes again when one fails, while the store at which they meet lives on with all that was
-written there. None of its variables tells the rounds apart: ``TORCHELASTIC_RESTART_COUNT`` counts the restarts of one
-agent, which differ between machines, and stays the same when only the members change. So the first process makes up a
-token, and gives it to everybody who asks under a name that was never used before.
+torchrun restarts its processes when one fails, while the store keeps its contents. None of its variables identifies the
+round: ``TORCHELASTIC_RESTART_COUNT`` counts the restarts of one agent, so it differs between machines and does not
+change with the membership. Rank 0 therefore draws a token, and sends it to each process under that process's nonce.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ _FIRST_PAUSE, _LONGEST_PAUSE, _READ_SECONDS = 0.005, 0.25, 2.0
 @dataclass(frozen=True, slots=True)
 class Round:
     """Args:
-    token: the same for all processes of this start, and no other's.
-    store: a corner for this start alone.
-    said: process → what it said when it came; known to the first one only.
+    token: shared by the processes of this round, and unique to it.
+    store: prefixed for this round.
+    said: rank → the value that it passed to `join_round`; filled on rank 0 only.
     """
 
     token: str
@@ -34,7 +33,7 @@ class Round:
 
 
 def heard(store: Store, key: str, seconds: float) -> str | None:
-    """The value of `key` once somebody has set it; None if nobody does in time. Ctrl-C ends this wait, not torch's."""
+    """Wait for the value of `key`; None on a time-out. Unlike torch's own wait, this can be interrupted by Ctrl-C."""
     until, pause = time.monotonic() + seconds, _FIRST_PAUSE
     while not store.check([key]):
         if time.monotonic() > until:
@@ -45,15 +44,15 @@ def heard(store: Store, key: str, seconds: float) -> str | None:
 
 
 def join_round(store: Store, number: int, size: int, *, mine: str = "", deadline: float) -> Round:
-    """Be process `number` of `size`; returns when all have come.
+    """Join as rank `number` of `size`, and wait for all others.
 
     Args:
-        store: the same corner for all rounds.
-        mine: what the first process is to hear of this one.
+        store: with the same prefix in all rounds.
+        mine: a value to send to rank 0.
         deadline: seconds to wait for the others.
 
     Raises:
-        PeerLost: the first process, or some of the others, did not come; names them.
+        PeerLost: some ranks did not join; names them.
     """
     if number:
         asked = secrets.token_hex(8)
@@ -76,7 +75,7 @@ def join_round(store: Store, number: int, size: int, *, mine: str = "", deadline
             if other in answered and corner.check([f"here/{other}"]):
                 said[other] = corner.get(f"here/{other}").decode()
             elif store.check([f"ask/{other}"]) and (asked := store.get(f"ask/{other}")) != answered.get(other):
-                store.set(f"answer/{asked.decode()}", token)  # it may be a question of an earlier round, too
+                store.set(f"answer/{asked.decode()}", token)  # the nonce may be from an earlier round
                 answered[other] = asked
         if time.monotonic() > until:
             corner.set("missing", json.dumps(missing))

@@ -1,4 +1,4 @@
-"""Seeds derived from keys, the same in every world and process, and computations that draw from the default generators.
+"""Seeds derived from keys, identical in every world and process, and seeding of torch's default generators.
 
 Python's `hash` is salted per process, so keys are encoded and hashed here (BLAKE2b). A key holds ints, strings and
 tuples of them.
@@ -19,7 +19,7 @@ def derive(seed: int, *key: Hashable) -> int:
     """A 63-bit seed that depends on `seed` and on every element of `key`, and on how they are nested.
 
     Raises:
-        TypeError: the key holds something else than ints, strings and tuples of them.
+        TypeError: the key holds anything but ints, strings and tuples of them.
     """
     return int.from_bytes(blake2b(_encode((seed, *key)), digest_size=8).digest(), "big") >> 1
 

@@ -1,4 +1,4 @@
-"""What can be chosen about a world, with its defaults: the same for all peers of a run."""
+"""The settings of a world, which are the same for all peers of a run."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ Collective = Literal["ring", "engine"]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorldSettings:
     """Args:
-    transport: a name at that seam.
-    collective: ``"ring"`` (messages, the bits of every world) or ``"engine"`` (Gloo; NCCL on GPUs).
+    transport: the name of a transport strategy.
+    collective: ``"ring"`` (point-to-point messages; bit-identical in every world) or ``"engine"`` (Gloo; NCCL on GPUs).
     seed: the job's seed.
     threads: intra-op threads of each lane.
-    peer_deadline: seconds of silence after which a peer is given up.
-    wait_deadline: seconds that a wait without a deadline of its own may take.
-    start_deadline: seconds in which all peers must have come and be connected.
-    network: what a virtual world takes transfers for, one of `shoal.core.network.NETWORKS`.
+    peer_deadline: seconds of silence after which a peer counts as failed.
+    wait_deadline: default time limit of a wait, in seconds.
+    start_deadline: seconds within which all peers must have started and connected.
+    network: the network model of a simulation, one of `shoal.core.network.NETWORKS`.
     """
 
     transport: str = "streams"
@@ -34,7 +34,6 @@ class WorldSettings:
 
     @classmethod
     def of(cls, job: Job) -> WorldSettings:
-        """What `job` says."""
         run = job.run
         return cls(
             transport=run.transport,
@@ -48,7 +47,7 @@ class WorldSettings:
 
 
 class WorldKeywords(TypedDict, total=False):
-    """The same as keywords, for those who choose only some."""
+    """`WorldSettings` as optional keyword arguments."""
 
     transport: str
     collective: Collective

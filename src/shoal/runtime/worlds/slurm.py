@@ -1,7 +1,7 @@
-"""What ``srun`` tells the tasks that it starts, in the names that torchrun has for it.
+"""Translates the environment that ``srun`` gives its tasks into torchrun's variables.
 
-After srun(1), "output environment variables". Only the tasks of a step have ``SLURM_STEP_NUM_TASKS``: a batch script
-has ``SLURM_PROCID`` and ``SLURM_NTASKS``, too, and is alone all the same.
+See srun(1), "output environment variables". Only the tasks of a step have ``SLURM_STEP_NUM_TASKS``: a batch script also
+has ``SLURM_PROCID`` and ``SLURM_NTASKS``, but is a single process.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Mapping
 from shoal.runtime.worlds.process_addresses import PORT_RANGE, port_range
 
 KEEPER = "SHOAL_KEEPS_STORE"
-"""In the names of `as_torchrun`: whether this task keeps the store. It is on the first node; rank 0 need not be."""
-_PORTS = range(15000, 25000)  # systems hand out higher ones by themselves, from 32768 on Linux
+"""Set by `as_torchrun`: whether this task hosts the store. That task is on the first node, where rank 0 need not be."""
+_PORTS = range(15000, 25000)  # below the ephemeral ports, which start at 32768 on Linux
 
 
 def as_torchrun(env: Mapping[str, str]) -> Mapping[str, str]:
-    """`env` with what Slurm says of this task and its step. What is set stays, and where RANK is, nothing is added.
+    """`env` with torchrun's variables derived from Slurm's. Existing values stay; with RANK set, nothing is added.
 
-    Tasks meet on the first node of their step, at a port that follows from the numbers of job and step.
+    The rendezvous is on the step's first node, at a port derived from the job and step IDs.
     """
     size = env.get("SLURM_STEP_NUM_TASKS") or (env.get("SLURM_NTASKS", "") if env.get("ENVIRONMENT") != "BATCH" else "")
     if "RANK" in env or "SLURM_PROCID" not in env or not size.isdigit() or int(size) < 2:
@@ -42,7 +42,7 @@ def as_torchrun(env: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def tasks_on(per_node: str, node: str) -> str:
-    """How many tasks the node with this number has, of ``"2(x3),1"`` the last one 1; empty where that is not said."""
+    """The number of tasks on node number `node`, from a list such as ``"2(x3),1"``; empty if unknown."""
     counts = list[str]()
     for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", per_node):
         counts += [count] * int(times or 1)

@@ -1,8 +1,5 @@
-"""The tasks of one worker: they live and die together.
-
-The first task that fails ends the whole crew at once, so no failure can stay unnoticed; otherwise the crew ends when
-its last task has.
-"""
+"""The tasks of one worker. The first failure ends the whole group at once, so that none goes unnoticed; otherwise the
+group ends with its last task."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ T = TypeVar("T")
 
 class TaskGroup:
     """Args:
-    forgives: whether a task's failure concerns only those who await it.
+    forgives: whether a task's failure should reach only the callers that await it.
     """
 
     def __init__(
@@ -36,7 +33,7 @@ class TaskGroup:
         return task
 
     def stop(self, error: Exception) -> None:
-        """End the crew with `error`, unless it is over."""
+        """Fail the group with `error`, unless it has ended."""
         if not self.over.done():
             self.over.set_exception(error)
 
@@ -45,9 +42,9 @@ class TaskGroup:
         return [task.get_name() for task in self._tasks]
 
     async def wind_up(self) -> None:
-        """Cancel what is left and wait until it has ended."""
+        """Cancel the remaining tasks and wait for them."""
         if self.over.done() and not self.over.cancelled():
-            self.over.exception()  # seen, even if whoever waited for it was cancelled at this moment
+            self.over.exception()  # mark it as retrieved, in case its waiter was just cancelled
         while self._tasks:
             for task in self._tasks:
                 task.cancel()

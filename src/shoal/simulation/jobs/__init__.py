@@ -1,4 +1,4 @@
-"""Runs in virtual time: rehearsing a job before machines are paid for, and replaying a run that really happened."""
+"""Whole jobs in virtual time: simulating a job before it runs on real machines, and replaying a recorded run."""
 
 from shoal.simulation.jobs.evaluator import judge
 from shoal.simulation.jobs.outages import planned

@@ -1,4 +1,4 @@
-"""How long a step of a plan takes, by the virtual world: what a planner's estimate is checked with."""
+"""Predicts a plan's step time by simulation, as a check on a planner's estimate."""
 
 from __future__ import annotations
 
@@ -14,23 +14,22 @@ from shoal.utils.intervals import length, union
 from shoal.utils.trace import Span
 
 FOREVER_S = 1e9
-"""Longer than any transfer whose time is worth knowing. A wait that nothing can end is a deadlock, which is noticed."""
+"""A deadline longer than any transfer of interest. The simulation still detects deadlocks."""
 
 
 def judge(job: Job, cluster: Cluster, plan: Plan) -> Plan:
-    """`plan` with the prediction of `rehearsed`, whose errors these are."""
+    """The plan evaluator: `plan` with the prediction of `rehearsed`. Raises as that function does."""
     return replace(plan, prediction=rehearsed(job, cluster, plan))
 
 
 def rehearsed(job: Job, cluster: Cluster, plan: Plan) -> Prediction:
-    """Rehearse a few steps of `plan` in timing mode (`measured_steps`); memory stays as it was estimated.
+    """Simulate a few steps of `plan` in timing mode (see `measured_steps`). Memory estimates are kept as they are.
 
-    A step time is a mean over the workers, from the step after the warm-up on; where parts of the model learn by losses
-    of their own, it is that of the slowest, whom the others run ahead of. However long a transfer takes, it is
-    waited for: that is what is asked.
+    The step time is the mean over the workers after the warm-up. If stages train on local losses it is that of the
+    slowest worker, since the others run ahead. Transfers never time out.
 
     Raises:
-        ShoalError: the rehearsal failed.
+        ShoalError: the simulation failed.
     """
     steps, warmup = measured_steps(job, plan)
     run = job.run.model_copy(update={"steps": warmup + steps, "threads": 1, "wait_deadline": FOREVER_S})

@@ -1,4 +1,4 @@
-"""A script of faults, as the lab plays it, for the virtual world."""
+"""Translates a fault script, which the lab also plays, into the faults of a simulation."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ Link = tuple[str, str]
 
 
 def planned(changes: Sequence[Change], cluster: Cluster) -> list[Fault]:
-    """What `changes`, in the order of their times, do to the devices of `cluster`. What happens to a host happens to
-    each of its devices. Clocks may jump as they like: there is no wall clock in virtual time.
+    """The faults that `changes`, sorted by time, cause on `cluster`. A fault of a host affects each of its devices.
+    Clock jumps are ignored, since a simulation has no wall clock.
     """
     devices = {host: [d.name for d in cluster.devices if d.host == host] for host in cluster.hosts}
     found: list[Fault] = [*_cuts(changes, cluster, devices), *_strains(changes, cluster, devices)]
@@ -31,7 +31,7 @@ def planned(changes: Sequence[Change], cluster: Cluster) -> list[Fault]:
                     found.append(Arrive(peer, change.at))
                 case "pause":
                     seconds = _lasts(changes, n)
-                    gone = Crash(peer, at=change.at, silent=True)  # who never wakes is as good as dead
+                    gone = Crash(peer, at=change.at, silent=True)  # a pause that never ends is a silent crash
                     found.append(gone if seconds == math.inf else Freeze(peer, change.at, seconds))
                 case "fill-disk":
                     found.append(FullDisk(peer, change.at, _lasts(changes, n)))
@@ -41,14 +41,14 @@ def planned(changes: Sequence[Change], cluster: Cluster) -> list[Fault]:
 
 
 def _lasts(changes: Sequence[Change], n: int) -> float:
-    """Seconds until change number `n` is taken back, or what it was done to is no more."""
+    """Seconds until change number `n` is undone, or its host is killed or crashes."""
     change = changes[n]
     ends = _ENDS[change.do], "kill", "crash"
     return next((c.at - change.at for c in changes[n + 1 :] if c.host == change.host and c.do in ends), math.inf)
 
 
 def _cuts(changes: Iterable[Change], cluster: Cluster, devices: dict[str, list[str]]) -> Iterator[Partition]:
-    """One for all links that are cut at one moment and mended at one."""
+    """One partition for each set of links that are cut together and healed together."""
     since: dict[Link, float] = {}
     spans: dict[tuple[float, float], set[Link]] = {}
     for change in changes:
@@ -68,7 +68,7 @@ def _cuts(changes: Iterable[Change], cluster: Cluster, devices: dict[str, list[s
 
 
 def _strains(changes: Sequence[Change], cluster: Cluster, devices: dict[str, list[str]]) -> Iterator[Strain]:
-    """One for every link and every stretch of time in which its figures stay the same."""
+    """One degradation for each link and each period in which its properties are constant."""
     for link in permutations(cluster.hosts, 2):
         mine = [change for change in changes if change.do in ("set", "restore") and change.crosses(*link)]
         now: dict[str, float] = {}

@@ -1,8 +1,8 @@
-"""Run a recorded run again in the virtual world, and compare every loss and every digest to the bit.
+"""Replays a recorded run in a simulation, and compares every loss and parameter digest bit for bit.
 
-A run's results depend on its job, its start and the order in which its workers took messages that could have come in
-any order. All three are in the run folder, so a run that failed in real processes can be looked at again, at leisure,
-in one process. What a killed worker could still log is enough.
+A run's results depend on its job, its initial state and the order in which its workers received racing messages. All
+three are in the run folder, so a failure in real processes can be debugged in a single one. The partial log of a killed
+worker is enough.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ What = Literal["loss", "parameters"]
 Fact = tuple[int, What, str]
 """(step, what, peer); facts are compared in this order, so the first difference is the earliest one."""
 _LOGGED: dict[str, tuple[What, str]] = {"step": ("loss", "loss"), "digest": ("parameters", "digest")}
-"""Kind of event → what it is a fact about, and the field with its value."""
+"""Event kind → the quantity that it records, and the field with the value."""
 _STOPPING = "stop-"
-"""Kinds of messages with which workers agree to stop begin so; in a replay they know when beforehand, since one that
-went on by a step might change the others."""
+"""Prefix of the message kinds with which workers agree to stop. A replay gives them the last step in advance, since a
+worker that ran one step further could affect the others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recording:
-    """A run as its folder tells it. `events`: of its newest session, per peer. `folder`: where its checkpoints are."""
+    """A recorded run. `events`: each peer's log since the latest start or resume. `folder`: holds the checkpoints."""
 
     job: Job
     cluster: Cluster
@@ -47,7 +47,7 @@ class Recording:
 
     @property
     def first_step(self) -> int:
-        """Steps that were done in the checkpoint that the run went on from; 0 if it began afresh."""
+        """The step count of the checkpoint that the run resumed from; 0 for a fresh start."""
         return max((e.fields["step"] for e in self.events_of("resume")), default=0)
 
     @property
@@ -57,17 +57,17 @@ class Recording:
 
     @property
     def last_step(self) -> int:
-        """After which all workers stop again: the one that they agreed on, or the one in which the run ended."""
+        """The step after which the replay stops: the agreed last step, or the one in which the run ended."""
         return max((e.fields["step"] for e in self.events_of("stopping")), default=self.steps_done)
 
     @property
     def saves(self) -> set[int]:
-        """Steps after which the clock had all workers save: the replay's clock is another."""
+        """The steps with a time-triggered checkpoint, which the replay's own clock would not reproduce."""
         return {e.fields["step"] for e in self.events_of("saving")}
 
     @property
     def losses(self) -> list[Event]:
-        """The peers that were lost, as the others logged it, the first one first."""
+        """The peer failures that the workers logged, earliest first."""
         return sorted(self.events_of("peer-lost"), key=lambda e: (e.at, e.peer))
 
     def events_of(self, *kinds: str) -> list[Event]:
@@ -77,7 +77,7 @@ class Recording:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Difference:
-    """The first fact that is not the same. Losses are written as `float.hex`; None: the replay did not get there."""
+    """The first value that differs. Losses are written as `float.hex`; None: the replay did not get that far."""
 
     peer: str
     step: int
@@ -93,7 +93,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replayed:
-    """What a replay found. `facts` were compared; `error` is how the replay itself ended, where it failed."""
+    """The result of a replay. `facts`: the number of values compared. `error`: the replay's own failure, if any."""
 
     steps: int
     workers: int
@@ -121,7 +121,7 @@ def replay(
         UserError: no step was logged, or the checkpoint that the run resumed from is gone.
     """
     if recording.steps_done <= recording.first_step:
-        hint = "replay a run that has done a step"
+        hint = "replay a run that has completed a step"
         raise UserError("nothing to replay: no worker has logged a step", file=str(recording.folder.root), hint=hint)
     if not any(e.fields.get("weight", 1.0) for e in recording.events_of("step")):
         hint = "replay a run that was not in timing mode"
@@ -173,20 +173,20 @@ def _run(
     error: Exception | None = None
     try:
         simulation.run(program, peers=recording.plan.peers)
-    except Exception as caught:  # a run that failed for a reason of its own does so again; the facts decide
+    except Exception as caught:  # a deterministic failure recurs; the comparison decides
         error = caught
     return simulation.traces, error, should_stop()
 
 
 def _with_start(recording: Recording, scratch: RunFolder) -> RunFolder:
-    """A folder whose only checkpoint is the one that the run went on from: a replay leaves the run's own alone."""
+    """Copy the checkpoint that the run resumed from into `scratch`, so that the run's own folder is untouched."""
     if recording.first_step > 0:
         start = step_folder(recording.folder.checkpoints, recording.first_step)
         if not start.is_dir():
             raise UserError(
-                f"the run went on from step {recording.first_step}, and that checkpoint is gone",
+                f"the run resumed from step {recording.first_step}, and that checkpoint is gone",
                 file=str(start),
-                hint="keep more checkpoints (run.keep) in runs that shall be replayed",
+                hint="keep more checkpoints (run.keep) in runs that you want to replay",
             )
         shutil.copytree(start, scratch.checkpoints / start.name)
     return scratch

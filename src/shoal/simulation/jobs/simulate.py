@@ -1,4 +1,4 @@
-"""A job in a virtual world: the workers' own code, on the cluster's predicted speeds and links, in this one process."""
+"""Simulates a job: the workers' real code in one process, with the cluster's predicted speeds and links."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from shoal.utils.trace import Trace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rehearsal:
-    """What a rehearsal came to. `traces` hold each worker's spans and events, also where it failed.
+    """The result of a simulation. `traces` holds each worker's spans and events, even after a failure.
 
-    `error` is what ended it early: a `ShoalError`, whatever the model's code raised, or Ctrl-C; `failed` is the worker
-    that raised it, or None where it was none of them.
+    `error` is the exception that ended it early: a `ShoalError`, an error of the model's code, or Ctrl-C. `failed` is
+    the worker that raised it, if any.
     """
 
     outcomes: Mapping[str, Outcome]
@@ -34,7 +34,7 @@ class Rehearsal:
     failed: str | None = None
 
     def or_raise(self) -> Rehearsal:
-        """This one, unless something ended it early: then that is raised."""
+        """Raise `error` if there is one; otherwise return this result."""
         if self.error is not None:
             raise self.error
         return self
@@ -54,18 +54,17 @@ def rehearse(
     should_stop: Callable[[], bool] = lambda: False,
     paces: Mapping[str, Callable[[Seconds], Seconds]] | None = None,
 ) -> Rehearsal:
-    """Run `job` on a virtual `cluster`.
+    """Simulate `job` on `cluster`.
 
     Args:
-        timing: compute no values, only how long everything takes.
-        faults: what happens meanwhile to devices and links.
-        open: members may come, leave and die while the others go on. Who arrives before anything else happens to it
-            comes later.
-        folder: where checkpoints go; None keeps none.
-        resume: continue from the folder's newest whole checkpoint.
-        tell: gets the leader's reports as they come.
+        timing: compute only durations, no values. Evaluation, checkpoints and the first handshake are skipped.
+        faults: the faults to inject.
+        open: simulate an elastic run. A peer whose first membership event is an `Arrive` joins later.
+        folder: where to save checkpoints; None saves none.
+        resume: continue from the folder's newest complete checkpoint.
+        tell: receives the leader's reports.
         should_stop: polled by every worker; all stop after the same step.
-        paces: as of a `Simulation`.
+        paces: as for `Simulation`.
     """
     settings, numeric = WorldSettings.of(job), not timing
     how = {"numeric": numeric, "jitter": jitter(job), "blocks_below": blocks_below(plan), "paces": paces}
@@ -79,7 +78,7 @@ def rehearse(
         taking_part = False
 
         def say(report: Report) -> None:
-            """In an open run everybody tells everything, each newcomer that it begins, too: one is enough."""
+            """In an elastic run every worker reports, and every newcomer reports a start: pass each on only once."""
             nonlocal begun, taking_part
             if report.kind == "start":
                 begun, taking_part = begun + 1, True
@@ -94,7 +93,7 @@ def rehearse(
             return outcome
         except Exception as error:
             if open and ended and not taking_part:
-                return None  # it came when the others were done
+                return None  # it joined after the others had finished
             raised.append((error, world.me))
             raise
 
@@ -117,7 +116,7 @@ def rehearse(
 
 
 def _later(faults: Sequence[Fault]) -> set[str]:
-    """Who arrives before anything else happens to them."""
+    """The peers whose first membership event is an arrival."""
     first: dict[str, Fault] = {}
     for fault in faults:
         if isinstance(fault, Arrive | Part | Crash):
@@ -126,7 +125,7 @@ def _later(faults: Sequence[Fault]) -> set[str]:
 
 
 def jitter(job: Job) -> Jitter:
-    """How computations depart from their predicted times, as the job's ``[simulate]`` says."""
+    """The jitter of computation times that the job's ``[simulate]`` table specifies."""
     table = job.simulate
     return Jitter(
         kind=table.jitter, spread=table.spread, straggler=table.straggler, slowdown=table.slowdown, seed=table.seed

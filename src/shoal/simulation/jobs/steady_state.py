@@ -1,4 +1,4 @@
-"""Over which steps a step time is taken: once everything repeats itself, and whole turns of it."""
+"""Chooses the steps over which a step time is measured: whole periods of the steady state."""
 
 from __future__ import annotations
 
@@ -12,44 +12,44 @@ from shoal.utils import registry
 from shoal.utils.registry import Chosen
 
 PIPELINED = 3
-"""Steps of a pipeline, after one of warm-up."""
+"""Measured steps of a pipeline, after one of warm-up."""
 
 LEAST, JITTERED = 8, 40
-"""Steps over which a mean is taken, at least: without and with jitter. More where the topology's period is longer."""
+"""Minimum number of measured steps, without and with jitter. A longer period of the topology raises it."""
 
 MOST = 64
-"""And at most: of a topology's longer period only so much is looked at."""
+"""A topology's period is truncated to this many steps."""
 
 LONGEST = 512
-"""Steps that a mixing may take to repeat itself (DiLoCo's period is 100, 1-bit Adam's warm-up as long). Of one that
-takes longer the first steps are rehearsed."""
+"""The longest period or warm-up of a synchronisation algorithm that is simulated (DiLoCo's period and 1-bit Adam's
+warm-up are 100). For a longer one, only the first steps are simulated."""
 
 CROWDED = 2_000
-"""`messages` of a step above which two steps must do, if all wait for all. A million take about two minutes."""
+"""Above this many `messages` per step, a fully synchronous plan gets two steps. A million take about two minutes."""
 
 MOST_MESSAGES = 20_000
-"""`messages` of a step above which a single turn must do, and a sharp formula is preferred."""
+"""Above this many `messages` per step, only one period is simulated, and an accurate formula is preferred."""
 
 
 def messages(plan: Plan) -> int:
-    """Of a step in which everybody writes to everybody, about each block."""
+    """The number of messages in a step in which every peer sends every bucket to every peer."""
     return len(plan.peers) ** 2 * len(plan.blocks)
 
 
 def rhythm(plan: Plan) -> tuple[int, int]:
-    """(first, every): from which step on the plan's mixings repeat themselves, and after how many steps."""
+    """(first, every): the step at which the plan's synchronisation becomes periodic, and its period."""
     firsts, everies = zip(*(rhythm_of(sync.mixing) for sync in plan.sync), strict=True)
     return max(firsts), lcm(*everies)
 
 
 def rhythm_of(mixing: Chosen) -> tuple[int, int]:
-    """The same of one mixing."""
+    """`rhythm` for one synchronisation algorithm."""
     find = getattr(registry.load("mixing", registry.split(mixing)[0]), "rhythm", None)
     return (0, 1) if find is None else find(registry.options("mixing", mixing))
 
 
 def linked(plan: Plan, sync: Sync) -> tuple[str, ...]:
-    """Whom the topology links: everybody, or one of each island."""
+    """The peers that the topology connects: all of them, or one per island."""
     traits = traits_of(registry.split(sync.mixing)[0], registry.options("mixing", sync.mixing))
     return tuple(topology.heads(plan.peers, plan.island)) if traits.islands else plan.peers
 
@@ -60,7 +60,7 @@ def _period(plan: Plan, sync: Sync) -> int:
 
 
 def measured_steps(job: Job, plan: Plan) -> tuple[int, int]:
-    """(steps, warm-up) of a prediction for `plan` under the mixing of `job`."""
+    """(measured steps, warm-up steps) for predicting the step time of `plan`."""
     if plan.pipelined:
         return (1 if messages(plan) > CROWDED else PIPELINED), 1
     period = min(lcm(*(_period(plan, sync) for sync in plan.sync)), MOST)

@@ -1,8 +1,9 @@
-"""Far-away machines on one machine: a network namespace per host, and links as slow as the cluster file says.
+"""A network emulator on one machine: a network namespace per host, with the links that the cluster file describes.
 
-`up` brings a cluster's network up and hands out a `Lab`; ordinary processes started with `Lab.command` live on one of
-its hosts and find only its links. One process, the switch, holds a TUN device in every namespace and moves the packets;
-with it the whole lab is gone, for nothing in it has a name outside. Linux only.
+`up` starts the network and returns a `Lab`. Ordinary processes started with `Lab.command` run on one of its hosts and
+see only its links. One process, the switch, holds a TUN device in every namespace and moves the packets. The namespaces
+are anonymous, so nothing outlives the switch and the hosts' processes. If the switch itself is killed, those processes
+keep running without a network until `Lab.down`. Linux only.
 """
 
 from shoal.simulation.lab.lab import Lab, find, running, start, up

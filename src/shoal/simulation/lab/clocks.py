@@ -1,7 +1,7 @@
-"""The wall clocks of a lab's hosts: this machine's, ahead by what a script has made them jump.
+"""The wall clocks of a lab's hosts: this machine's clock plus an offset that a fault script can change.
 
-A program sees the jump where it asks `time.time`, if it was started as a module of Python (``python -m``); no clock of
-the machine itself is touched. `time.monotonic` never jumps, as on a real machine.
+Only programs started with ``python -m`` see the offset, through `time.time`; the system clock is not touched.
+`time.monotonic` never jumps, as on a real machine.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ _AHEAD = struct.Struct("d")
 
 
 def make(path: Path, hosts: int) -> None:
-    """All clocks are right."""
+    """Create the file of offsets, all zero."""
     path.write_bytes(bytes(_AHEAD.size * hosts))
 
 
 def jump(path: Path, host: int, seconds: float) -> None:
-    """The clock of host number `host` jumps by so much."""
+    """Add `seconds` to the clock of host number `host`."""
     with path.open("r+b") as file:
         file.seek(_AHEAD.size * host)
         (ahead,) = _AHEAD.unpack(file.read(_AHEAD.size))
@@ -29,7 +29,7 @@ def jump(path: Path, host: int, seconds: float) -> None:
 
 
 def follow(path: Path, host: int) -> None:
-    """From now on this process has the clock of host number `host`."""
+    """Make this process use the clock of host number `host`."""
     with path.open("rb") as file:
         held = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     now, now_ns = time.time, time.time_ns

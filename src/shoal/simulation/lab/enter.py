@@ -1,6 +1,6 @@
 """Start a program on a host of a lab: ``python -m shoal.simulation.lab.enter FOLDER HOST -- PROGRAM ARGUMENT…``.
 
-The process moves to the host's namespaces and becomes the program, with its own number and its own pipes.
+The process enters the host's namespaces and becomes the program, keeping its process ID and standard streams.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from shoal.utils.imports import is_module, run_module
 
 
 def main(arguments: list[str]) -> None:
-    """Ends as the program does; with status 3 if the lab is gone, 127 if there is no such program."""
+    """Exit with the program's status: 3 if the lab is gone, 127 if there is no such program."""
     folder, host, _, *program = arguments
     lab = json.loads((Path(folder) / "lab.json").read_text(encoding="utf-8"))
     try:
@@ -26,7 +26,7 @@ def main(arguments: list[str]) -> None:
     os.environ |= {
         "SHOAL_LAB": lab["name"],
         "SHOAL_LAB_HOST": host,
-        "GLOO_SOCKET_IFNAME": namespaces.DEVICE,  # for programs that are not ours
+        "GLOO_SOCKET_IFNAME": namespaces.DEVICE,  # for programs other than Shoal
     }
     if is_module(program):
         clocks.follow(Path(folder) / "clocks", list(lab["nets"]).index(host))

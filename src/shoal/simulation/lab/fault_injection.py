@@ -1,4 +1,4 @@
-"""What a change does to a running lab: to its ways, to the processes of its hosts, to their disks and clocks."""
+"""Applies faults to a running lab: to its links, and to the processes, disks and clocks of its hosts."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ SIGNALS = {
     "resume": signal.SIGCONT,
     "kill": signal.SIGKILL,
     "crash": signal.SIGKILL,
-    "leave": signal.SIGTERM,  # programs in the background may be deaf to Ctrl-C
+    "leave": signal.SIGTERM,  # background programs may ignore SIGINT
 }
 
 
 class FaultInjector:
     """Args:
-    hosts: in the cluster's order, as `addresses`, where the others find each.
-    clocks: the file with the hosts' clocks.
+    hosts, addresses: each host's namespace and IP addresses, in the cluster's order.
+    clocks: the file of clock offsets.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class FaultInjector:
         self._names, self._congestion, self._clocks = list(cluster.hosts), congestion, clocks
 
     def happen(self, change: Change) -> None:
-        """Do `change` now."""
+        """Apply `change` now."""
         ways = [pair for pair in self._shaper.ways if change.crosses(self._names[pair[0]], self._names[pair[1]])]
         match change.do:
             case "cut" | "heal":
@@ -55,14 +55,14 @@ class FaultInjector:
             case "restore":
                 for pair in ways:
                     self._set(pair, self._as_it_was(pair))
-            case "join":  # of who starts its processes: the machine is on again
+            case "join":  # the machine is on again; the caller starts its processes
                 self._connect(ways, True)
             case "jump-clock":
                 clocks.jump(self._clocks, self._number(change), change.by or 0.0)
             case "fill-disk" | "free-disk":
                 self._limit_files(self._number(change), full=change.do == "fill-disk")
             case _:
-                if change.do == "kill":  # nothing of it says good-bye, as when the power fails
+                if change.do == "kill":  # a power failure: not even a TCP reset gets out
                     self._connect(ways, False)
                 kill_all({self._hosts[self._number(change)].inode}, SIGNALS[change.do])
 
@@ -104,7 +104,7 @@ class FaultInjector:
         return min(self._shaper.up[pair[0]].rate, pipe.rate, self._shaper.down[pair[1]].rate)
 
     def _limit_files(self, host: int, *, full: bool) -> None:
-        """No process of `host` can make a file longer: what a full disk does, without one."""
+        """Emulate a full disk, or end that, through the file size limit of the host's processes."""
         for pid in processes_in({self._hosts[host].inode}):
             with suppress(OSError):
                 _, most = resource.prlimit(pid, resource.RLIMIT_FSIZE)

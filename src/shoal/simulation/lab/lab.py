@@ -1,4 +1,4 @@
-"""A lab as its user holds it: bring one up, run programs on its hosts, change its links, take it down."""
+"""The client side of a lab: start one, run programs on its hosts, inject faults, and stop it."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ DOWN_SECONDS = 10.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lab:
-    """A lab that is up, or was: everything asked of one that is gone raises `LabGone`.
+    """A handle to a lab. Requests to a lab that has ended raise `LabGone`.
 
     Args:
-        folder: holds the socket for orders, the hosts' names and the switch's log.
+        folder: holds the control socket, the hosts file and the switch's log.
         nets: host → path of its network namespace.
         addresses: host → IPv4 and IPv6 address.
     """
@@ -63,16 +63,16 @@ class Lab:
         return [sys.executable, "-m", "shoal.simulation.lab.enter", str(self.folder), host, "--", *program]
 
     def change(self, change: Change) -> None:
-        """Do `change` now."""
+        """Apply `change` now."""
         for _, place in change.hosts():
             self._known(place)
         self.order(do="change", change=change.order())
 
     def play(self, changes: Sequence[Change], *, joining: Sequence[str] = ()) -> None:
-        """Do each of `changes` at its time, counted from now.
+        """Apply each of `changes` at its time, counted from now.
 
         Args:
-            joining: the program that a host runs when it joins. This returns when the last has started; they go on.
+            joining: the program to start on a host when it joins. The call returns once the last one has started.
         """
         began = monotonic()
         self.order(do="play", changes=[change.order() for change in changes])
@@ -82,18 +82,18 @@ class Lab:
                 subprocess.Popen(self.command(change.host, joining), stdin=subprocess.DEVNULL)
 
     def status(self) -> dict[str, Any]:
-        """What `shoal lab status --json` prints: hosts, ways, packets, and how late the switch has been."""
+        """The output of `shoal lab status --json`: hosts, links, packet counts, and how late the switch has been."""
         return self.order(do="status")
 
     def alive(self) -> bool:
-        """Whether its switch is there."""
+        """Whether the switch is running."""
         with contextlib.suppress(OSError):
-            line = Path(f"/proc/{self.pid}/cmdline").read_bytes().split(b"\0")  # numbers are used again
+            line = Path(f"/proc/{self.pid}/cmdline").read_bytes().split(b"\0")  # process IDs are reused
             return b"shoal.simulation.lab.switch" in line and str(self.folder).encode() in line
         return False
 
     def down(self) -> None:
-        """End everything that lives on the hosts, and the lab. One that is gone already is cleaned up after."""
+        """Stop the lab and all processes on its hosts. Also cleans up after a lab whose switch has died."""
         with contextlib.suppress(ShoalError):
             self.order(do="down")
         until = monotonic() + DOWN_SECONDS
@@ -110,7 +110,7 @@ class Lab:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def order(self, **asked: Any) -> Any:
-        """One order to the switch, and its answer.
+        """Send one request to the switch and return its reply.
 
         Raises:
             LabGone: it does not answer.
@@ -136,10 +136,10 @@ class Lab:
 
 @contextmanager
 def up(cluster: Cluster, settings: Settings | None = None, *, name: str | None = None) -> Iterator[Lab]:
-    """A lab for as long as this is entered; it ends with this process, too, however that ends.
+    """Run a lab for the duration of the context. It also ends with this process, however that exits.
 
     Raises:
-        UserError: this system cannot have one, or there is one of this name.
+        UserError: this system cannot run a lab, or one with this name exists.
     """
     lab, process = _start(cluster, settings or Settings(), name, detached=False)
     with process:  # closes its input and waits for it
@@ -150,12 +150,12 @@ def up(cluster: Cluster, settings: Settings | None = None, *, name: str | None =
 
 
 def start(cluster: Cluster, settings: Settings | None = None, *, name: str | None = None) -> Lab:
-    """A lab that stays until somebody takes it down."""
+    """Start a lab that runs until `Lab.down` is called."""
     return _start(cluster, settings or Settings(), name, detached=True)[0]
 
 
 def running() -> list[Lab]:
-    """All labs of this user that have left a trace, those whose switch is gone too; sorted by name."""
+    """All labs of this user, sorted by name, including those whose switch has died."""
     found = []
     for folder in sorted(_root().iterdir()):
         with contextlib.suppress(OSError, ValueError, TypeError):
@@ -179,7 +179,7 @@ def find(name: str | None = None, cluster: Cluster | None = None) -> Lab:
         raise UserError("no such lab", value=name, hint=schema.nearest(name, list(labs)))
     found = labs[name]
     if absent := [host for host in (cluster.hosts if cluster else ()) if host not in found.nets]:
-        hint = "bring one up with the cluster file of the job"
+        hint = "start a lab with the job's cluster file"
         raise UserError(f"the lab {name!r} has no host {absent[0]!r}", hint=hint)
     return found
 
@@ -188,7 +188,7 @@ def _start(
     cluster: Cluster, settings: Settings, name: str | None, *, detached: bool
 ) -> tuple[Lab, subprocess.Popen[bytes]]:
     if sys.platform != "linux":
-        raise UserError("a lab needs Linux", value=sys.platform, hint="rehearse in virtual time (shoal simulate)")
+        raise UserError("a lab needs Linux", value=sys.platform, hint="simulate the run instead (shoal simulate)")
     at = addresses(cluster)
     names = "".join(f"{address} {host}\n" for host, both in at.items() for address in both)
     # Only a process with one thread may make a user namespace, and numpy starts more when it is imported.
@@ -224,7 +224,7 @@ def _start(
             raise UserError(**told["error"])
         if "pid" not in told:
             said = (folder / "log").read_text(encoding="utf-8", errors="replace").strip().splitlines()
-            raise LabGone(f"the lab did not come up: {said[-1] if said else 'it said nothing'}")
+            raise LabGone(f"the lab did not come up: {said[-1] if said else 'its log is empty'}")
         write_whole(folder / "lab.json", json.dumps({"name": folder.name, "addresses": at, **told}))
         undo.pop_all()
     return _read(folder), process
@@ -236,12 +236,12 @@ def _read(folder: Path) -> Lab:
 
 
 def _root() -> Path:
-    """Where this user's labs keep their folders. What is in it ends with the machine's uptime, like the labs."""
+    """The directory of this user's lab folders. Like the labs, its contents last until the next reboot."""
     base = os.environ.get("XDG_RUNTIME_DIR")
     root = Path(base) / "shoal-labs" if base else Path(tempfile.gettempdir()) / f"shoal-labs-{os.getuid()}"
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     if root.stat().st_uid != os.getuid():
-        raise UserError("this folder belongs to somebody else", value=str(root), hint="set XDG_RUNTIME_DIR")
+        raise UserError("this folder belongs to another user", value=str(root), hint="set XDG_RUNTIME_DIR")
     return root
 
 

@@ -1,4 +1,4 @@
-"""What the hosts of a lab are told of their cluster: addresses, routes, packets' lengths and buffers."""
+"""The network configuration of a lab's hosts: addresses, routes, MTUs and TCP buffers."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from shoal.simulation.lab.namespaces import DEVICE
 from shoal.simulation.lab.nat import Kind, outside
 
 MOST_HOSTS = 250
-"""One process moves all packets, and every host has a device and a descriptor in it."""
+"""One process moves all packets, and needs a device and a file descriptor per host."""
 PACKET_SECONDS = 0.002
-"""What a packet may take on its link, where that allows at least `SHORTEST` bytes: long packets cost the switch less,
-short ones keep a message from waiting for another's packet."""
+"""Target transmission time of a packet, within the MTU limits below. Long packets cost the switch less; short ones
+keep a message from waiting behind another's packet."""
 SHORTEST, LONGEST = 1500, 65_000
 MEETING_PORT = 29500
-"""Where the workers of a lab meet, at the first one's host: all ports there are free."""
+"""The rendezvous port on the first host. All ports are free in a new namespace."""
 LEAST_BUFFER = 4 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """How the lab's routers and hosts behave, beyond what a cluster file says.
+    """Settings of a lab beyond the cluster file.
 
     Args:
-        queue_s: seconds' worth of packets that wait before an uplink, a link and a downlink; what exceeds it is
-            dropped.
-        congestion: TCP's congestion control; None is this system's default.
-        sysctls: (name, value) of further settings of the hosts' networks: ("net.ipv4.tcp_slow_start_after_idle", "0").
-        seed: of losses and jitter.
-        routers: (host, kind of router) of those behind one: see `shoal.simulation.lab.nat`.
+        queue_s: depth of the queue before each uplink, link and downlink, in seconds; excess packets are dropped.
+        congestion: TCP's congestion control; None is this system's default. On slowed-down links prefer ``"cubic"``:
+            BBR almost stops sending for 0.2 s and a round trip every ten seconds.
+        sysctls: further network settings as (name, value), such as ("net.ipv4.tcp_slow_start_after_idle", "0").
+        seed: for packet loss and jitter.
+        routers: (host, kind of NAT) for the hosts behind one: see `shoal.simulation.lab.nat`.
     """
 
     queue_s: float = 0.2
@@ -45,32 +45,32 @@ def addresses(cluster: Cluster) -> dict[str, tuple[str, str]]:
     """Host → its IPv4 and its IPv6 address."""
     hosts = list(cluster.hosts)
     if len(hosts) > MOST_HOSTS:
-        hint = "rehearse it in virtual time (shoal simulate)"
+        hint = "simulate the run instead (shoal simulate)"
         raise UserError(f"a lab has at most {MOST_HOSTS} hosts", value=len(hosts), hint=hint)
     return {host: (f"10.77.0.{n}", f"fd77::{n:x}") for n, host in enumerate(hosts, start=1)}
 
 
 def packet_bytes(bytes_per_s: float) -> int:
-    """The longest IP packet on a link of this rate."""
+    """The MTU for a link of this rate."""
     return round(min(max(bytes_per_s * PACKET_SECONDS, SHORTEST), LONGEST))
 
 
 def rate(cluster: Cluster, src: str, dst: str) -> float:
-    """The most that goes from host `src` to host `dst`, in IP bytes/s."""
+    """The bottleneck bandwidth from host `src` to host `dst`, in IP bytes/s."""
     ends = cluster.hosts[src].up_bytes_per_s, cluster.hosts[dst].down_bytes_per_s
     return min(*ends, cluster.links[src, dst].bandwidth_bytes_per_s)
 
 
 def route(address: str, mtu: int, congestion: str | None) -> str:
-    """The command of ``ip -batch`` that limits packets to `address`.
+    """The ``ip -batch`` command that sets the MTU and congestion control of the route to `address`.
 
-    A route may name any congestion control of this system; a namespace as a whole only those that all users may have.
+    A route may use any congestion control of this system; a namespace only those allowed to unprivileged users.
     """
     return f"route replace {address} dev {DEVICE} mtu {mtu}" + (f" congctl {congestion}" if congestion else "")
 
 
 def commands(cluster: Cluster, host: str, congestion: str | None, *, routed: Collection[str] = ()) -> list[str]:
-    """Interface, addresses, and a route to every other host with the length of packets that its rate asks for."""
+    """The ``ip -batch`` commands for a host: interface, addresses, and a route with its own MTU to every other host."""
     at = addresses(cluster)
     v4, v6 = at[host]
     found = [
@@ -89,10 +89,10 @@ def commands(cluster: Cluster, host: str, congestion: str | None, *, routed: Col
 
 
 def sysctls(cluster: Cluster, host: str, settings: Settings) -> list[tuple[str, str]]:
-    """TCP buffers that fill the longest and fastest way, its queue included; the default ends at 4 MB.
+    """A host's sysctls. TCP buffers cover the largest bandwidth-delay product, queue included; Linux stops at 4 MB.
 
     Raises:
-        UserError: a setting is not one of networks.
+        UserError: a setting is not under ``net``.
     """
     need = 0.0
     for other in cluster.hosts:
@@ -104,7 +104,7 @@ def sysctls(cluster: Cluster, host: str, settings: Settings) -> list[tuple[str, 
     return [
         ("ipv4/tcp_rmem", f"4096 131072 {most}"),
         ("ipv4/tcp_wmem", f"4096 65536 {most}"),
-        ("ipv4/tcp_no_metrics_save", "1"),  # what one connection found out does not colour the next
+        ("ipv4/tcp_no_metrics_save", "1"),  # one connection's metrics must not affect the next
         *((_path(name), value) for name, value in settings.sysctls),
     ]
 
@@ -113,5 +113,5 @@ def _path(name: str) -> str:
     """Where a setting is under ``/proc/sys/net``."""
     first, *rest = name.split(".")
     if first != "net" or not all(rest) or not rest:
-        raise UserError("a lab has no such setting", value=name, hint="write one of sysctl's that begin with net.")
+        raise UserError("a lab has no such setting", value=name, hint="write a sysctl name that begins with net.")
     return "/".join(rest)

@@ -1,7 +1,7 @@
-"""Network namespaces and TUN devices, made with the kernel's own calls.
+"""Network namespaces and TUN devices, created with system calls.
 
-A namespace made here has no name: it lives as long as a process in it or a descriptor of it, so that no crash can leave
-one behind. Whoever is not root makes them inside a user namespace, where the system allows that.
+The namespaces are anonymous: one lives only as long as a process in it or a descriptor of it, so a crash cannot leave
+it behind. Without root they are created inside a user namespace, if the system allows that.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Namespace:
 
     @property
     def inode(self) -> int:
-        """What tells this namespace from others in ``/proc/PID/ns/net``."""
+        """Identifies this namespace in ``/proc/PID/ns/net``."""
         return os.fstat(self.net).st_ino
 
     def close(self) -> None:
@@ -45,7 +45,7 @@ class Namespace:
 
 
 def become_able() -> bool:
-    """Make sure that this process may make network namespaces; returns whether it took a user namespace to do so.
+    """Gain the right to create network namespaces, and return whether that needed a user namespace.
 
     Call it before the first thread.
 
@@ -65,7 +65,7 @@ def become_able() -> bool:
 
 
 def own_user_namespace() -> None:
-    """Be root in a user namespace of one's own; outside, nothing changes.
+    """Become root in a new user namespace, which gives no privileges outside it.
 
     Raises:
         OSError: the system does not allow it.
@@ -80,7 +80,7 @@ def own_user_namespace() -> None:
 
 def _refused(error: OSError) -> UserError:
     return UserError(
-        f"this system does not let us make network namespaces: {error.strerror}",
+        f"this system does not allow creating network namespaces: {error.strerror}",
         hint="run as root, or allow user namespaces (sysctl user.max_user_namespaces, kernel.unprivileged_userns_clone,"
         " kernel.apparmor_restrict_unprivileged_userns=0); in a container: --cap-add SYS_ADMIN --cap-add NET_ADMIN",
     )
@@ -93,7 +93,7 @@ def make(commands: Sequence[str], sysctls: Sequence[tuple[str, str]]) -> tuple[N
         sysctls: (path under ``/proc/sys/net``, value); those that cannot be set are returned.
 
     Raises:
-        UserError: the system refuses; says what.
+        UserError: the system refuses; gives the reason.
     """
     with _left_again(), ExitStack() as undo:
         _unshare(CLONE_NEWNET)
@@ -115,7 +115,7 @@ def change(namespace: Namespace, commands: Sequence[str]) -> None:
 
 
 def ip(commands: Sequence[str]) -> None:
-    """Run `commands` of ``ip -batch`` where this thread is."""
+    """Run `commands` of ``ip -batch`` in this thread's namespace."""
     try:
         done = subprocess.run(
             ["ip", "-batch", "-"],
@@ -126,7 +126,7 @@ def ip(commands: Sequence[str]) -> None:
             check=False,
         )
     except FileNotFoundError:
-        raise UserError("the command ip is not here", hint="install the package iproute2") from None
+        raise UserError("the command ip was not found", hint="install the package iproute2") from None
     if done.returncode:
         raise UserError(f"ip refuses to set up a namespace: {' '.join(done.stderr.split())}")
 
@@ -135,7 +135,7 @@ def enter(net: str, *, user: str | None = None) -> None:
     """Move this process, which has one thread, to the namespaces at these paths.
 
     Raises:
-        OSError: they are gone, or went meanwhile, or this process may not.
+        OSError: the namespaces are gone, or this process lacks permission.
     """
     for path, kind in ((user, CLONE_NEWUSER), (net, CLONE_NEWNET)):
         if path is not None:
@@ -146,7 +146,7 @@ def enter(net: str, *, user: str | None = None) -> None:
 
 
 def call_host(name: str, hosts_file: str) -> None:
-    """Let this process and its children find their host's name, and the others' in `hosts_file`, where they may."""
+    """Set the host name and mount `hosts_file` as /etc/hosts for this process and its children, if permitted."""
     with suppress(OSError):
         _unshare(CLONE_NEWUTS | CLONE_NEWNS)
         _call("mount", None, b"/", None, ctypes.c_ulong(_MS_REC | _MS_PRIVATE), None)
@@ -165,7 +165,7 @@ def processes_in(inodes: set[int]) -> list[int]:
 
 
 def kill_all(inodes: set[int], number: int) -> int:
-    """Send a signal to every process in these network namespaces; returns to how many."""
+    """Send a signal to every process in these network namespaces, and return their number."""
     pids = processes_in(inodes)
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
@@ -175,8 +175,8 @@ def kill_all(inodes: set[int], number: int) -> int:
 
 @contextmanager
 def _left_again() -> Iterator[None]:
-    """Come back to the network namespace in which this began. From a user namespace there is no way back to the
-    system's own one; nothing here needs it."""
+    """Return to the current network namespace on exit. From a user namespace the system's own one cannot be
+    re-entered; nothing here needs that."""
     with open("/proc/thread-self/ns/net", "rb") as home:
         try:
             yield
@@ -193,7 +193,7 @@ def _open_tun() -> int:
     except OSError as error:
         hint = {
             errno.ENOENT: "modprobe tun; in a container: --device /dev/net/tun",
-            errno.EACCES: f"run as root, or let everybody open it: chmod 666 {_TUN}",
+            errno.EACCES: f"run as root, or allow all users to open it: chmod 666 {_TUN}",
         }.get(error.errno or 0, "in a container: --device /dev/net/tun --cap-add NET_ADMIN")
         raise UserError(f"cannot open {_TUN}: {error.strerror}", hint=hint) from None
     try:

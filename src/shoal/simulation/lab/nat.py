@@ -1,10 +1,10 @@
-"""Home routers: a host behind one has an address that the others cannot reach, and calls from the router's own.
+"""NAT routers: a host behind one has an unreachable address, and its packets leave with the router's address.
 
-    home        a port of the host keeps one port of the router, whomever it talks to
-    symmetric   it gets another one for each address and port that it talks to
+    home        each port of the host maps to one port of the router, for all destinations
+    symmetric   each port maps to a different one for each destination address and port
 
-Either way a packet comes in only from an address and port to which the host has sent one through that very port of the
-router, not longer than `IDLE_S` ago. IPv4 only (TCP, UDP and ping), without fragments: such a host has no IPv6.
+Both admit a packet only from an address and port to which the host has sent one through the same router port within
+`IDLE_S`. IPv4 only (TCP, UDP and ping), without fragments: such a host has no IPv6.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from shoal.errors import UserError
 Kind = Literal["home", "symmetric"]
 KINDS: tuple[Kind, ...] = ("home", "symmetric")
 IDLE_S = 120.0
-"""So long a router remembers who was talked to: RFC 4787 asks for two minutes."""
+"""Lifetime of an idle mapping: RFC 4787 requires two minutes."""
 FIRST_PORT, PORTS = 20_000, 40_000
 
 _ICMP, _TCP, _UDP = 1, 6, 17
 _CHECKSUM = {_ICMP: 2, _TCP: 16, _UDP: 6}  # where it is in the protocol's header
 _ASK, _ANSWER = 8, 0  # kinds of ping
 
-Place = bytes
+Endpoint = bytes
 """An IPv4 address and a port, as in packets; the port of a ping is its identifier."""
 
 
 def outside(address: str) -> str:
-    """The address of the router before the host that is at `address`."""
+    """The public address of the router in front of the host at `address`."""
     a, b, _, d = address.split(".")
     return f"{a}.{b}.1.{d}"
 
@@ -56,12 +56,12 @@ def routers(texts: list[str], hosts: list[str]) -> tuple[tuple[str, Kind], ...]:
 
 @dataclass(slots=True)
 class _Mapping:
-    """One port of the router. `heard` says until when whom may answer."""
+    """One port of the router. `heard` maps each remote endpoint to the time until which it may reply."""
 
-    key: tuple[int, bytes, Place]
+    key: tuple[int, bytes, Endpoint]
     port: bytes
     inside: bytes
-    heard: dict[Place, float] = field(default_factory=dict)
+    heard: dict[Endpoint, float] = field(default_factory=dict)
 
     def idle(self, now: float) -> bool:
         return all(until < now for until in self.heard.values())
@@ -74,12 +74,12 @@ class Router:
 
     def __init__(self, kind: Kind, inside: bytes, outside: bytes) -> None:
         self._kind, self._inside, self._outside = kind, inside, outside
-        self._by_key: dict[tuple[int, bytes, Place], _Mapping] = {}
+        self._by_key: dict[tuple[int, bytes, Endpoint], _Mapping] = {}
         self._by_port: dict[tuple[int, bytes], _Mapping] = {}
         self._next = 0
 
     def leave(self, packet: bytes, now: float) -> bytes | None:
-        """`packet` of the host as it leaves the router; None if it does not."""
+        """Translate an outgoing packet; None if it is dropped."""
         if not (at := _ports(packet, _ASK)) or packet[12:16] != self._inside:
             return None
         protocol, ping = packet[9], packet[9] == _ICMP
@@ -93,7 +93,7 @@ class Router:
         return _rewritten(packet, 12, self._outside, at, mapping.port)
 
     def enter(self, packet: bytes, now: float) -> bytes | None:
-        """A `packet` to the router as the host gets it; None if it does not."""
+        """Translate an incoming packet; None if it is dropped."""
         if not (at := _ports(packet, _ANSWER)):
             return None
         at_port = at if packet[9] == _ICMP else at + 2
@@ -103,7 +103,7 @@ class Router:
             return None
         return _rewritten(packet, 16, self._inside, at_port, mapping.inside)
 
-    def _map(self, key: tuple[int, bytes, Place], inside: bytes, now: float) -> _Mapping:
+    def _map(self, key: tuple[int, bytes, Endpoint], inside: bytes, now: float) -> _Mapping:
         while True:
             port = struct.pack("!H", FIRST_PORT + self._next % PORTS)
             self._next += 1
@@ -127,7 +127,7 @@ def _ports(packet: bytes, ping: int) -> int:
 
 
 def _rewritten(packet: bytes, at_address: int, address: bytes, at_port: int, port: bytes) -> bytes:
-    """`packet` with another address and port, and right checksums (RFC 1624)."""
+    """`packet` with another address and port, and updated checksums (RFC 1624)."""
     protocol = packet[9]
     old = packet[at_address : at_address + 4]
     changed = bytearray(packet)
@@ -135,7 +135,7 @@ def _rewritten(packet: bytes, at_address: int, address: bytes, at_port: int, por
     changed[10:12] = _checksum(packet[10:12], old, address)
     at = (packet[0] & 15) * 4 + _CHECKSUM[protocol]
     was = packet[at : at + 2]
-    if protocol != _UDP or was != b"\0\0":  # a datagram may go without
+    if protocol != _UDP or was != b"\0\0":  # a UDP checksum is optional
         pseudo = (b"", b"") if protocol == _ICMP else (old, address)
         said = _checksum(was, pseudo[0] + packet[at_port : at_port + 2], pseudo[1] + port)
         changed[at : at + 2] = b"\xff\xff" if protocol == _UDP and said == b"\0\0" else said

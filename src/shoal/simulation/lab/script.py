@@ -1,4 +1,4 @@
-"""What happens to the machines and links of a run, and when: one file for virtual time and for the lab.
+"""Fault scripts: timed events for the machines and links of a run. One format serves simulations and the lab.
 
     [[event]]
     at = "10 s"
@@ -6,8 +6,8 @@
     host = "bern"
     for = "30 s"
 
-`load_script` makes single changes of it, each at its time: what lasts ends by a change of its own, and what is repeated
-or drawn is written out, the same for the same seed.
+`load_script` expands a script into single changes: an event with a duration gets a second change that ends it, and
+repeated or random events are unrolled, reproducibly for a given seed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ ENDINGS: dict[str, Kind | Ending] = {
     "pause": "resume",
     "fill-disk": "free-disk",
 }
-"""What ends a change that has a duration."""
+"""The change that ends an event with a duration."""
 FIGURES = ("bandwidth", "latency", "jitter", "loss", "corrupt")
 _OF_LINKS = ("set", "restore", "cut", "heal")
 MOST_EVENTS = 100_000
@@ -44,19 +44,19 @@ MOST_EVENTS = 100_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """One thing that happens.
+    """One injected fault or membership change.
 
     Args:
-        do: ``"set"`` a link's figures; ``"restore"`` those of the cluster file; ``"cut"`` or ``"heal"`` a link, all
+        do: ``"set"`` a link's properties; ``"restore"`` those of the cluster file; ``"cut"`` or ``"heal"`` a link, all
             links of a host, or all between groups of hosts; ``"pause"``, ``"resume"`` or ``"kill"`` all processes of a
-            host (killed ones take their links with them); ``"crash"`` them, while the links stay; ask them to
-            ``"leave"``; ``"join"`` again, or for the first time; let a host's wall clock jump; let its disk be full.
+            host (``"kill"`` also cuts its links); ``"crash"`` them, while the links stay; ask them to ``"leave"``;
+            ``"join"`` again, or for the first time; make a host's wall clock jump; fill or free its disk.
         at: seconds after the script's start.
         from_, to: hosts; both directions, unless `one_way`.
-        groups: of hosts; who is in none is in one more.
-        bandwidth: IP bytes/s. The other figures are those of a cluster file.
-        corrupt: share of packets in which a bit is another when they arrive.
-        by: seconds that a clock jumps, back if negative.
+        groups: groups of hosts; the remaining hosts form one more.
+        bandwidth: IP bytes/s. The other properties are as in a cluster file.
+        corrupt: fraction of packets that arrive with a flipped bit.
+        by: seconds that a clock jumps, backwards if negative.
     """
 
     do: Kind | Ending
@@ -74,25 +74,25 @@ class Change:
     by: float | None = None
 
     def problem(self) -> tuple[str, str, str] | None:
-        """Key, problem and mend, if this change says too little or too much."""
+        """(key, problem, hint) if fields are missing or contradict each other; otherwise None."""
         link = self.from_ is not None or self.to is not None
         figures = [key for key in FIGURES if getattr(self, key) is not None]
         if link and (self.from_ is None or self.to is None):
             return "from", "a link has two ends", "write from and to"
         if link + (self.host is not None) + (self.groups is not None) != 1:
-            return "host", "one place too many or too few", "write from and to, or host"
+            return "host", "an event needs exactly one target", "write from and to, or host"
         if self.do not in _OF_LINKS and self.host is None:
-            return "do", f"{self.do} is about a host", "write host instead of from and to"
+            return "do", f"{self.do} applies to a host", "write host instead of from and to"
         if self.groups is not None and self.do not in ("cut", "heal"):
-            return "groups", f"{self.do} is about one link", "write from and to"
+            return "groups", f"{self.do} applies to one link", "write from and to"
         if self.do == "set" and not (link and figures):
             return "do", "nothing to set", "write from, to, and bandwidth, latency, jitter, loss or corrupt"
         if self.do != "set" and figures:
-            return figures[0], f"{self.do} has no figures", 'leave it out, or write do = "set"'
+            return figures[0], f"{self.do} takes no link properties", 'leave it out, or write do = "set"'
         if self.jitter and self.latency == 0:
-            return "jitter", "a way without latency cannot have jitter", "write its mean latency"
+            return "jitter", "a link without latency cannot have jitter", "write its mean latency"
         if (self.do == "jump-clock") != (self.by is not None):
-            return "by", "a clock jumps by some time, and nothing else does", 'write do = "jump-clock" and by = "1 h"'
+            return "by", "jump-clock needs by, and no other event takes it", 'write do = "jump-clock" and by = "1 h"'
         return None
 
     def hosts(self) -> Iterator[tuple[str, str]]:
@@ -105,7 +105,7 @@ class Change:
                 yield "groups", name
 
     def crosses(self, src: str, dst: str) -> bool:
-        """Is the way from host `src` to host `dst` one of those that this change is about?"""
+        """Whether this change affects the link from host `src` to host `dst`."""
         if self.host is not None:
             return self.host in (src, dst)
         if self.groups is not None:
@@ -114,42 +114,48 @@ class Change:
         return (src, dst) == (self.from_, self.to) or (not self.one_way and (dst, src) == (self.from_, self.to))
 
     def order(self) -> dict[str, Any]:
-        """As the switch takes it."""
+        """This change as JSON for the switch."""
         return {key: value for key, value in asdict(self).items() if value is not None}
 
 
 class _EventTable(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
-    at: Seconds = Field(ge=0, examples=["10 s"], description="After the first training step, or the script's start.")
-    do: Kind = Field(examples=["cut"], description="What happens.")
-    host: str | None = Field(default=None, examples=["bern"], description="To this host, or to all its links.")
-    from_: str | None = Field(default=None, alias="from", examples=["oslo"], description="Or to the link from here …")
-    to: str | None = Field(default=None, examples=["bern"], description="… to there, and back.")
-    groups: list[list[str]] | None = Field(
-        default=None, examples=[[["oslo", "bern"]]], description="Or to all links between these and everybody else."
+    at: Seconds = Field(
+        ge=0, examples=["10 s"], description="Time after the first training step or the script's start."
     )
-    one_way: bool = Field(default=False, description="Not back.")
+    do: Kind = Field(examples=["cut"], description="The kind of event.")
+    host: str | None = Field(default=None, examples=["bern"], description="Target: this host, or all its links.")
+    from_: str | None = Field(default=None, alias="from", examples=["oslo"], description="Target: a link's source.")
+    to: str | None = Field(default=None, examples=["bern"], description="Target: that link's destination.")
+    groups: list[list[str]] | None = Field(
+        default=None, examples=[[["oslo", "bern"]]], description="Target: all links between a group and other hosts."
+    )
+    one_way: bool = Field(default=False, description="Leave the link's reverse direction unchanged.")
     for_: Seconds | None = Field(
-        default=None, alias="for", gt=0, examples=["30 s"], description="Then all is as before. Without it, it lasts."
+        default=None,
+        alias="for",
+        gt=0,
+        examples=["30 s"],
+        description="Undo the event after this time; default: never.",
     )
     every: Seconds | None = Field(
         default=None,
         gt=0,
         examples=["10 s"],
-        description="Again and again, each time to a host drawn anew if none is named.",
+        description="Repeat at this interval, each time on a random host if no target is named.",
     )
-    until: Seconds | None = Field(default=None, gt=0, examples=["5 min"], description="With every: the last time.")
-    seed: int = Field(default=0, description="Of the hosts that are drawn.")
-    bandwidth: Bandwidth | None = Field(default=None, gt=0, examples=["10 Mbps"], description="Of the link, from now.")
-    latency: Seconds | None = Field(default=None, ge=0, examples=["50 ms"], description="Likewise; one way.")
-    jitter: Seconds | None = Field(default=None, ge=0, examples=["5 ms"], description="Likewise.")
-    loss: Share | None = Field(default=None, ge=0, lt=1, examples=["1 %"], description="Likewise.")
+    until: Seconds | None = Field(default=None, gt=0, examples=["5 min"], description="When the repetition ends.")
+    seed: int = Field(default=0, description="Seed for choosing random hosts.")
+    bandwidth: Bandwidth | None = Field(default=None, gt=0, examples=["10 Mbps"], description="New link bandwidth.")
+    latency: Seconds | None = Field(default=None, ge=0, examples=["50 ms"], description="New one-way latency.")
+    jitter: Seconds | None = Field(default=None, ge=0, examples=["5 ms"], description="New jitter of the latency.")
+    loss: Share | None = Field(default=None, ge=0, lt=1, examples=["1 %"], description="New packet loss rate.")
     corrupt: Share | None = Field(
-        default=None, ge=0, lt=1, examples=["0.1 %"], description="Share of packets that arrive with a wrong bit."
+        default=None, ge=0, lt=1, examples=["0.1 %"], description="Share of packets that arrive with a flipped bit."
     )
-    by: Seconds | None = Field(default=None, examples=["1 h"], description="By how much a clock jumps ahead.")
-    back: bool = Field(default=False, description="It jumps back instead.")
+    by: Seconds | None = Field(default=None, examples=["1 h"], description="How far the host's clock jumps ahead.")
+    back: bool = Field(default=False, description="Make the clock jump backwards instead.")
 
     def change(self) -> Change:
         return Change(
@@ -170,7 +176,7 @@ class _EventTable(BaseModel):
 
     @property
     def drawn(self) -> bool:
-        """Its host is drawn each time."""
+        """Whether each repetition targets a random host."""
         return self.every is not None and self.host is None and self.from_ is None and self.groups is None
 
     def times(self) -> Iterator[float]:
@@ -183,7 +189,7 @@ class _EventTable(BaseModel):
 
 
 class ScriptFile(BaseModel):
-    """What happens to the machines and links of a run, and when."""
+    """A fault script: timed events for the machines and links of a run."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
@@ -194,10 +200,10 @@ def load_script(path: str | Path, hosts: Sequence[str]) -> list[Change]:
     """The changes in the script at `path`, in the order of their times.
 
     Args:
-        hosts: those of the cluster that it is for.
+        hosts: the hosts of the cluster.
 
     Raises:
-        UserError: names file, line, key, value and mend of every problem.
+        UserError: gives file, line, key, value and a hint for every problem.
     """
     source = Source.read(path)
     tables = source.validate(ScriptFile).event
@@ -216,16 +222,18 @@ def _problems(source: Source, n: int, table: _EventTable, hosts: Sequence[str]) 
             yield source.error(("event", n, key), text, hint=schema.nearest(place, list(hosts)))
     if (table.every is None) != (table.until is None):
         yield source.error(
-            ("event", n, "every"), "what is repeated has an end", hint='write every = "10 s" and until = "5 min"'
+            ("event", n, "every"),
+            "every and until must be given together",
+            hint='write every = "10 s" and until = "5 min"',
         )
     elif table.every and table.until and (table.until - table.at) / table.every > MOST_EVENTS:
         yield source.error(
             ("event", n, "every"), f"that is more than {MOST_EVENTS:,} times", hint="write a longer time"
         )
     if table.for_ is not None and table.do not in ENDINGS:
-        yield source.error(("event", n, "for"), f"{table.do} does not last", hint="leave it out")
+        yield source.error(("event", n, "for"), f"{table.do} has no duration", hint="leave it out")
     if table.back and table.by is None:
-        yield source.error(("event", n, "back"), "back is about a clock", hint="leave it out")
+        yield source.error(("event", n, "back"), "back applies only to jump-clock", hint="leave it out")
 
 
 def _written_out(tables: Sequence[_EventTable], hosts: Sequence[str], source: Source) -> Iterator[Change]:
@@ -239,18 +247,18 @@ def _written_out(tables: Sequence[_EventTable], hosts: Sequence[str], source: So
     agenda = [(at, True, n, table.change()) for n, table in enumerate(tables) for at in table.times()]
     heapq.heapify(agenda)
     while agenda:
-        at, begins, n, change = heapq.heappop(agenda)  # at equal times what ends comes first
+        at, begins, n, change = heapq.heappop(agenda)  # at equal times, endings come first
         table = tables[n]
         if table.drawn and begins:
             able = sorted(set(hosts) - there if table.do == "join" else there)
             if len(able) <= (table.do != "join"):
-                continue  # nobody is away, or nobody else would be left
+                continue  # no host can join, or only one is left
             change = replace(change, host=draws[n].choice(able))
         change = replace(change, at=at)
         if change.do == "join":
             if change.host in there:
-                hint = "let it leave or die before"
-                raise source.error(("event", n, "host"), f"it takes part already at {at:g} s", hint=hint)
+                hint = "add a leave, crash or kill event for it first"
+                raise source.error(("event", n, "host"), f"it is already a member at {at:g} s", hint=hint)
             there.add(str(change.host))
         elif change.do in ("kill", "crash", "leave"):
             there.discard(str(change.host))

@@ -1,13 +1,13 @@
-"""Links that are as slow as they are told: a pure state machine of packets, on the caller's clock.
+"""The traffic shaper: a pure state machine of packets, on the caller's clock.
 
-A packet from host to host passes the source's uplink, the pipe of its link, the way itself (latency, jitter, loss) and
-the target's downlink. Uplink, pipe and downlink are servers: each sends one packet at a time at its rate, waits in fair
-queues (deficit round robin over flows, Shreedhar and Varghese 1995), so that flows share as in the fluid network, and
-drops from the longest queue what exceeds its depth. Servers cut through: a packet that meets no queue takes its length
-over the *slowest* rate once, not over each rate.
+A packet passes the source's uplink, the pipe of its link, the link's latency, jitter and loss, and the target's
+downlink. Uplink, pipe and downlink are servers. Each sends one packet at a time at its rate, uses fair queueing
+(deficit round robin over flows, Shreedhar and Varghese 1995) so that flows share it as in the fluid network model, and
+drops from the longest queue when full. Servers cut through: a packet that meets no queue is delayed by its length over
+the *slowest* rate once, not over each rate.
 
-All times come from the packets' own schedule, never from when the caller got round to asking: a caller that is late
-delays packets, but loses no rate.
+All times come from the packets' own schedule, never from when the caller polls: a late caller delays packets, but
+loses no bandwidth.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from typing import Any
 from shoal.core.network.jitter import jittered
 
 LEAST_PACKETS = 8
-"""A queue holds at least as many of the longest packets, however slow its server."""
+"""Minimum queue depth in packets of the largest size, however slow the server."""
 JITTER_MEMORY = 5.0
-"""Delays vary as slowly as queues elsewhere do: a way forgets its delay in so many times its jitter. Faster, and
-packets would have to overtake one another."""
+"""The correlation time of a link's delay, in multiples of its jitter. Delays vary slowly, as real queues do; faster
+changes would need packets to overtake one another."""
 
 Packet = Any
 Flow = Hashable
@@ -34,15 +34,15 @@ Flow = Hashable
 
 @dataclass(slots=True)
 class ShapedLink:
-    """From one host to another, in this direction; may be changed at any time.
+    """One direction of a link between two hosts. Its properties may be changed at any time.
 
     Args:
         latency_s: mean, one way.
         jitter_s: standard deviation of the latency (log-normal, correlated over `JITTER_MEMORY` times itself; packets
             stay in order).
-        loss: share of packets that get lost, independently of one another.
-        corrupt: share of packets that arrive with one bit changed.
-        up: false while the way is cut: nothing arrives, not even what is under way.
+        loss: probability that a packet is lost, independently of others.
+        corrupt: probability that a packet arrives with one bit flipped.
+        up: false while the link is cut: nothing arrives, not even packets in flight.
     """
 
     pipe: str
@@ -53,12 +53,12 @@ class ShapedLink:
     up: bool = True
     head_s: float = -math.inf  # when the first and the last byte of the newest packet get through
     tail_s: float = -math.inf
-    _knot: int = field(default=-2, repr=False)  # of the jitter: standard normal at equidistant times, and between them
+    _knot: int = field(default=-2, repr=False)  # jitter interpolates standard normal samples at equidistant knots
     _here: float = field(default=0.0, repr=False)
     _there: float = field(default=0.0, repr=False)
 
     def delay(self, now: float, random: Random) -> float:
-        """Of a packet that enters now; `now` must not go back."""
+        """The delay of a packet that enters at `now`, which must not decrease between calls."""
         if not self.jitter_s or not self.latency_s:
             return self.latency_s
         knot, share = divmod(now / (JITTER_MEMORY * self.jitter_s), 1.0)
@@ -86,11 +86,11 @@ class _Queue:
 
 
 Pass = Callable[[float, Packet, int, float, Any], None]
-"""Told when a packet starts to leave a server: start, packet, bytes, end, what the caller attached."""
+"""Called when a packet starts to leave a server: start time, packet, bytes, end time, and the caller's note."""
 
 
 class Server:
-    """Sends one packet after another at `rate` bytes/s; `depth_s` seconds' worth may wait."""
+    """Sends one packet at a time at `rate` bytes/s, and queues up to `depth_s` seconds of traffic."""
 
     def __init__(self, name: str, rate: float, depth_s: float, agenda: Agenda, then: Pass) -> None:
         self.name, self.rate, self.depth_s, self.count = name, rate, depth_s, Count()
@@ -132,7 +132,7 @@ class Server:
             del self._queues[flow]
 
     def _next(self, now: float) -> None:
-        """The packet before has left: send the next one, of the flow whose turn it is."""
+        """Send the next packet, by deficit round robin."""
         self._asked = False
         while self._queues:
             flow, queue = next(iter(self._queues.items()))
@@ -159,7 +159,7 @@ class Server:
 
 
 class Agenda:
-    """What happens when, in the order of times; equal times in the order of asking."""
+    """An event queue ordered by time, and at equal times by insertion."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
@@ -171,11 +171,11 @@ class Agenda:
         heapq.heappush(self._heap, (when, self._number, what, arguments))
 
     def next_time(self) -> float:
-        """When the next thing happens; inf if nothing is planned."""
+        """The time of the next event, or infinity."""
         return self._heap[0][0] if self._heap else math.inf
 
     def advance(self, now: float) -> float:
-        """Do all that is due; returns by how many seconds the latest of it was late."""
+        """Run all due events and return the largest lateness in seconds."""
         late = 0.0
         while self._heap and self._heap[0][0] <= now:
             when, _, what, arguments = heapq.heappop(self._heap)
@@ -188,12 +188,12 @@ class Shaper:
     """The network between hosts, which are numbered.
 
     Args:
-        deliver: told the target and the packet when its last byte has arrived.
-        up, down: bytes/s of each host's up- and downlink.
-        ways: (source, target) → way.
+        deliver: called with the target and the packet when its last byte has arrived.
+        up, down: bytes/s of each host's uplink and downlink.
+        ways: (source, target) → link.
         pipes: name → bytes/s.
-        depth_s: of every queue.
-        spoil: a packet with one bit changed.
+        depth_s: depth of every queue.
+        spoil: returns a packet with one bit flipped.
     """
 
     def __init__(
@@ -234,7 +234,7 @@ class Shaper:
             return
         if way.corrupt and self._random.random() < way.corrupt:
             packet = self._spoil(packet, self._random)
-        way.head_s = max(way.head_s, now + way.delay(now, self._random))  # nobody overtakes
+        way.head_s = max(way.head_s, now + way.delay(now, self._random))  # keep packets in order
         way.tail_s = max(way.tail_s, end + (way.head_s - now))
         self.agenda.at(way.head_s, self._came_through, packet, size, way.tail_s, note)
 

@@ -1,8 +1,7 @@
-"""The one process of a lab: makes the hosts' namespaces, moves their packets, and takes orders at a socket.
+"""The switch, a lab's only process: it creates the namespaces, moves their packets, and serves a control socket.
 
-Started by `shoal.simulation.lab.lab.up`, which writes the cluster to its standard input. An attached switch ends with
-that input,
-however whoever started it ends. Nothing here loads torch.
+`shoal.simulation.lab.lab.up` starts it and writes the cluster to its standard input. Unless detached, it exits when
+that input closes, and so never outlives its parent. Nothing here loads torch.
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ from shoal.simulation.lab.script import Change
 from shoal.simulation.lab.shaper import ShapedLink, Shaper
 
 BURST = 32
-"""Packets taken from one host before others have their turn, and timers theirs."""
+"""Packets read from one host before other hosts and timers get a turn."""
 LONGEST_WAIT = 1.0
 LATE_S = 0.001
-"""Steps later than this are counted: the machine is too busy for the lab to be true."""
+"""Events later than this are counted: they show that the machine is too busy for accurate emulation."""
 TERM_GRACE = 1.0
 CLOCKS = "clocks"
-"""In a lab's folder."""
+"""The file of clock offsets in a lab's folder."""
 _TCP, _UDP = 6, 17
 
 
@@ -79,7 +78,7 @@ class Switch:
             spoil=spoil,
         )
         clocks.make(folder / CLOCKS, len(self.names))
-        self._mishaps = FaultInjector(
+        self._injector = FaultInjector(
             cluster,
             self.shaper,
             self.hosts,
@@ -93,7 +92,7 @@ class Switch:
         self._readers: dict[int, Callable[[int], None]] = dict.fromkeys(self._tuns, self._take)
 
     def _put_behind(self, n: int, kind: Kind) -> None:
-        """Let the others find the router of host `n` instead of the host."""
+        """Put host `n` behind a NAT router."""
         v4 = self.addresses[n][0]
         here, there = socket.inet_aton(v4), socket.inet_aton(outside(v4))
         self.addresses[n] = (*self.addresses[n], outside(v4))
@@ -104,7 +103,7 @@ class Switch:
     # ----------------------------------------------------------------------------------------------- packets
 
     def serve(self, listener: socket.socket, lifeline: int | None) -> None:
-        """Move packets and take orders until told to stop, or until `lifeline` is closed."""
+        """Move packets and serve requests until told to stop, or until `lifeline` is closed."""
         listener.setblocking(False)
         self._readers[listener.fileno()] = lambda _: self._accept(listener)
         if lifeline is not None:
@@ -123,7 +122,7 @@ class Switch:
                     read(descriptor)
 
     def _take(self, tun: int) -> None:
-        """Packets that a host sends."""
+        """Read outgoing packets from a host."""
         src = self._tuns[tun]
         now = monotonic()
         for _ in range(BURST):
@@ -131,7 +130,7 @@ class Switch:
                 packet = os.read(tun, 1 << 16)
             except BlockingIOError:
                 return
-            except OSError:  # somebody on the host has taken the interface down
+            except OSError:  # the interface was taken down on the host
                 del self._readers[tun]
                 self.shaper.agenda.at(now + LONGEST_WAIT, self._listen_again, tun)
                 return
@@ -157,7 +156,7 @@ class Switch:
         if not os.read(lifeline, 1 << 12):
             self._over = True
 
-    # ------------------------------------------------------------------------------------------------ orders
+    # ---------------------------------------------------------------------------------------------- requests
 
     def _accept(self, listener: socket.socket) -> None:
         connection, _ = listener.accept()
@@ -188,7 +187,7 @@ class Switch:
             return {"ok": self._obey(asked.pop("do"), asked)}
         except UserError as error:
             return _refusal(error)
-        except Exception as error:  # an order must not end the lab
+        except Exception as error:  # a bad request must not end the lab
             return {"error": {"problem": f"{type(error).__name__}: {error}"}}
 
     def _obey(self, what: str, asked: dict[str, Any]) -> Any:
@@ -211,10 +210,10 @@ class Switch:
 
     def _change(self, _: float, told: dict[str, Any]) -> None:
         print(f"{monotonic() - self.began:.3f} s: {json.dumps(told)}", file=sys.stderr, flush=True)  # noqa: T201
-        self._mishaps.happen(Change(**told))
+        self._injector.happen(Change(**told))
 
     def status(self) -> dict[str, Any]:
-        """What there is and what has happened, for people and scripts."""
+        """The lab's configuration and counters, as JSON."""
         shaper = self.shaper
         return {
             "cluster": self.cluster.name,
@@ -254,9 +253,9 @@ class Switch:
         }
 
     def close(self) -> None:
-        """End what lives on the hosts, then the hosts.
+        """Stop the hosts' processes and release the namespaces.
 
-        The doors are shut first: a program that is just entering sees that when it is in, or is in before we look.
+        The descriptors are closed first, so a program that is just entering either notices that or is found here.
         """
         inodes = {host.inode for host in self.hosts}
         kept = [os.dup(host.net) for host in self.hosts]  # or another lab's host could get the inode
@@ -280,7 +279,7 @@ def spoil(packet: bytes, random: Random) -> bytes:
 
 
 def sort(packet: bytes) -> tuple[bytes, bytes] | None:
-    """The destination of an IP packet and the flow it belongs to; None for what is not ours to carry."""
+    """The destination and the flow of an IP packet; None for anything else."""
     version = packet[0] >> 4 if packet else 0
     if version == 4 and len(packet) >= 20:
         whole = packet[0] == 0x45 and not (packet[6] & 0x3F or packet[7])  # no options, no fragment
@@ -293,7 +292,7 @@ def sort(packet: bytes) -> tuple[bytes, bytes] | None:
 
 
 def hurry() -> str:
-    """Ask the system to run this process before others, and to wake it on time; says what was granted."""
+    """Request real-time or raised scheduling priority, and return which one was granted."""
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(1))
         return "real-time"
@@ -304,15 +303,15 @@ def hurry() -> str:
 
 
 def _refusal(error: UserError) -> dict[str, Any]:
-    """`error` as its maker's arguments, for whoever asked."""
+    """Serialise `error` as the arguments that rebuild it in the client."""
     return {"error": {"problem": error.problem, "hint": error.hint, "key": error.key, "value": error.value}}
 
 
 def main(folder: Path, *, detached: bool) -> int:
-    """Read cluster and settings, bring the lab up, say so in one line of JSON, and serve."""
+    """Read cluster and settings, start the lab, report it in one line of JSON, and serve."""
     cluster, settings = json.loads(sys.stdin.buffer.readline())
     for number in (signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # a terminal's Ctrl-C is for whoever started the lab
+        signal.signal(number, signal.SIG_IGN)  # a terminal's Ctrl-C is meant for the parent
     signal.signal(signal.SIGTERM, _stop)
     try:
         switch = Switch(parse(cluster), Settings(**settings), folder)

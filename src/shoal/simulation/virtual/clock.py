@@ -1,13 +1,12 @@
 """An asyncio event loop on a virtual clock.
 
-Nothing waits: when no callback is ready, the clock jumps to the next moment at which something happens. All timers live
-in one agenda here and asyncio's own timer queue stays empty, so its clock resolution (which drops or spins on timers
-closer than it) never matters, however large the clock. Things that happen at the same moment happen in the order in
-which they were asked for or, given a seed, in a random order that is the same for the same seed: a protocol must not
-depend on it.
+Nothing waits: when no callback is ready, the clock jumps to the next event. All timers are in one agenda here and
+asyncio's own timer queue stays empty, so its clock resolution (which drops or spins on timers closer than it) never
+matters, however large the clock. Simultaneous events run in the order in which they were scheduled or, given a seed, in
+a reproducible random order: a protocol must not depend on it.
 
-`VirtualLoop.at` is the cheap way for a world's own events: no handle, no context, and no way to cancel. *Idle* events
-(deadlines) do not keep the world going: if nothing else is to come, everybody waits for something that cannot happen.
+`VirtualLoop.at` schedules a world's own events cheaply: no handle, no context and no cancellation. *Idle* events
+(deadlines) do not keep the loop running: if only they remain, the workers are deadlocked.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _PURGE_ABOVE = 256  # cancelled timers in the agenda, if they are also most of i
 
 
 def tell(future: asyncio.Future[Any], result: object = None, error: Exception | None = None) -> None:
-    """Give `future` what it waits for, unless it has ended already."""
+    """Resolve `future` with `result` or `error`, unless it is done."""
     if not future.done():
         if error is None:
             future.set_result(result)
@@ -35,26 +34,26 @@ def tell(future: asyncio.Future[Any], result: object = None, error: Exception | 
 
 
 class Source(Protocol):
-    """Something with events of its own, such as a network."""
+    """An external source of events, such as a network."""
 
     def next_time(self) -> float:
-        """When something will happen next, or infinity. Asked whenever the clock is about to move."""
+        """The time of the next event, or infinity. Called whenever the clock is about to move."""
         ...
 
     def happen(self, now: float) -> None:
-        """It is that time."""
+        """Process the events that are due at `now`."""
         ...
 
 
 class _IdleHandle(asyncio.TimerHandle):
-    """A timer that does not keep the world going."""
+    """A timer that does not keep the loop running."""
 
     __slots__ = ()
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
     """Args:
-    tie_seed: shuffles what happens at the same moment; None keeps the order of asking.
+    tie_seed: shuffles simultaneous events; None keeps the order of scheduling.
     """
 
     _ready: deque[asyncio.Handle]  # asyncio's own
@@ -63,7 +62,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         super().__init__()
         self._selector = self
         self.source: Source | None = None
-        """A network or the like; comes before the agenda at equal times."""
+        """At equal times, its events come before the agenda's."""
         self._tie: Callable[[], float] = float if tie_seed is None else Random(tie_seed).random
         self._virtual_now = 0.0
         self._count = 0
@@ -71,9 +70,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._cancelled = 0
         self._agenda: list[tuple[float, float, int, Callable[..., Any] | None, Any]] = []
         self.events = 0
-        """Moments handled so far: agenda entries and source events."""
+        """Events handled so far, from the agenda and the source."""
         self.on_stuck: Callable[[], None] | None = None
-        """Called when nothing can ever happen again; must make a callback ready, or `Deadlock` ends the loop."""
+        """Called when no event is pending; must make a callback ready, or `Deadlock` ends the loop."""
 
     def time(self) -> float:
         return self._virtual_now
@@ -89,7 +88,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         heapq.heappush(self._agenda, (max(when, self._virtual_now), self._tie(), self._count, callback, argument))
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Any = None) -> asyncio.Handle:
-        """Without the checks of asyncio's own, which take longer than the rest."""
+        """Skips asyncio's own checks, which take longer than the rest of the call."""
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)
         return handle
@@ -105,7 +104,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._add(asyncio.TimerHandle(when, callback, args, self, context))
 
     def call_idle(self, delay: float, callback: Callable[..., object], *args: Any) -> asyncio.TimerHandle:
-        """Like `call_later`, for deadlines: it does not count as something that is still to come."""
+        """Like `call_later`, for deadlines: the timer does not count as a pending event."""
         self._idle += 1
         return self._add(_IdleHandle(self._virtual_now + delay, callback, args, self))
 
@@ -116,7 +115,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return timer
 
     def _advance(self) -> None:
-        """Jump to the next moment and make happen what happens at it."""
+        """Jump to the next event time and process its events."""
         agenda = self._agenda
         when = math.inf if self.source is None else self.source.next_time()
         if when == math.inf and len(agenda) - self._idle - self._cancelled <= 0:
@@ -144,9 +143,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if self.on_stuck is not None:
             self.on_stuck()
         if not self._ready:
-            raise Deadlock(f"at {self._virtual_now:g} s nothing is ready and nothing is to come")
+            raise Deadlock(f"at {self._virtual_now:g} s nothing is ready and no event is pending")
 
-    # What asyncio's base class asks of a loop, and of what it calls when it has nothing to do.
+    # The loop and selector methods that asyncio's base class requires.
 
     def select(self, timeout: float | None) -> list[Any]:
         if timeout != 0:
@@ -169,5 +168,5 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._cancelled = 0
 
     def _write_to_self(self) -> None:
-        """`call_soon_threadsafe` from another thread: there is nothing to wake, but also nobody who may call it."""
+        """Reject `call_soon_threadsafe`: a simulation has no other threads."""
         raise RuntimeError("a virtual world has no threads; run computations with World.run")

@@ -1,12 +1,9 @@
-"""A collective of virtual peers in one go: the bits of the ring of messages and its time, without 2(n-1)n messages.
+"""Analytic collectives: the ring all-reduce's exact result and its duration, without its 2(n-1)n messages.
 
-The peers meet; when the last has joined, the sum is computed with the ring's order of additions and the time at which
-each peer has it with the ring's recursion (`shoal.simulation.virtual.ring_time`), on the rates that the ring's ways
-have if nobody
-else uses them. Without other traffic that is what the messages would take, if no two of the ring's ways share a
-resource; if some do, they are taken to share it all the time.
-
-Other traffic is met approximately, as said there.
+When the last peer has joined, the sum is computed with the ring's order of additions, and each peer's completion time
+with the recursion in `shoal.simulation.virtual.ring_time`, which also approximates competing traffic. Without such
+traffic the time equals that of the real messages, unless links of the ring share a resource: they are then assumed to
+share it all the time. Jitter is ignored: links have their mean latency.
 """
 
 from __future__ import annotations
@@ -28,12 +25,12 @@ from shoal.simulation.virtual.delivery import Address, Delivery, version
 from shoal.simulation.virtual.ring_time import RingTraffic, Vector, ring_alone, ring_bytes, ring_times
 from shoal.utils.trace import Span
 
-_RINGS_KEPT = 256  # groups may be drawn anew at every step
+_RINGS_KEPT = 256  # a bounded cache, since groups may change at every step
 
 
 @dataclass(slots=True, eq=False)
 class _Member:
-    """One peer in a collective, from its joining to its result. `version`: of `x` when it joined."""
+    """One peer in a collective, from joining to its result. `version` is that of `x` when it joined."""
 
     address: Address
     x: Tensor
@@ -43,7 +40,7 @@ class _Member:
     version: int
 
     def brings(self) -> tuple[int, torch.dtype, int]:
-        """What must be the same for all."""
+        """The properties that must match across all members."""
         return self.x.numel(), self.x.dtype, self.nbytes
 
 
@@ -77,14 +74,14 @@ class Collectives:
             collective.leave()
 
     def lose(self, peer: Peer, by: Sequence[Peer], why: str) -> None:
-        """The peers in `by` have found out that `peer` is gone."""
+        """Fail the collectives that still need `peer`, for the peers in `by`, which have detected its failure."""
         for collective in [c for collectives in self._open.values() for c in collectives]:
             if collective.needs(peer):
                 for each in by:
                     collective.fail(each, PeerLost(peer, collective.tag.step, why))
 
     def waiting(self, peer: Peer) -> list[str]:
-        """The collectives that `peer` is in, in words."""
+        """Describe the collectives in which `peer` is waiting."""
         pending = [c for collectives in self._open.values() for c in collectives]
         return [str(c) for c in pending if c.holds(peer)]
 
@@ -103,14 +100,14 @@ class Collectives:
         return fresh
 
     def forget(self, collective: _Collective) -> None:
-        """`collective` is over."""
+        """Remove a finished collective."""
         same_tag = self._open[collective.tag]
         same_tag.remove(collective)
         if not same_tag:
             del self._open[collective.tag]
 
     def times(self, peers: tuple[Peer, ...], costs: Vector, joined: Vector) -> tuple[Vector, Vector]:
-        """`ring_times` for peers that joined at these times before now; computed once for those that join together."""
+        """`ring_times` for join times relative to now; cached for peers that all join at once."""
         return ring_times(self.ring(peers), costs, joined) if joined.any() else self._together(peers, costs.tobytes())
 
     def _times_together(self, peers: tuple[Peer, ...], costs: bytes) -> tuple[Vector, Vector]:
@@ -137,12 +134,12 @@ class _Collective:
         return f"the collective {self.tag.kind!r}{part} of step {self.tag.step}, which {missing} did not join"
 
     def takes(self, peer: Peer, peers: Sequence[Peer]) -> bool:
-        """May `peer` join, saying that the collective is over `peers`?"""
+        """Whether `peer`, calling with the group `peers`, belongs in this collective and has not joined yet."""
         r = self._place.get(peer)
         return r is not None and r not in self._members and self.peers == tuple(peers)
 
     def needs(self, peer: Peer) -> bool:
-        """Must `peer` still do its part? A peer that has the sum has sent everything that the others wait for."""
+        """Whether the others still depend on `peer`. A peer that has the sum has sent all that they need."""
         if peer not in self._place:
             return False
         member = self._members.get(self._place[peer])
@@ -151,7 +148,7 @@ class _Collective:
         )
 
     def holds(self, peer: Peer) -> bool:
-        """Is `peer` in, and waiting for the sum?"""
+        """Whether `peer` has joined and is waiting for the sum."""
         r = self._place.get(peer)
         return r in self._members and not self._members[r].done.done()
 
@@ -160,11 +157,11 @@ class _Collective:
         self._inside += 1
         if len(self._members) == len(self.peers):
             members = [self._members[r] for r in range(len(self.peers))]
-            if not any(member.done.done() for member in members):  # else it can never end, and they will find out
+            if not any(member.done.done() for member in members):  # else it can never complete; they will notice
                 self._launch(members)
 
     def leave(self) -> None:
-        """A member waits no longer, for whatever reason."""
+        """Record that a member has stopped waiting, for whatever reason."""
         self._inside -= 1
         if self._inside == 0:
             self._timer.cancel()
@@ -175,7 +172,7 @@ class _Collective:
             self._run.forget(self)
 
     def fail(self, peer: Peer, error: Exception) -> None:
-        """`peer`, if it is in, gets `error` instead of the sum."""
+        """Raise `error` in `peer`, if it has joined."""
         member = self._members.get(self._place.get(peer, -1))
         if member is not None:
             tell(member.done, error=error)
@@ -187,7 +184,7 @@ class _Collective:
             tell(member.done, error=Late(missing, self.tag.step, why))
 
     def _launch(self, members: list[_Member]) -> None:
-        """All have joined: the sum can be computed, and when each has it."""
+        """Compute the sum and the completion times, once all have joined."""
         self._timer.cancel()
         first, n, now = members[0], len(members), self._run.loop.time()
         brought = first.brings()
@@ -203,7 +200,7 @@ class _Collective:
         self._traffic = RingTraffic(self._run.loop, self._run.post, self.peers, ring, costs, times, sent, self._arrive)
 
     def _refuse(self, members: list[_Member], r: int) -> None:
-        """Peer r brings something else than the first."""
+        """Fail all members because the tensor of rank `r` does not match that of rank 0."""
         (numel, dtype, nbytes), (numel_0, dtype_0, nbytes_0) = members[r].brings(), members[0].brings()
         is_, should = f"{numel} x {dtype} in {nbytes} bytes", f"{numel_0} x {dtype_0} in {nbytes_0} bytes"
         problem = f"{self.tag.kind}{self.tag.part}: brought {is_}, {self.peers[0]!r} {should}"
@@ -211,7 +208,7 @@ class _Collective:
             tell(member.done, error=BadMessage(self.peers[r], self.tag.step, problem))
 
     def _arrive(self, r: int) -> None:
-        """Peer r has the result."""
+        """Complete the collective for rank `r`."""
         member, now = self._members[r], self._run.loop.time()
         address, nbytes = member.address, int(self._sent[r])
         address.sent_bytes += nbytes

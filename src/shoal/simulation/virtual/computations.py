@@ -1,8 +1,8 @@
-"""Computations of one virtual peer: each lane does one after another, in order; lanes overlap.
+"""The computations of one simulated peer: each lane runs its own in order, and lanes overlap.
 
-A computation takes the time that the device's model says. Its function really runs (in numeric mode) at one point of
-that interval: at its start, or at a seeded random point, which is how races are found. Its result is there at the end;
-what it marked is handed out in between.
+A computation takes the time that the device model predicts. In numeric mode its function runs at one point of that
+interval: at the start, or at a seeded random point to expose races. Its marks are released during the interval, and its
+result at the end.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ class Computation:
     stop: float = 0.0
     marks: Marks | None = None
     marked: list[Hashable] = field(default_factory=list)  # by the function, in order
-    due: deque[Hashable] | None = None  # marked, but their time has not come
+    due: deque[Hashable] | None = None  # marked, but not yet released
 
 
 class Lanes:
     """Args:
-    seconds: how long a computation takes that starts then.
-    fuzz: draws the point at which a function runs, as a share of the time there is; None: always the start.
+    seconds: the duration of a computation, given its start time.
+    fuzz: draws the point at which a function runs, as a fraction of the available time; None: always the start.
     """
 
     def __init__(
@@ -73,11 +73,11 @@ class Lanes:
 
     @property
     def busy(self) -> bool:
-        """Does anything run, or wait for its turn?"""
+        """Whether any computation is running or queued."""
         return any(self._queues.values())
 
     async def at_rest(self) -> None:
-        """Returns when what runs has ended. What waits for its turn is forgotten."""
+        """Drop the queued computations and wait for the running ones."""
         for queue in self._queues.values():
             while len(queue) > 1:
                 queue.pop()
@@ -86,7 +86,7 @@ class Lanes:
             await self._rest
 
     def close(self) -> None:
-        """The peer is gone: nothing runs any more."""
+        """Stop all computations, because the peer has crashed."""
         self._closed = True
         if self._rest is not None:
             tell(self._rest)
@@ -99,7 +99,7 @@ class Lanes:
             if computation.marks is not None:
                 shares = computation.work.marks
                 self._release(computation, sorted(shares, key=shares.__getitem__))
-        else:  # not at once: what was started at the same moment, such as the sending of a tensor, comes first
+        else:  # deferred, so that anything started at the same moment, such as sending a tensor, comes first
             room = seconds if computation.marks is None else seconds * min(computation.work.marks.values(), default=1.0)
             share = 0.0 if self._fuzz is None else self._fuzz()
             self._loop.at(self._sleep.after(start, share * room), self._execute, computation)
@@ -137,22 +137,22 @@ class Lanes:
     # ------------------------------------------------------------------------------------------------- marks
 
     def _release(self, computation: Computation, keys: Sequence[Hashable]) -> None:
-        """Hand out `keys` in this order, each at its time."""
+        """Schedule the release of `keys`, in this order."""
         start, stop = computation.start, computation.stop
         computation.due = deque(keys)
         for share in release_shares(keys, computation.work.marks):
             self._loop.at(start + share * (stop - start), self._mark, computation)
 
     def _mark(self, computation: Computation) -> None:
-        """The next mark's time has come."""
+        """Release the next mark."""
         if computation.due and computation.marks is not None and not self._closed:
             computation.marks.put(computation.due.popleft())
 
 
 def release_shares(keys: Sequence[Hashable], shares: Mapping[Hashable, float]) -> list[float]:
-    """When keys that were marked in this order are handed out, as shares of the interval. None overtakes another.
+    """The release times of keys marked in this order, as fractions of the interval. No key overtakes another.
 
-    A key without a share comes with the next that has one, or at the end.
+    A key without a share is released with the next that has one, or at the end.
     """
     highest, out = 0.0, []
     for key in keys:
@@ -165,7 +165,7 @@ def release_shares(keys: Sequence[Hashable], shares: Mapping[Hashable, float]) -
 
 
 class Marks:
-    """The keys that a computation reaches, as `World.reach` returns them. It starts when the first is asked for."""
+    """The iterator that `World.reach` returns. The computation starts when the first key is requested."""
 
     __slots__ = ("_computation", "_keys", "_lanes", "_started", "_waiter")
 

@@ -1,4 +1,4 @@
-"""Messages on their way through the virtual network, from a sender's tensors to the other's inbox."""
+"""Message delivery over the simulated network, from the sender's tensors to the receiver's inbox."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from shoal.utils.trace import Span, Trace
 
 @dataclass(slots=True, eq=False)
 class Address:
-    """One peer as the post knows it."""
+    """One peer's network endpoint and traffic counters."""
 
     peer: Peer
     inbox: Inbox
@@ -32,11 +32,11 @@ class Address:
     sleep: Sleep
     sent_bytes: int = 0
     received_bytes: int = 0
-    last_arrival: float = 0.0  # of what this peer has sent, as far as is known, at peers that are awake
-    underway: dict[int, Transfer] = field(default_factory=dict)  # from this peer, last byte not yet gone
+    last_arrival: float = 0.0  # latest known arrival time of its messages, ignoring frozen receivers
+    underway: dict[int, Transfer] = field(default_factory=dict)  # outgoing transfers whose last byte has not left
     gone: bool = False
-    disk: Sequence[FullDisk] = ()  # when nothing can be saved
-    take: Callable[[Message], None] = field(init=False)  # what arrives; the inbox, unless a world looks at it first
+    disk: Sequence[FullDisk] = ()  # periods in which saving fails
+    take: Callable[[Message], None] = field(init=False)  # receives messages: the inbox, unless a world filters them
 
     def __post_init__(self) -> None:
         self.take = self.inbox.put
@@ -44,14 +44,14 @@ class Address:
 
 @dataclass(slots=True, eq=False)
 class Transfer:
-    """A message from its first byte's leaving until it is in the inbox. It carries snapshots of what was borrowed."""
+    """A message from its first byte until it is in the inbox. It carries snapshots of the `borrowed` tensors."""
 
     source: Address
     target: Address
     message: Message
     borrowed: tuple[Tensor, ...]
     done: asyncio.Future[None]
-    versions: list[int] = field(init=False)  # of what is borrowed, when it was
+    versions: list[int] = field(init=False)  # of the borrowed tensors at the start
     start: float = 0.0
     arrived: bool = False
     cut: bool = False
@@ -63,9 +63,9 @@ class Transfer:
 
 
 def version(tensor: Tensor) -> int:
-    """Counts the writes to `tensor` and everything that shares its memory by being a view of one tensor.
+    """The write counter of `tensor`, which all views of one tensor share.
 
-    Tensors made in inference mode do not count.
+    Tensors made in inference mode have no counter.
     """
     return 0 if tensor.is_inference() else tensor._version
 
@@ -87,14 +87,14 @@ class Delivery:
     ) -> None:
         self.network = NETWORKS[network](cluster)
         self._loop, self._delays, self._seed = loop, delays, network_seed
-        self._moods: dict[tuple[Peer, Peer], Random] = {}  # of links with jitter
+        self._jitter_rngs: dict[tuple[Peer, Peer], Random] = {}  # of links with jitter
         self._number = 0
         self._ended: dict[int, Callable[[int], None]] = {}  # what to do when a flow ends
         self._transfers: dict[int, Transfer] = {}
         self._latest: dict[tuple[Peer, Peer, Tag], Transfer] = {}  # not yet in the inbox
         self._random: dict[Peer, list[Random]] = {}
-        self._partitions: list[Partition] = []  # that last
-        self._strains: list[Strain] = []  # likewise; the newest counts
+        self._partitions: list[Partition] = []  # active ones
+        self._strains: list[Strain] = []  # active ones; the newest takes precedence
         loop.source = self
 
     def send(self, transfer: Transfer) -> None:
@@ -121,7 +121,7 @@ class Delivery:
         watcher: Watcher | None = None,
         ended: Callable[[int], None] | None = None,
     ) -> int:
-        """Start a bare flow and return its number; `watcher` is told its rates, `ended` that it has ended."""
+        """Start a flow without a message and return its number. `watcher` gets its rates, `ended` its completion."""
         self._number += 1
         if ended is not None:
             self._ended[self._number] = ended
@@ -144,37 +144,37 @@ class Delivery:
         return cut
 
     def cut_off(self, address: Address) -> list[Transfer]:
-        """`address` has died: what it is sending is lost, and what is being sent to it, which is returned."""
+        """Drop all transfers from and to the crashed `address`, and return the incoming ones."""
         address.gone = True
         self.break_off(address.underway)
         return self.break_off([number for number, transfer in self._transfers.items() if transfer.target is address])
 
     def divide(self, partition: Partition) -> None:
-        """`partition` begins: whatever crosses it waits from now on. What had left before still arrives."""
+        """Start `partition`: transfers across it stall. Bytes that have already left still arrive."""
         self._partitions.append(partition)
         self._limit()
 
     def unite(self, partition: Partition) -> None:
-        """`partition` is over: what has waited goes on, unless its connection ended."""
+        """End `partition`: stalled transfers resume, unless their connection has ended."""
         self._partitions.remove(partition)
         self._limit()
 
     def strain(self, strain: Strain) -> None:
-        """Its links have other figures from now on."""
+        """Start a link degradation."""
         self._strains.append(strain)
         self._limit()
 
     def ease(self, strain: Strain) -> None:
-        """They no longer do."""
+        """End a link degradation."""
         self._strains.remove(strain)
         self._limit()
 
     def apart(self, one: Peer, other: Peer) -> bool:
-        """Is there a partition between these two?"""
+        """Whether a partition separates the two peers."""
         return any(partition.cuts(one, other) for partition in self._partitions)
 
     def disconnect(self, one: Address, other: Address) -> list[Transfer]:
-        """The connection between these two has ended: what they are sending each other is lost, and returned."""
+        """Drop the transfers between two peers whose connection has ended, and return them."""
         pairs = (one, other), (other, one)
         return self.break_off([n for a, b in pairs for n, transfer in a.underway.items() if transfer.target is b])
 
@@ -196,7 +196,7 @@ class Delivery:
         strain = self._strain_on(src, dst)
         return self.network.latency(src, dst) if strain is None or strain.latency is None else strain.latency
 
-    # What the loop asks of a source of events.
+    # The `Source` protocol of the loop.
 
     def next_time(self) -> float:
         return self.network.next_completion(self._loop.due)
@@ -235,16 +235,16 @@ class Delivery:
             self._arrive(transfer)
 
     def _latency(self, src: Peer, dst: Peer) -> float:
-        """Of the next message on this way."""
+        """The latency of the next message on this link, with jitter."""
         latency, jitter = self.network.latency(src, dst), self.network.jitter(src, dst)
         if self._strains and (strain := self._strain_on(src, dst)) is not None:
             latency = self._mean_latency(src, dst)
             jitter = jitter if strain.jitter is None else strain.jitter
         if not jitter:
             return latency
-        if (src, dst) not in self._moods:
-            self._moods[src, dst] = Random(derive(self._seed, "jitter of links", src, dst))
-        return jittered(latency, jitter, self._moods[src, dst].gauss(0.0, 1.0))
+        if (src, dst) not in self._jitter_rngs:
+            self._jitter_rngs[src, dst] = Random(derive(self._seed, "jitter of links", src, dst))
+        return jittered(latency, jitter, self._jitter_rngs[src, dst].gauss(0.0, 1.0))
 
     def _extra(self, peer: Peer) -> float:
         """Seconds by which the planned delays hold up the next message of `peer`."""

@@ -1,7 +1,6 @@
-"""What is planned to happen in a virtual world: faults, who comes and who goes, and computations that do not take as
-long as predicted.
+"""Faults to inject into a simulation: failures, membership changes, and jitter of computation times.
 
-Everything is drawn from seeds of its own, apart from the job's, so a fault changes no dropout mask.
+All randomness has its own seeds, separate from the job's, so a fault changes no dropout mask.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ DETECTION_S = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """`peer` dies without a word: at `at` seconds, or as soon as it reports or sends something of step `step`.
+    """`peer` crashes: at `at` seconds, or as soon as it reports or sends something of step `step`.
 
-    Its machine closes its connections, unless that is gone too: then it is `silent`, and given up at the deadline.
+    Its machine closes its connections. With `silent` the machine is gone too, and the others detect it by time-out.
     """
 
     peer: str
@@ -41,7 +40,7 @@ class Crash:
 
 @dataclass(frozen=True, slots=True)
 class Freeze:
-    """`peer` does nothing from `at` for `seconds`, then goes on. What has left it still arrives."""
+    """`peer` is suspended from `at` for `seconds`. Messages that have already left still arrive."""
 
     peer: str
     at: float
@@ -58,7 +57,7 @@ class Delay:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """`peer` takes part in no step from `step` on. It is told so, and ends by itself."""
+    """`peer` is not a member from `step` on. It is notified and exits by itself."""
 
     peer: str
     step: int
@@ -82,7 +81,7 @@ class Arrive:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """`peer` is asked to leave at `at` seconds. It says good-bye, hands over what it holds and ends."""
+    """`peer` is asked to leave at `at` seconds. It announces that, hands over its state and exits."""
 
     peer: str
     at: float
@@ -90,11 +89,11 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """Nothing gets from one of `groups` to another from `at` on for `seconds`. Whoever is named in none of them is in
-    one more, so that one group is enough to cut it off from all others. Or nothing gets over these `links` alone.
+    """A network partition between `groups`, or a cut of `links`, from `at` for `seconds`. Peers in no group form one
+    more, so a single group is cut off from all others.
 
-    A connection outlives a cut that is shorter than the peers' deadline: what was on its way arrives afterwards. In a
-    longer one each side finds the other silent, and what they had sent each other is lost with the connection.
+    Connections survive a partition shorter than the peer deadline, and stalled messages arrive afterwards. In a longer
+    one both sides time out, and the messages in flight are lost.
 
     Peers of one host cannot be cut off from each other.
     """
@@ -107,23 +106,24 @@ class Partition:
     def __post_init__(self) -> None:
         named = [peer for group in self.groups for peer in group]
         if not (named or self.links) or len(set(named)) < len(named):
-            raise ValueError(f"{self} names nobody, or somebody twice")
+            raise ValueError(f"{self} names no peer, or one peer twice")
 
     def side(self, peer: Peer) -> int:
         """The number of the group in which `peer` is."""
         return next((n for n, group in enumerate(self.groups) if peer in group), len(self.groups))
 
     def cuts(self, one: Peer, other: Peer) -> bool:
-        """Does nothing get from one of these two to the other?"""
+        """Whether the partition separates the two peers."""
         return self.side(one) != self.side(other) or (one, other) in self.links or (other, one) in self.links
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strain:
-    """These `links`, (from, to), have other figures from `at` on for `seconds`; None: those of the cluster.
+    """A link degradation: `links`, as (from, to), have these properties from `at` for `seconds`. None keeps the
+    cluster's value.
 
     Args:
-        loss: share of packets that do not arrive, or not as they were sent. What TCP gets through then is
+        loss: fraction of packets that are lost or corrupted. It limits TCP's throughput to
             ``1.22 segment / (round trip sqrt(loss))`` (Mathis, Semke, Mahdavi and Ott, "The macroscopic behavior of the
             TCP congestion avoidance algorithm", 1997).
     """
@@ -137,7 +137,7 @@ class Strain:
     loss: float = 0.0
 
     def most(self, round_trip: float) -> float:
-        """Bytes/s that get through at best."""
+        """The maximum throughput in bytes/s."""
         wide = math.inf if self.bandwidth is None else self.bandwidth
         if not self.loss:
             return wide
@@ -157,13 +157,13 @@ Fault = Crash | Freeze | Delay | Leave | Join | Arrive | Part | Partition | Stra
 
 
 def epochs(peers: Iterable[Peer], planned: Iterable[Fault]) -> list[Members]:
-    """Who takes part when, in the order of steps. What is planned for one step is one change.
+    """The planned memberships, in step order. All joins and departures of one step form one epoch.
 
     Args:
-        peers: those who begin. Of them, whoever joins before leaving comes later.
+        peers: the initial members, except those whose first planned change is a `Join`.
 
     Raises:
-        ValueError: somebody leaves who is not there or joins who is, or nobody is left.
+        ValueError: a non-member leaves, a member joins, or no member is left.
     """
     changes = sorted((f for f in planned if isinstance(f, (Leave, Join))), key=lambda change: change.step)
     first = {change.peer: change for change in reversed(changes)}
@@ -210,20 +210,20 @@ class Jitter:
 
 
 class Sleep:
-    """When one peer is frozen."""
+    """The periods in which one peer is frozen."""
 
     def __init__(self, freezes: list[Freeze]) -> None:
         self._windows = sorted((f.at, f.at + f.seconds) for f in freezes)
 
     def awake(self, when: float) -> float:
-        """The first moment from `when` on at which the peer does anything."""
+        """The first time from `when` on at which the peer is not frozen."""
         for start, stop in self._windows:
             if start <= when < stop:
                 when = stop
         return when
 
     def after(self, start: float, duration: float) -> float:
-        """When something ends that starts at `start` and takes `duration` seconds of the peer's waking time."""
+        """The end time of work that starts at `start` and needs `duration` seconds of unfrozen time."""
         end = start + duration
         for begin, stop in self._windows:
             if stop > start and begin < end:

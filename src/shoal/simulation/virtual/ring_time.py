@@ -1,18 +1,17 @@
-"""When a ring all-reduce ends, without sending its messages: the max-plus recursion that the messages would obey.
+"""The duration of a ring all-reduce, from the max-plus recursion that its messages would obey.
 
-Peer r sends chunk after chunk to peer r+1. Send k starts when send k-1 has left and when what it carries is there; what
-it carries is what arrived as number k-1, added to the peer's own part during the first round. Two peers swap the whole
+Peer r sends chunk after chunk to peer r+1. Send k starts when send k-1 has left and its chunk is ready: that is the
+chunk received as number k-1, to which the peer adds its own part during the first round. Two peers swap the whole
 vector.
 
-Other traffic changes that. Everything that a peer sends is one flow from the moment when the last peer has joined, so
-it slows others down and is slowed down by them. A way's *lag* is how much later its flow is than it would be alone. The
-ring is late by the larger of what its two kinds of circuits lose (the recursion is a max-plus system, and its period is
-that of its slowest circuit):
+Competing traffic is approximated. All that a peer sends is one flow, starting when the last peer has joined, which
+slows other flows and is slowed by them. A link's *lag* is how far its flow is behind what it would achieve alone. The
+period of a max-plus system is that of its slowest circuit, so the ring is late by the larger of two delays:
 
-* one way, sending chunk after chunk, loses its lag less the time for which it would have been idle;
-* a chunk travelling round the ring loses the mean lag of all ways, less what the ring waits for a slower way anyhow.
+* one link, sending chunk after chunk, is delayed by its lag less the time for which it would have been idle;
+* a chunk travelling round the ring is delayed by the mean lag, less the time spent waiting for a slower link anyway.
 
-Without other traffic nothing lags, and the times are the recursion's own.
+Without competing traffic nothing lags, and the times are those of the recursion.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ from shoal.simulation.virtual.delivery import Delivery
 
 Vector = NDArray[np.float64]
 
-_ALONE = 1.0 - 1e-9  # a way that gets this share of its rate is not slowed down
+_ALONE = 1.0 - 1e-9  # a link that gets this fraction of its rate counts as not slowed down
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ring:
-    """A ring's ways and devices, one entry per peer; way r leads from peer r to peer r+1.
+    """A ring's links and devices, one entry per peer; link r leads from peer r to peer r+1.
 
     `rate` in bytes/s may be infinite; `latency` in seconds; `touch` is seconds per byte touched on the device.
     """
@@ -81,12 +80,12 @@ def ring_bytes(costs: Vector) -> Vector:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Slack:
-    """What a ring can lose to other traffic before its result is late. Seconds.
+    """How much a ring can be delayed by other traffic before its result is late, in seconds.
 
     Args:
-        alone: for which each way sends if nothing else uses it.
-        idle: for which each way is idle before it has sent its last byte.
-        spare: by which the ring waits for a slower way, on a chunk's way round.
+        alone: each link's sending time without other traffic.
+        idle: each link's idle time before it has sent its last byte.
+        spare: the time that a chunk spends waiting for a slower link on its way round.
     """
 
     alone: Vector
@@ -95,7 +94,7 @@ class Slack:
 
     @classmethod
     def of(cls, ring: Ring, costs: Vector, times: Vector, sent: Vector) -> Slack:
-        """`times` and `sent` are what `ring_times` says, from the moment when the last peer has joined."""
+        """`times` and `sent` are from `ring_times`, relative to the moment when the last peer has joined."""
         alone = ring_bytes(costs) / ring.rate
         n, total = len(costs), costs.sum()
         touched = 3.0 * total if n == 2 else 5.0 * total - 3.0 * costs  # adding n - 1 chunks, writing all
@@ -103,12 +102,12 @@ class Slack:
         return cls(alone=alone, idle=np.maximum(0.0, sent - alone), spare=max(0.0, float(times.max()) - circuit))
 
     def late(self, lag: Vector) -> float:
-        """By how much a ring is late whose ways lag by this much."""
+        """The ring's delay, given the lag of each link."""
         return max(0.0, float(np.max(lag - self.idle)), float(lag.mean()) - self.spare)
 
 
 def ring_alone(cluster: Cluster, peers: Sequence[str]) -> Ring:
-    """The ring over `peers` on `cluster` when nothing else uses the network; its ways may share pipes."""
+    """The ring over `peers` on `cluster` when nothing else uses the network; its links may share pipes."""
     n = len(peers)
     network = FluidNetwork(cluster)
     for r in range(n):
@@ -122,10 +121,12 @@ def ring_alone(cluster: Cluster, peers: Sequence[str]) -> Ring:
 
 
 class RingTraffic:
-    """Args:
-    costs: bytes of each chunk.
-    times, sent: what `ring_times` says, in seconds from now, when the last peer has joined.
-    finish: called with the place of each peer that has the result, at that time.
+    """The flows of one collective, whose lags determine when each peer finishes.
+
+    Args:
+        costs: bytes of each chunk.
+        times, sent: from `ring_times`, in seconds from now, when the last peer has joined.
+        finish: called with a peer's rank at the time when it has the result.
     """
 
     def __init__(
@@ -157,7 +158,7 @@ class RingTraffic:
         self._plan_at(self._times[self._order[0]])
 
     def stop(self) -> None:
-        """Nobody waits any more. What was being sent when all had the result goes on; a broken ring's traffic ends."""
+        """Cancel the flows of an aborted ring. If all peers have the result, the remaining sends continue."""
         if self._finished == len(self._order):
             return
         self._finished = len(self._order)
@@ -165,7 +166,7 @@ class RingTraffic:
         self._way_of.clear()
 
     def _watch(self, flow: int, rate: float) -> None:
-        """A way gets `rate` from now on."""
+        """Record a flow's new rate."""
         r = self._way_of.get(flow)
         if r is not None:
             share = rate / self._rate[r]
@@ -185,13 +186,13 @@ class RingTraffic:
         self._plan_at(now)
 
     def _plan_at(self, when: float) -> None:
-        """Have a look at time `when`, unless one is planned before."""
+        """Schedule `_plan` at `when`, unless it is scheduled earlier."""
         if when < self._planned:
             self._planned = when
             self._loop.at(when, self._plan, when)
 
     def _plan(self, when: float) -> None:
-        """Finish the peers whose time has come; look again when the next one's has, as things stand now."""
+        """Finish the peers that are due, and schedule the next check assuming that the rates stay the same."""
         if when != self._planned:
             return
         self._planned = math.inf
@@ -208,15 +209,15 @@ class RingTraffic:
             self._finish(r)
 
     def _due(self, alone: float) -> float:
-        """When the ring is as far as it would be at time `alone` without other traffic, if rates stay as they are.
+        """When the ring reaches the point that it would reach at time `alone` without other traffic, at current rates.
 
-        A lag is a line, lag(t) = offset + slope t. The ring is there when t = alone + lag(t) for the largest lag.
+        Each lag is linear, lag(t) = offset + slope t. The result solves t = alone + lag(t) for the largest lag.
         """
-        if self._lines is None and 0.0 in self._share:  # a way is cut
+        if self._lines is None and 0.0 in self._share:  # a link is cut
             self._lines = math.inf, np.zeros(0), np.zeros(0)
         if self._lines is None:
             n = len(self._share)
-            slope, offset = np.empty(n + 1), np.empty(n + 1)  # of each way, and of the ring
+            slope, offset = np.empty(n + 1), np.empty(n + 1)  # of each link, and of the ring
             np.subtract(1.0, self._share, out=slope[:n])
             lag = self._lag - slope[:n] * self._since
             slope[n] = np.add.reduce(slope[:n]) / n  # what `mean` gives, in a fifth of its time

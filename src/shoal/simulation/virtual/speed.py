@@ -1,4 +1,4 @@
-"""How long computations take on a virtual device, by the cluster's speeds."""
+"""The duration of computations on a simulated device, from the speeds in the cluster file."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from shoal.memory import Bus
 from shoal.utils.trace import Span, Trace
 
 Seconds = Callable[[Work, float], float]
-"""How long a computation takes that starts then."""
+"""The duration of a computation, given its start time."""
 LABELS = {"to_device": "load", "to_host": "store"}
 
 
 class Speed:
-    """Seconds of a computation that starts at some time. What it moves to and from the level below travels beside it.
+    """A roofline model: FLOPs or bytes touched, whichever takes longer. Offloading transfers overlap the computation.
 
     Args:
-        factor: draws by how much each departs from what is predicted.
-        blocks_below: everything but passes reads and writes the level below.
+        factor: draws each computation's ratio of actual to predicted duration.
+        blocks_below: the buckets are offloaded, so all work outside the compute lane runs at the offload bandwidth.
     """
 
     def __init__(self, device: Device, trace: Trace, factor: Callable[[], float], *, blocks_below: bool) -> None:

@@ -1,9 +1,7 @@
-"""The virtual world as one peer sees it.
+"""One peer's simulated `World`.
 
-Computations take what the device's model says, messages what the network model says, and all peers share one process
-and one virtual clock (`shoal.simulation.virtual.simulation` starts them). Everything is deterministic: the same seeds
-give the same
-run to the bit.
+Computations and messages take the times that the device and network models predict. All peers share one process and
+one virtual clock (see `shoal.simulation.virtual.simulation`). The same seeds give a bit-identical run.
 """
 
 from __future__ import annotations
@@ -34,11 +32,11 @@ T = TypeVar("T")
 
 
 class Shared(ABC):
-    """What the worlds of a run have in common.
+    """The state that all worlds of a simulated run share.
 
     Attributes:
-        addresses: of all who have ever taken part.
-        collectives: computes collectives in one go; None sends the ring's messages.
+        addresses: the endpoints of all peers that have ever taken part.
+        collectives: computes collectives analytically; None sends the ring's messages.
     """
 
     loop: VirtualLoop
@@ -50,15 +48,15 @@ class Shared(ABC):
 
     @abstractmethod
     def members_at(self, t: int) -> Members:
-        """Who takes part from step `t` on, now that somebody has come to it."""
+        """The members at step `t`; called when a worker reaches that step."""
 
 
 class VirtualWorld(PeerWorld):
     """Implements `shoal.core.world.World`; made by a `Simulation`.
 
     Args:
-        members: who takes part when this peer begins.
-        on_step: told every step that this peer mentions in an event or a message of its own.
+        members: the membership when this peer starts.
+        on_step: called with every step that this peer mentions in an event or an outgoing message.
     """
 
     def __init__(
@@ -66,13 +64,13 @@ class VirtualWorld(PeerWorld):
         shared: Shared,
         address: Address,
         lanes: Lanes,
-        crew: TaskGroup,
+        tasks: TaskGroup,
         *,
         members: Members,
         replay: Replay,
         on_step: Callable[[int], None] | None = None,
     ) -> None:
-        super().__init__(address.peer, members, address.inbox, address.trace, crew, shared.seed, replay)
+        super().__init__(address.peer, members, address.inbox, address.trace, tasks, shared.seed, replay)
         self._shared, self._address, self._lanes, self._on_step = shared, address, lanes, on_step
         self._loop, self.numeric = shared.loop, shared.numeric
         self.device = torch.device("cpu" if shared.numeric else "meta")
@@ -117,12 +115,12 @@ class VirtualWorld(PeerWorld):
         await transfer.done
 
     def note(self, to: Peer, text: str) -> None:
-        """Tell the roster of `to`."""
+        """Send a message of the membership protocol."""
         target = self._shared.addresses.get(to)
         if target is None or self._address.gone:
             return
         done = self._loop.create_future()
-        done.add_done_callback(lambda done: done.exception())  # whoever is gone does not hear it
+        done.add_done_callback(lambda done: done.exception())  # ignore a failed receiver
         message = Message(self.me, Tag(ROSTER, 0, (text,)), Payload((), len(text)))
         self._shared.post.send(Transfer(self._address, target, message, (), done))
 
@@ -160,7 +158,7 @@ class VirtualWorld(PeerWorld):
         return lambda: result
 
     async def _sum(self, x: Tensor, peers: Sequence[Peer], tag: Tag, nbytes: int | None, order: Sequence[Key]) -> None:
-        """In one go, or by the ring's messages where the simulation was told to."""
+        """All-reduce analytically, or with the ring's messages if the simulation expands collectives."""
         self._notice()
         self._mention(tag.step)
         collectives = self._shared.collectives
@@ -181,12 +179,12 @@ class VirtualWorld(PeerWorld):
         self._mention(fields.get("step"))
 
     def _mention(self, step: Any) -> None:
-        """A crash may be planned for this step."""
+        """Trigger a crash that is planned for this step."""
         if self._on_step is not None and isinstance(step, int):
             self._on_step(step)
             self._notice()
 
     def _notice(self, step: int | None = None) -> None:
-        """A peer that has died does nothing more, not even in its tasks' clean-up."""
+        """Stop a crashed peer from doing anything more, even in its tasks' clean-up."""
         if self._address.gone:
             raise asyncio.CancelledError

@@ -1,7 +1,7 @@
-"""Connections between peers that come and go, through home routers too: encrypted, and authenticated by keys.
+"""Encrypted, key-authenticated connections between peers that join and leave, with NAT traversal.
 
-A peer is a key. `Links` keep connections to those that are sought and move the frames of `shoal.transport` over them;
-a `Door` says who may come in at all, before any frame passes.
+A peer is identified by its public key. `Links` maintains the connections and carries the frames of `shoal.transport`;
+a `Door` is the admission control that every connection passes before its first frame.
 """
 
 from shoal.transport.peering._protocol import Admitted, Door, Links, OnMet, Refused, Way

@@ -1,4 +1,4 @@
-"""What a world is handed to reach the others of an open run, and who decides which callers are let in."""
+"""The interfaces for the connections of an elastic run and for their admission control."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-if TYPE_CHECKING:  # who only reads an invitation need not load torch
+if TYPE_CHECKING:  # parsing an invitation must not load torch
     from shoal.core.world import Peer
     from shoal.transport import Frame, OnFrame, OnLost
 
@@ -15,12 +15,12 @@ OnMet = Callable[["Peer"], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Way:
-    """How frames go to a peer, as seen lately.
+    """The current network path to a peer.
 
     Args:
-        through: the member that forwards them; None where the connection is direct.
-        round_trip_s: None until it was measured.
-        sent_bytes_per_s, received_bytes_per_s: over the last seconds, idle ones included.
+        through: the member that forwards the traffic; None for a direct connection.
+        round_trip_s: None until it has been measured.
+        sent_bytes_per_s, received_bytes_per_s: averages over the last seconds, including idle time.
     """
 
     through: Peer | None = None
@@ -31,18 +31,18 @@ class Way:
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """Who holds this key is `peer`."""
+    """The key is admitted, under the name `peer`."""
 
     peer: Peer
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Who holds this key stays outside.
+    """The key is refused.
 
     Args:
-        why: for this peer's own log.
-        told: what the other is told. Empty for a stranger, who learns nothing.
+        why: the reason, for the local log.
+        told: the reason sent to the remote end. Empty for an unknown client, which must learn nothing.
     """
 
     why: str
@@ -50,19 +50,19 @@ class Refused:
 
 
 class Door(Protocol):
-    """Decides who may come in. Keys are the 32 bytes of an Ed25519 public key, and proven before anybody is asked here.
+    """Admission control. Keys are 32-byte Ed25519 public keys, already authenticated when these methods are called.
 
-    The caller speaks first. Only if it is admitted does the one who was called say its own greeting, which the caller
-    judges in the same way. Both methods are called on the event loop and return at once; what is said is at most
+    The dialling side sends its greeting first. Only if it is admitted does the accepting side send its own, which is
+    checked in the same way. Both methods run on the event loop and must not block. A greeting is at most
     `GREETING_BYTES` long.
     """
 
     def greeting(self, to: bytes) -> bytes:
-        """What I say first to whoever holds the key `to`."""
+        """This peer's greeting for the holder of the key `to`."""
         ...
 
     def admit(self, key: bytes, said: bytes) -> Admitted | Refused:
-        """Who is it that holds `key` and has `said` this? `said` is anybody's bytes."""
+        """Admit or refuse the holder of `key`, whose greeting is `said`. The greeting is untrusted input."""
         ...
 
 
@@ -73,43 +73,40 @@ class Links(Protocol):
     """Connections to the peers of one run. All calls and callbacks are on one event loop.
 
     Frames from one peer arrive whole. Those of one priority arrive in the order in which they were sent; a higher
-    priority overtakes what is still queued. What was sent over a connection that ended arrives over no later one.
+    priority overtakes what is still queued. Frames of a closed connection never arrive over a later one.
     """
 
     me: Peer
 
     @property
     def address(self) -> str:
-        """How others reach me: opaque text for `seek`. It changes as more becomes known, so ask for it when you tell
-        it."""
+        """This peer's address, an opaque string for `seek`. It changes as endpoints are discovered; do not cache it."""
         ...
 
     async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
-        """Let others come in.
+        """Start accepting connections.
 
         Args:
             on_frame: called with each frame that arrives.
-            on_lost: called once for each connection that ends, whoever ended it, with the reason in words; not for one
-                that `forget` or `close` has ended.
-            on_met: called each time a connection stands, whoever called: before any frame of it, and never twice
-                without `on_lost` or `forget` in between.
+            on_lost: called with the reason, once per connection that ends, unless `forget` or `close` ended it.
+            on_met: called for each new connection in either direction, before its first frame, and never twice for a
+                peer without `on_lost` or `forget` in between.
         """
         ...
 
     def seek(self, peer: Peer, address: str) -> None:
-        """Connect to `peer`, and again whenever that ends, with growing pauses, until `forget`. Asked again, it goes on
-        with the newer address."""
+        """Connect to `peer` and reconnect with back-off until `forget`. A repeated call updates the address."""
         ...
 
     def forget(self, peer: Peer) -> None:
-        """Stop seeking `peer` and end its connection. It may come in again if its door lets it."""
+        """Stop dialling `peer` and close its connection. It may reconnect if admission control allows it."""
         ...
 
     async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
-        """Returns when the frame's tensors may be written again. Higher priorities leave first. Waits while the peer
-        does not take what was sent before.
+        """Returns when the frame's tensors may be written again. Higher priorities leave first. Waits under
+        back-pressure.
 
-        A cancelled send of a frame that has not begun to leave is withdrawn; of one that has, cancellation waits.
+        Cancellation withdraws a frame that is still queued, and waits for one that is partly sent.
 
         Raises:
             PeerLost: there is no connection, or it ended.
@@ -117,7 +114,7 @@ class Links(Protocol):
         ...
 
     def told(self, peer: Peer) -> str:
-        """What a peer that is sought said when it did not let me in; empty if it said nothing."""
+        """The reason that a dialled peer gave for refusing this one; empty if it gave none."""
         ...
 
     def heard(self, peer: Peer) -> int:
@@ -125,7 +122,7 @@ class Links(Protocol):
         ...
 
     def way(self, peer: Peer) -> Way:
-        """How frames go to `peer`.
+        """The current path to `peer`.
 
         Raises:
             PeerLost: there is no connection.
@@ -136,6 +133,6 @@ class Links(Protocol):
         """Send what is queued, end all connections and leave no thread, socket or port behind.
 
         Args:
-            grace: seconds in which peers may take what was sent to them; 0 ends at once.
+            grace: seconds for peers to read what was sent; 0 closes at once.
         """
         ...

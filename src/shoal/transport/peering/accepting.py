@@ -1,4 +1,4 @@
-"""Who calls is asked who it is. A stranger costs little, learns nothing, and is soon hung up on."""
+"""Accepts incoming connections. An unknown client costs few resources, learns nothing and is soon disconnected."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ from shoal.transport.peering.handshake import (
 )
 
 GREETING_SECONDS = 5.0
-"""A caller that has not been let in by then is hung up on."""
+"""A client that has not been admitted by then is disconnected."""
 STRANGER_BYTES = 256 * 1024
-"""As is one that sends more than this before."""
+"""A client that sends more than this before its admission is disconnected."""
 PENDING_CALLERS = 32
-"""Callers that are greeted at once; further ones are turned away."""
+"""Concurrent handshakes; further clients are refused."""
 READING_SECONDS = 1.0
-"""In these a caller that is not let in may read why, and end its call by itself."""
+"""Time for a refused client to read the reason and disconnect."""
 IN_FLIGHT_SECONDS, SILENT_SECONDS = 1.0, 1.5
-"""When a second process calls with a connected key: how long packets of a dead one may still arrive, and after how much
-silence the first one counts as dead."""
+"""When a second process dials with a key that is connected: how long packets of a dead process may still arrive, and
+the silence after which the first process counts as dead."""
 TOLD_BYTES = 1000
 _GLANCE_SECONDS = 0.05
 _NOTE_SECONDS = 1.0
 
 
-class Notes:
-    """At most one line a second: a stranger decides how often it calls."""
+class RateLimitedLog:
+    """Logs at most one line per second, so that unknown clients cannot flood the log."""
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self._note, self._left_out, self._after = note, 0, 0.0
@@ -55,10 +55,12 @@ class Notes:
         self._left_out, self._after = 0, now + _NOTE_SECONDS
 
 
-class Answering:
-    """Args:
-    connected: the connection of who is called so, if there is one.
-    agreed: told of each caller that is let in.
+class Acceptor:
+    """The accepting side of the handshake.
+
+    Args:
+        connected: looks up the connection to a peer.
+        agreed: called for each admitted client.
     """
 
     def __init__(
@@ -72,11 +74,11 @@ class Answering:
         note: Callable[[str], None],
     ) -> None:
         self._endpoint, self._door, self._calls = endpoint, door, calls
-        self._connected, self._agreed, self._note = connected, agreed, Notes(note)
+        self._connected, self._agreed, self._note = connected, agreed, RateLimitedLog(note)
         self._pending = set[asyncio.Task[None]]()
 
     async def run(self) -> None:
-        """Answer until the endpoint closes."""
+        """Accept connections until the endpoint closes."""
         try:
             while (incoming := await self._endpoint.accept_next()) is not None:
                 if len(self._pending) < PENDING_CALLERS:
@@ -93,31 +95,31 @@ class Answering:
                 await asyncio.wait(self._pending)
 
     async def _answer(self, incoming: Any) -> None:
-        """Greet one caller. Whatever it does, this ends soon."""
+        """Perform the handshake with one client, within `GREETING_SECONDS`."""
         engine, where = None, ""
         try:
             async with asyncio.timeout(GREETING_SECONDS):
                 engine = await (await incoming.accept()).connect()
-                where = getattr(path(engine), "remote_addr", "an unknown place")
+                where = getattr(path(engine), "remote_addr", "an unknown address")
                 agreed = await self._greet(engine)
             if agreed is not None:
                 engine = None
                 self._agreed(agreed)
         except TimeoutError:
-            self._note(f"a caller at {where} was hung up on: it said nothing for {GREETING_SECONDS:g} s")
+            self._note(f"a caller at {where} was disconnected: no handshake within {GREETING_SECONDS:g} s")
         except NoPeer as error:
             self._note(f"a caller at {where} was not let in: {error}")
         except iroh().IrohError:
-            pass  # it has gone again
+            pass  # the client has disconnected
         finally:
             if engine is not None:
                 hang_up(engine, STRANGER)
 
     async def _greet(self, engine: Any) -> Agreed | None:
-        """What is agreed on with a caller; None if its call must give way to mine.
+        """The established connection; None if it yields to a simultaneous outgoing one.
 
         Raises:
-            NoPeer: it is not let in.
+            NoPeer: the client is refused.
         """
         key, watch = engine.remote_id().to_bytes(), asyncio.get_running_loop().create_task(_watch(engine))
         try:
@@ -147,15 +149,13 @@ class Answering:
                 at, bulk = await handshake.agreed(engine, stream.recv())
             finally:
                 self._calls.end(key)
-            standing = PeerStatus(mine=False, instance=hello.instance, number=number)
-            return Agreed(
-                peer=verdict.peer, key=key, standing=standing, engine=engine, urgent=[stream], bulk=bulk, seen=at
-            )
+            status = PeerStatus(mine=False, instance=hello.instance, number=number)
+            return Agreed(peer=verdict.peer, key=key, status=status, engine=engine, urgent=[stream], bulk=bulk, seen=at)
         finally:
             watch.cancel()
 
     async def _judge(self, key: bytes, hello: Hello) -> Admitted | Refused | None:
-        """What the door says of a caller; None if its call must give way to mine."""
+        """The admission verdict; None if the connection yields to a simultaneous outgoing one."""
         verdict = self._door.admit(key, hello.greeting)
         if isinstance(verdict, Refused):
             return verdict
@@ -163,17 +163,17 @@ class Answering:
         if there is not None and there.key != key:
             why = f"another peer is called {verdict.peer!r}"
             return Refused(why, told=why)
-        if there is not None and there.standing.instance != hello.instance:
+        if there is not None and there.status.instance != hello.instance:
             if await self._lives(there):
                 told = f"{verdict.peer} is in the run already: another process has this machine's key"
                 return Refused(f"{verdict.peer} calls from a second process", told=told)
             there = self._connected(verdict.peer)
-        if self._calls.crosses(key, hello, there.standing if there else None):
+        if self._calls.crosses(key, hello, there.status if there else None):
             return None
         return verdict
 
     async def _lives(self, there: Connection) -> bool:
-        """Whether the process at the other end still sends. If not, the caller is its successor after a crash."""
+        """Whether the connected process is still sending. If not, the new client is its successor after a crash."""
         since = there.now() + IN_FLIGHT_SECONDS
         while self._connected(there.peer) is there and there.now() < there.heard_at + SILENT_SECONDS:
             if there.heard_at > since:
@@ -183,7 +183,7 @@ class Answering:
 
 
 async def _watch(engine: Any) -> None:
-    """Hang up on who sends much before it has been let in."""
+    """Disconnect a client that sends more than `STRANGER_BYTES` before its admission."""
     while True:
         await asyncio.sleep(_GLANCE_SECONDS)
         if engine.stats().udp_rx_bytes > STRANGER_BYTES:

@@ -1,4 +1,4 @@
-"""Where a peer is, in one word: ``KEY@ADDRESS:PORT,…``, with the URL of a relay of the engine where it uses one."""
+"""A peer's address as one string: ``KEY@ADDRESS:PORT,…``, followed by the URL of its iroh relay if it uses one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 KEY_BYTES = 32
 MOST_PLACES = 8
-"""Each is tried, and costs packets to somewhere: whoever writes an address chooses where to."""
+"""Endpoints per address. Each is dialled, so this bounds the traffic that an untrusted address can direct anywhere."""
 _LONGEST = 2000
 
 
@@ -16,8 +16,8 @@ _LONGEST = 2000
 class Address:
     """Args:
     key: the peer's public key.
-    places: ``IP:PORT`` each, the likeliest first.
-    relay: URL of the engine's relay at which it can be found.
+    places: candidate endpoints as ``IP:PORT``, the most likely first.
+    relay: URL of the peer's iroh relay.
     """
 
     key: bytes
@@ -30,49 +30,49 @@ class Address:
 
     @classmethod
     def read(cls, text: str) -> Address:
-        """What `str` wrote.
+        """Parse the output of `str`.
 
         Raises:
-            ValueError: it did not.
+            ValueError: `text` is not a valid address.
         """
         key, at, rest = text.partition("@")
         if len(text) > _LONGEST or not at or not key.isascii():
-            raise ValueError(f"this is no address of a peer: {text[:80]!r}")
+            raise ValueError(f"not a peer address: {text[:80]!r}")
         places = [place for place in rest.split(",") if place]
         relays = [place for place in places if place.startswith("https://")]
         places = [place for place in places if place not in relays]
         found = base64.b64decode(key + "=" * (-len(key) % 4), altchars=b"-_", validate=True)
         if len(found) != KEY_BYTES or len(places) > MOST_PLACES or len(relays) > 1:
-            raise ValueError(f"this is no address of a peer: {text[:80]!r}")
+            raise ValueError(f"not a peer address: {text[:80]!r}")
         return cls(found, tuple(map(_checked, places)), relays[0] if relays else None)
 
 
 def split(place: str) -> tuple[str, int]:
-    """Host and port of ``IP:PORT``, where an IPv6 address stands in brackets."""
+    """Host and port of ``IP:PORT``; an IPv6 address is in brackets."""
     host, _, port = place.rpartition(":")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 def _checked(place: str) -> str:
-    """`place` as the engine writes it.
+    """Normalise an endpoint to iroh's notation.
 
     Raises:
-        ValueError: it is none to which a packet can go.
+        ValueError: it is not a usable destination.
     """
     host, port = split(place)
     ip = ipaddress.ip_address(host)
     if not 0 < port < 2**16 or not can_be_reached(host):
-        raise ValueError(f"this is no place of a peer: {place[:80]!r}")
+        raise ValueError(f"not a usable peer endpoint: {place[:80]!r}")
     return f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"
 
 
 def is_public(place: str) -> bool:
-    """Whether `place` can be called from another network."""
+    """Whether the endpoint is reachable from other networks."""
     return ipaddress.ip_address(split(place)[0]).is_global
 
 
 def can_be_reached(host: str) -> bool:
-    """Whether another machine can be at this IP address. What is link-local means something else on each, and often
-    a service of its own."""
+    """Whether this IP address can belong to another machine. Link-local addresses are excluded: their meaning differs
+    between machines, and they often belong to a local service."""
     ip = ipaddress.ip_address(host)
     return not (ip.is_multicast or ip.is_unspecified or ip.is_link_local)

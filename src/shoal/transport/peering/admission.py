@@ -1,8 +1,8 @@
-"""Who may come in: whoever shows that it is a member, or an invitation that still holds. A stranger learns nothing.
+"""Admission control: a peer must show a membership ticket or a valid invitation. An unknown client learns nothing.
 
-A newcomer shows its pass to a member. What that says in answer makes it a member, too: the run's charter, and where the
-others and the parcels are. From then on it shows a ticket, which fits its own key alone. `Doorkeeper` is the door on
-both sides.
+A newcomer presents its invitation to a member. The reply makes it a member too: it contains the run credentials, the
+addresses of other peers and the manifest of the run's artifacts. From then on the newcomer presents a ticket that is
+bound to its key. `Doorkeeper` implements both sides.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from shoal.utils.pieces import Artifact
 from shoal.utils.text import clock
 
 SPEAKS = 1
-"""Raised when a greeting means something else than before."""
+"""Version of the greeting; raised on incompatible changes."""
 MOST_REVOKED = 500
-"""Greetings carry them, and have little room."""
+"""Limit on revoked invitations, which must fit into a greeting."""
 MOST_EXPELLED, WHY_BYTES = 20, 60
-"""Likewise: peers, and what is said of each."""
+"""Limits on expelled peers and on the length of each reason, which must also fit."""
 MOST_CONTACTS, ADDRESS_LETTERS = 16, 400
 
 Part = Literal["member", "guest", "relay"]
-"""A member trains; a guest takes what it needs before it does; a relay introduces and forwards."""
+"""A peer's role. A member trains, a guest downloads what it needs to join, and a relay introduces and forwards."""
 _Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2})*$", max_length=64)]
 
 
@@ -47,7 +47,7 @@ class _Pass(BaseModel):
 
 
 class Greeting(BaseModel):
-    """Keys that are not known are left alone: a newer version may have more."""
+    """The admission message. Unknown keys are ignored, so that newer versions can add some."""
 
     model_config = ConfigDict(strict=True)
     speaks: int
@@ -71,20 +71,20 @@ def read_greeting(said: bytes) -> Greeting | Refused:
     try:
         it = Greeting.model_validate_json(said)
     except ValidationError:
-        return Refused("does not speak as this version of Shoal does")
+        return Refused("sent a greeting that this version of Shoal cannot read")
     return it if it.speaks == SPEAKS else Refused(f"speaks version {it.speaks} of the greeting, not {SPEAKS}")
 
 
 class Doorkeeper:
-    """The door of one peer; see `shoal.transport.peering.Door`.
+    """The admission control of one peer; implements `shoal.transport.peering.Door`.
 
     Args:
-        key: my public key, which `me` fits.
-        charter: None: I have yet to hear it, from whom `invitation` names.
-        invitation: together with a `charter` of another run, the line of a relay that is to serve that run.
-        catalogue: the parcel that lists all others. Newcomers are told of it; a guest hears it.
-        came_with: the name of the invitation with which this machine has come.
-        now: seconds since 1970 on the run's clock, by which invitations expire.
+        key: this peer's public key, from which the name `me` is derived.
+        charter: the run credentials; None until they are received from a contact in `invitation`.
+        invitation: if `charter` belongs to another run, the registration line of a relay that is to serve that run.
+        catalogue: the artifact that lists all others. Members send it to guests.
+        came_with: the name of the invitation with which this machine joined.
+        now: the run's clock in seconds since 1970, by which invitations expire.
     """
 
     def __init__(
@@ -102,36 +102,36 @@ class Doorkeeper:
         self.me, self.charter, self.catalogue = me, charter, catalogue
         self.part: Part = part
         self.parts: dict[Peer, Part] = {}
-        """What each peer came as when it came last."""
+        """Each peer's role at its latest admission."""
         self.revoked: dict[str, None] = {}
-        """Names of invitations that were ended, in the order in which that was heard."""
+        """Names of revoked invitations, in the order in which they became known."""
         self.expelled: dict[str, str] = {}
-        """Whom nobody lets in any more, by the part of the name that follows from the key → why."""
+        """Expelled peers: the key-derived part of the name → the reason."""
         self.came_with: dict[Peer, str] = {me: came_with}
-        """The invitation with which each has come, as it says."""
+        """The invitation with which each peer claims to have joined."""
         self.known: Callable[[], Mapping[Peer, str]] = dict
-        """Asked where others are, whenever a guest is let in."""
+        """Supplies the peer addresses that are sent to an admitted guest."""
         self.heard_of: dict[Peer, str] = {}
-        """Where others are, according to relays and to those who have admitted me as a guest."""
+        """Peer addresses received from relays, and from members that admitted this peer as a guest."""
         self.address: Callable[[], str] = str
-        """Asked for my own address."""
+        """Supplies this peer's address."""
         self.addresses: dict[Peer, str] = {}
         """The address that each peer gave in its greeting."""
         self.clock_offset: float | None = None
-        """For a guest: seconds by which the run's clock is ahead of mine."""
+        """For a guest: seconds by which the run's clock is ahead of the local one."""
         self._key, self._invitation, self._now = key, invitation, now
         self._keys: dict[Peer, bytes] = {me: key}
-        self._guests: dict[bytes, bool] = {}  # whom I have just let in as a guest, and whether it has no charter yet
+        self._guests: dict[bytes, bool] = {}  # just admitted as a guest → whether it still needs the credentials
 
     def revoke(self, names: Iterable[str]) -> list[str]:
-        """End these invitations. Returns those of which that is news."""
+        """Revoke these invitations and return the newly revoked ones."""
         news = [name for name in dict.fromkeys(names) if name not in self.revoked]
         news = news[: MOST_REVOKED - len(self.revoked)]
         self.revoked.update(dict.fromkeys(news))
         return news
 
     def expel(self, whom: Mapping[str, str]) -> dict[str, str]:
-        """Let these in no more. Returns those of whom that is news."""
+        """Ban these peers and return the newly banned ones."""
         news = [part for part in whom if part not in self.expelled][: MOST_EXPELLED - len(self.expelled)]
         found = {part: _brief(whom[part]) for part in news}
         self.expelled |= found
@@ -183,14 +183,14 @@ class Doorkeeper:
         return Admitted(it.name)
 
     def is_for(self, key: bytes, it: Greeting) -> bool:
-        """Whether the greeting's ticket, or else its invitation, is of this door's run."""
+        """Whether the greeting's ticket, or else its invitation, belongs to this run."""
         assert self.charter is not None
         if it.ticket:
             return hmac.compare_digest(bytes.fromhex(it.ticket), self.charter.ticket(key))
         return it.admits is not None and it.admits.read().run == self.charter.run
 
     def _judge(self, key: bytes, it: Greeting, charter: RunCredentials) -> Refused | None:
-        """Is this a member, or somebody with an invitation?"""
+        """Refuse a peer that has neither a ticket nor a valid invitation."""
         if it.ticket:
             if not self.is_for(key, it):
                 invited = it.admits is not None and charter.wrote(it.admits.read())
@@ -200,7 +200,7 @@ class Doorkeeper:
             self.expel(it.expelled)
             return None
         if it.admits is None or it.part != "guest":
-            return Refused(f"{it.name} has no invitation" if it.admits is None else f"{it.name} is no {it.part} yet")
+            return Refused(f"{it.name} has no invitation" if it.admits is None else f"{it.name} is not a {it.part} yet")
         admits = it.admits.read()
         if admits.run != charter.run:
             return _turned_away(it.name, "is to another run")
@@ -213,13 +213,13 @@ class Doorkeeper:
         return None
 
     def _judge_host(self, it: Greeting) -> Refused | None:
-        """Is this one of those who are named in my invitation, and does it let me in?"""
-        assert self._invitation is not None, "a peer without a charter has an invitation"
+        """Check that the peer is a contact in the invitation, and adopt the run credentials that it sent."""
+        assert self._invitation is not None, "a peer without run credentials has an invitation"
         if it.name not in [contact.peer for contact in self._invitation.contacts]:
             return Refused(f"{it.name} is not named in the invitation")
         charter = RunCredentials(bytes.fromhex(it.charter))
         if charter.run != self._invitation.admits.run:
-            return Refused(f"{it.name} is in another run than the one of this invitation")
+            return Refused(f"{it.name} is not in the run of this invitation")
         self.charter = charter
         self.revoke(it.revoked)
         self.expel(it.expelled)
@@ -227,7 +227,7 @@ class Doorkeeper:
 
 
 def expelled_text(why: str) -> str:
-    """What somebody hears who was expelled."""
+    """The message shown to an expelled peer."""
     return f"this machine was expelled from the run{why and f': {why}'}"
 
 

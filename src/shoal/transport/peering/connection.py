@@ -1,4 +1,4 @@
-"""One connection to one peer: frames on two streams of the engine, so that what is urgent never waits for a tensor."""
+"""The QUIC connection to one peer. Urgent frames have a stream of their own, so they never wait behind a tensor."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from shoal.transport.frame import pack, view
 from shoal.transport.outbox import Outbox
 from shoal.transport.peering.engine import BYE, MALFORMED, hang_up, reason, said
 from shoal.transport.peering.handshake import Agreed
-from shoal.transport.peering.striping import Strands
+from shoal.transport.peering.striping import StripedStream
 from shoal.transport.reader import Reader
 
 PIECE_BYTES = 1 << 20
-"""Written at once; on its end another frame's turn may come."""
-_JOINED_BYTES = 64 * 1024  # smaller parts become one: each hand-over costs a tenth of a millisecond
+"""Size of one write; other tasks may run between writes."""
+_JOINED_BYTES = 64 * 1024  # smaller parts are merged: each call into iroh costs 0.1 ms
 _RATE_SECONDS = 5.0
 CLOSED = "its connection closed"
 
 
 class Rate:
-    """Bytes per second, lately: what is older weighs less."""
+    """An exponentially weighted average of bytes per second."""
 
     def __init__(self, now: float) -> None:
         self._bytes, self._at = 0.0, now
@@ -40,26 +40,26 @@ class Rate:
 
 
 class OnEnd(Protocol):
-    """Told that a connection has ended, with the reason."""
+    """Called with the reason when a connection has ended."""
 
     def __call__(self, connection: Connection, why: str) -> None: ...
 
 
 class _Ended(Exception):
-    """The other side has said all that it had to say."""
+    """The peer has finished its stream."""
 
 
 class _Lane:
-    """One stream in each direction, with what waits for it."""
+    """A bidirectional stream with its send queue."""
 
     def __init__(self, of: Connection, streams: Sequence[Any], limits: Limits) -> None:
-        self._of, self._strands = of, Strands(streams)
+        self._of, self._strands = of, StripedStream(streams)
         self.outbox = Outbox[list[memoryview]](of.peer, self._write, of.broke)
         self._reader = Reader(self._receive, limits=limits)
         self.task = asyncio.get_running_loop().create_task(self._read(), name=f"receive from {of.peer}")
 
     async def finish(self) -> None:
-        """Send what waits, then end my direction."""
+        """Flush the queue and finish the sending side."""
         await self.outbox.flush()
         await self._strands.finish()
 
@@ -84,14 +84,14 @@ class _Lane:
 
 class Connection:
     """Args:
-    heard: told how many bytes have arrived.
+    heard: called with the number of bytes of each read.
     """
 
     def __init__(
         self, it: Agreed, *, limits: Limits, on_frame: OnFrame, on_end: OnEnd, heard: Callable[[int], None]
     ) -> None:
         loop = asyncio.get_running_loop()
-        self.peer, self.key, self.standing, self.engine, self.now = it.peer, it.key, it.standing, it.engine, loop.time
+        self.peer, self.key, self.status, self.engine, self.now = it.peer, it.key, it.status, it.engine, loop.time
         self.sent, self.received = Rate(self.now()), Rate(self.now())
         self._on_frame, self._on_end, self._heard, self._limits = on_frame, on_end, heard, limits
         self._closing = self._over = False
@@ -110,14 +110,14 @@ class Connection:
         self._closing = True
         with suppress(TimeoutError):
             async with asyncio.timeout(grace):
-                with suppress(Exception):  # the engine's, if the peer is gone
+                with suppress(Exception):  # iroh raises if the peer is gone
                     await asyncio.gather(self._urgent.finish(), self._bulk.finish())
                 await asyncio.wait([self._task])
         self.end(CLOSED, BYE)
         await self.ended()
 
     def end(self, why: str, code: int) -> None:
-        """End it at once. The other side is told `code`."""
+        """Close immediately, sending `code` to the peer."""
         if self._over:
             return
         self._over = True
@@ -128,7 +128,7 @@ class Connection:
         self._on_end(self, why)
 
     async def ended(self) -> None:
-        """Returns when nothing of it runs any more, after `end`."""
+        """Wait for all tasks of the connection to stop, after `end`."""
         await asyncio.wait([self._task, self._urgent.task, self._bulk.task])
         await asyncio.gather(self._urgent.outbox.ended(), self._bulk.outbox.ended())
 
@@ -147,15 +147,15 @@ class Connection:
         self.end(f"its connection broke: {why}", BYE)
 
     async def _run(self) -> None:
-        """End the connection when both directions of the peer have ended, or one of them failed."""
+        """Close the connection when the peer has finished both streams, or one of them has failed."""
         done, _ = await asyncio.wait([self._urgent.task, self._bulk.task], return_when=asyncio.FIRST_EXCEPTION)
         failed = next((task.exception() for task in done if not task.cancelled() and task.exception()), None)
         if failed is None:
             self.end(CLOSED, BYE)
         elif isinstance(failed, Malformed):
-            self.end(f"sent what is no frame: {failed}", MALFORMED)
+            self.end(f"sent a malformed frame: {failed}", MALFORMED)
         elif isinstance(failed, (MemoryError, RuntimeError)):
-            self.end(f"there is no room for what it sent: {said(failed)}", MALFORMED)
+            self.end(f"not enough memory for its message: {said(failed)}", MALFORMED)
         else:
             self.end(reason(self.engine, failed), BYE)
 

@@ -1,4 +1,4 @@
-"""Whoever is sought is called: where its address says, then through another peer; and again, with growing pauses."""
+"""Dials peers: directly at first, then through a forwarding peer, and retries with exponential back-off."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from shoal.transport.peering.handshake import CROSSED, REFUSED, Agreed, Calls, N
 from shoal.transport.peering.striping import needed
 
 CALL_SECONDS = 10.0
-"""A call that nobody answers by then is given up, and made again later."""
+"""Time limit for one connection attempt."""
 ALONE_SECONDS = 0.5
-"""So long a peer is called only where its address says; then others are asked to forward."""
+"""How long only the direct path is tried before other peers are asked to forward."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 10.0
-"""Seconds between calls of a peer that is not reached."""
+"""Back-off between attempts, in seconds."""
 STEADY_SECONDS = 10.0
-"""A connection that lasted less was none: the pauses grow on."""
+"""A connection must last this long to reset the back-off."""
 
 
 class Unreached(Exception):
-    """A call has led to no connection, for this reason; `told` is in the words of who has answered."""
+    """A connection attempt failed. `told` is the reason that the remote peer gave, if any."""
 
     told = ""
 
@@ -39,12 +39,12 @@ NOT_ADMITTED = "it does not let this peer in"
 
 @dataclass(slots=True)
 class Sought:
-    """A peer that is to be connected.
+    """A peer to stay connected to.
 
     Args:
-        news: something has changed, so that it is worth calling at once.
-        trouble: why the last call led nowhere.
-        told: the same in the words of who did not let me in.
+        news: set when a change makes an immediate attempt worthwhile.
+        trouble: why the last attempt failed.
+        told: the reason that the peer gave for its last refusal.
     """
 
     peer: Peer
@@ -54,11 +54,13 @@ class Sought:
     told: str = ""
 
 
-class Calling:
-    """Args:
-    connected: the connection of who is called so, if there is one.
-    others: those to whom I am connected, the nearest first.
-    agreed: told of each one who has answered, and whom the door lets in.
+class Dialer:
+    """The dialling side of the handshake.
+
+    Args:
+        connected: looks up the connection to a peer.
+        others: the current connections, lowest round-trip time first.
+        agreed: called for each established connection.
     """
 
     def __init__(
@@ -76,7 +78,7 @@ class Calling:
         self._connected, self._others, self._agreed = connected, others, agreed
 
     async def seek(self, it: Sought) -> None:
-        """See that `it` is connected, until this is cancelled."""
+        """Keep `it` connected until cancelled."""
         loop, pause = asyncio.get_running_loop(), FIRST_PAUSE
         while True:
             began = loop.time()
@@ -97,10 +99,10 @@ class Calling:
             pause = min(2 * pause, LONGEST_PAUSE)
 
     async def _call(self, it: Sought) -> None:
-        """Call once. Returns without a connection if the other calls at the same moment.
+        """Make one attempt. Returns without a connection if the peer is dialling at the same moment.
 
         Raises:
-            Unreached: says why.
+            Unreached: the attempt failed.
         """
         engine, key = None, it.address.key
         if self._connected(it.peer) is not None:
@@ -142,17 +144,15 @@ class Calling:
         if isinstance(verdict, Refused):
             raise Unreached(f"it was not let in: {verdict.why}")
         if verdict.peer != peer:
-            raise Unreached(f"who answers there is {verdict.peer!r}")
+            raise Unreached(f"the peer at that address is {verdict.peer!r}")
         strands = needed((engine.rtt() or 0) / 1000)
         bulk = await handshake.agree(engine, stream.send(), seen(engine), strands)
-        standing = PeerStatus(mine=True, instance=answer.instance, number=answer.number)
-        return Agreed(
-            peer=peer, key=key, standing=standing, engine=engine, urgent=[stream], bulk=bulk, seen=answer.seen
-        )
+        status = PeerStatus(mine=True, instance=answer.instance, number=answer.number)
+        return Agreed(peer=peer, key=key, status=status, engine=engine, urgent=[stream], bulk=bulk, seen=answer.seen)
 
     async def _dial(self, it: Sought) -> Any | None:
-        """A connection of the engine with `it`, directly or through another peer. While the direct call is unanswered,
-        each peer that connects is asked to forward. None: `it` has called meanwhile, or has another address now."""
+        """Open a QUIC connection, directly or through another peer. While the direct attempt is pending, each newly
+        connected peer is asked to forward. Returns None if `it` has connected meanwhile or changed its address."""
         loop, address = asyncio.get_running_loop(), it.address
         direct = loop.create_task(self._endpoint.connect(target(address), PROTOCOL))
         tasks = [direct]

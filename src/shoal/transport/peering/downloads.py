@@ -1,8 +1,8 @@
-"""What a newcomer needs, in pieces from several members at once.
+"""Downloads the artifacts that a newcomer needs, in pieces from several members at once.
 
-A parcel is named by the SHA-256 of its pieces' SHA-256s, so whatever arrives is checked piece by piece, whoever sends
-it, and a download that was broken off goes on with the pieces that are there. Members hold parcels on a `Shelf`;
-`Downloader` asks for pieces and hands them out, as frames that yield to all that training sends.
+An artifact is named by the SHA-256 of its pieces' SHA-256s. Every piece is verified whichever peer sent it, and an
+interrupted download resumes from the pieces on disk. Members keep artifacts in a `Shelf`; `Downloader` requests and
+serves pieces at a lower priority than training traffic.
 """
 
 from __future__ import annotations
@@ -26,40 +26,40 @@ from shoal.transport.frame import flat_bytes, view
 from shoal.utils.pieces import PIECE_BYTES, Artifact, open_range, pieces_of
 
 WINDOW = 16
-"""Pieces that are asked of one member at a time: 4 MiB, as much as is on its way at 1 Gbit/s in 30 ms."""
+"""Outstanding requests per member: 4 MiB, the bandwidth-delay product of 1 Gbit/s and 30 ms."""
 PATIENCE_S = 30.0
-"""How long a member may take for a piece, and how long nobody may be there."""
+"""Time limit for one piece, and for waiting while no member is connected."""
 OVERDUE_S = 1.0
-"""After a member has been silent so long, an idle one is asked for its pieces, too."""
+"""After a member has been silent this long, its pieces are also requested from an idle one."""
 ASK, GIVE = "lobby/ask", "lobby/piece"
 PRIORITY = -1
-"""Of all that a lobby sends: what trains goes first."""
+"""Priority of all lobby traffic: below that of training."""
 
 Parcel = Artifact
 Give = Callable[[Peer, Frame], Awaitable[None]]
 Put = Callable[[int, memoryview], None]
 Progress = Callable[[int, int], None]
-"""``progress(bytes that are there, of so many)``."""
+"""``progress(bytes done, total bytes)``."""
 
 
 def _silent(done: int, of: int) -> None:
-    """Nobody looks."""
+    """Report no progress."""
 
 
 class Shelf:
-    """The parcels that this peer can hand out, by name."""
+    """The artifacts that this peer serves, by name."""
 
     def __init__(self) -> None:
         self._held: dict[str, bytes | Path] = {}
 
     def put(self, content: bytes | Path, artifact: Artifact | None = None) -> Artifact:
-        """Args: parcel: of `content`, if it is known. Of a partial file the pieces that it has are handed out."""
+        """Serve `content`. Passing its `artifact` skips hashing, and allows serving the pieces of a partial file."""
         artifact = artifact or Artifact.of(content)
         self._held[artifact.name] = content
         return artifact
 
     def piece(self, name: str, number: int) -> bytes:
-        """Empty where there is none."""
+        """The bytes of a piece; empty if it is not available."""
         content, start = self._held.get(name, b""), number * PIECE_BYTES
         if number < 0:
             return b""
@@ -72,7 +72,7 @@ class Shelf:
 
 @dataclass(slots=True, eq=False)
 class _Download:
-    """What has been asked for and not come. `asked` maps a piece to whom it was asked of, and when."""
+    """One download in progress. `asked` maps each outstanding piece to the peers asked and the request times."""
 
     name: str
     hashes: Sequence[bytes]
@@ -90,7 +90,7 @@ class _Download:
         return sum(peer in by for by in self.asked.values())
 
     def next_for(self, peer: Peer, now: float) -> int | None:
-        """The next piece to ask `peer` for. When all have been asked for, what others are slow with is asked again."""
+        """The next piece to request from `peer`. Once all are requested, overdue ones are requested again."""
         if peer not in self.untried:
             self.untried[peer] = deque(self.missing)
         while self.untried[peer]:
@@ -116,17 +116,19 @@ class _Download:
 
 
 class Downloader:
-    """Args:
-    give: sends a frame.
-    shelf: what others may ask for.
+    """Requests pieces from members and serves their requests.
+
+    Args:
+        give: sends a frame.
+        shelf: the artifacts to serve.
     """
 
     def __init__(self, give: Give, shelf: Shelf) -> None:
         self._give, self._shelf = give, shelf
         self.sources: set[Peer] = set()
-        """The members that I am connected to."""
+        """The connected members."""
         self.received_bytes = 0
-        """Of all pieces, including duplicates."""
+        """Bytes of all received pieces, including duplicates."""
         self._downloads: dict[str, _Download] = {}
         self._serving: defaultdict[Peer, int] = defaultdict(int)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -142,10 +144,10 @@ class Downloader:
         self._wake()
 
     def take(self, peer: Peer, frame: Frame) -> None:
-        """A frame of kind `ASK` or `GIVE`.
+        """Handle a frame of kind `ASK` or `GIVE`.
 
         Raises:
-            ValueError: it makes no sense.
+            ValueError: it is malformed.
         """
         match frame.tag.part:
             case (str(name), int(number)):
@@ -154,19 +156,19 @@ class Downloader:
                 raise ValueError(f"{frame.tag.kind} of {frame.tag.part!r}")
         if frame.tag.kind == GIVE:
             self._arrived(peer, name, number, frame.body)
-        elif self._serving[peer] < 4 * WINDOW:  # more than anybody asks for, with those of cancelled downloads
+        elif self._serving[peer] < 4 * WINDOW:  # above any honest load, including cancelled downloads
             self._serving[peer] += 1
             self._begin(self._serve(peer, name, number))
 
     async def fetch(self, artifact: Artifact, path: Path, *, most: float, progress: Progress = _silent) -> None:
-        """Write the parcel to `path`, which is whole or absent. What was there of it before is used.
+        """Download an artifact to `path` atomically, resuming an earlier partial download.
 
         Args:
-            most: bytes that it may have.
+            most: size limit in bytes.
 
         Raises:
-            UserError: it is larger.
-            PeerLost: nobody has it, or nobody is there any more.
+            UserError: the artifact exceeds the limit.
+            PeerLost: no member has it, or none is connected any more.
         """
         _check_size(artifact.size, most)
         part = path.with_name(f"{path.name}.part")
@@ -191,7 +193,7 @@ class Downloader:
         _finish(part, path)
 
     async def fetch_bytes(self, artifact: Artifact, *, most: float) -> bytes:
-        """The parcel's content. Arguments and errors as of `fetch`."""
+        """Like `fetch`, but return the content."""
         _check_size(artifact.size, most)
         pieces: dict[int, bytes] = {}
 
@@ -208,7 +210,7 @@ class Downloader:
         """Call `put` with each of these pieces that some member has; the others are left out.
 
         Args:
-            window: pieces that are asked of one member at a time.
+            window: outstanding requests per member.
             patient: when no member is connected, wait `PATIENCE_S` for one.
 
         Raises:
@@ -218,7 +220,7 @@ class Downloader:
         await self._download(download, lambda: None, PATIENCE_S if patient else 0.0)
 
     async def close(self) -> None:
-        """Hand out nothing more."""
+        """Stop serving pieces."""
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -231,7 +233,7 @@ class Downloader:
             raise _nobody(download)
 
     async def _download(self, download: _Download, count: Callable[[], None], patience_s: float) -> None:
-        """Returns when all has come, or no member has the rest, or none was connected for `patience_s`."""
+        """Returns when all pieces have arrived, no member has the rest, or none was connected for `patience_s`."""
         self._downloads[download.name] = download
         loop = asyncio.get_running_loop()
         alone_since = loop.time()
@@ -256,7 +258,7 @@ class Downloader:
             del self._downloads[download.name]
 
     def _ask(self, download: _Download, peer: Peer, now: float) -> None:
-        """Have as many pieces on their way from `peer` as it may be asked for."""
+        """Fill the request window of `peer`."""
         while download.load(peer) < download.window and (number := download.next_for(peer, now)) is not None:
             download.asked[number][peer] = now
             self._begin(self._post(peer, Frame(Tag(ASK, 0, (download.name, number)))))
@@ -270,7 +272,7 @@ class Downloader:
         self.received_bytes += sum(tensor.nbytes for tensor in body.tensors)
         download = self._downloads.get(name)
         if download is None or peer not in download.asked.get(number, ()):
-            return  # from somebody else it came sooner
+            return  # another member was faster
         for by in download.asked.values():  # it is alive: only silence counts
             if peer in by:
                 by[peer] = asyncio.get_running_loop().time()
@@ -303,11 +305,11 @@ class Downloader:
             self._serving[peer] -= 1
 
     async def _post(self, peer: Peer, frame: Frame) -> None:
-        with suppress(PeerLost):  # `lost` is told of it
+        with suppress(PeerLost):  # reported through `lost`
             await self._give(peer, frame)
 
     def _begin(self, coro: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(coro, name="parcel")
+        task = asyncio.get_running_loop().create_task(coro, name="artifact piece")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -316,21 +318,21 @@ def _check_size(size: int, most: float) -> None:
     if size > most:
         from shoal.utils.text import size as spoken
 
-        hint = "make room, or ask who invited you whether it is right"
-        raise UserError(f"what comes with this run is {spoken(size)}, and there is room for {spoken(most)}", hint=hint)
+        hint = "free some space, or check the size with the host of the run"
+        raise UserError(f"the files of this run take {spoken(size)}, and there is room for {spoken(most)}", hint=hint)
 
 
 def _nobody(download: _Download) -> PeerLost:
     refusals = download.useless | {peer: "does not have it" for peer, lacks in download.lacks.items() if lacks}
     peer, why = next(iter(refusals.items()), ("", ""))
     if not peer:
-        return PeerLost("every member", 0, f"is gone since {PATIENCE_S:g} s; is there still somebody in the run?")
-    more = f" (nor did {len(refusals) - 1} others help)" if len(refusals) > 1 else ""
-    return PeerLost(peer, 0, f"was asked for a part of the run and {why}{more}")
+        return PeerLost("every member", 0, f"has been gone for {PATIENCE_S:g} s; is the run still going?")
+    more = f" ({len(refusals) - 1} more could not supply it either)" if len(refusals) > 1 else ""
+    return PeerLost(peer, 0, f"was asked for a file of the run and {why}{more}")
 
 
 def _finish(part: Path, path: Path) -> None:
-    """`part` is whole: it becomes `path`, unless another process of this machine was first with the same bytes."""
+    """Rename the complete `part` to `path`, unless another local process has already done so."""
     try:
         part.replace(path)
     except FileNotFoundError:

@@ -1,9 +1,8 @@
-"""Links over the engine: calls whoever is sought, answers who calls, and lets nobody in but by the door.
+"""`Links` over iroh: dials and accepts connections, all subject to admission control.
 
     links = Endpoint("oslo", secret, door)
 
-Any peer forwards for any two others that it is connected to, so nobody is special; a relay is a peer that does nothing
-else.
+Every peer forwards traffic between any two peers that it is connected to; a relay is a peer that does nothing else.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ from shoal.errors import PeerLost
 from shoal.transport import LIMITS, Frame, Limits, OnFrame, OnLost
 from shoal.transport.peering import engine
 from shoal.transport.peering._protocol import Door, OnMet, Way
-from shoal.transport.peering.accepting import Answering
+from shoal.transport.peering.accepting import Acceptor
 from shoal.transport.peering.address import MOST_PLACES, Address, can_be_reached, is_public, split
 from shoal.transport.peering.connection import Connection
-from shoal.transport.peering.dialing import Calling, Sought
+from shoal.transport.peering.dialing import Dialer, Sought
 from shoal.transport.peering.engine import BYE, FORGOTTEN, REPLACED
 from shoal.transport.peering.forwarding import Forwarding, Tunnel
 from shoal.transport.peering.handshake import Agreed, Calls
 
 MOST_SEEN = 4
-"""Places at which others see this peer that are remembered; the latest ones."""
+"""How many of this peer's externally observed endpoints are remembered."""
 CLOSING_SECONDS = 0.5
-"""The engine would wait for seconds for whom it was just calling."""
+"""Time limit for closing; iroh would wait for seconds on pending connection attempts."""
 _NEVER = "is not connected"
 
 
@@ -39,13 +38,13 @@ class Endpoint:
     """See `Links`.
 
     Args:
-        secret: 32 bytes, of which the key is made.
-        listen: ``IP:PORT``, of IPv4; port 0 is any.
-        relays: URLs of the engine's own relays. None is contacted that is not named here.
-        outside: ``IP:PORT`` from which calls are forwarded to `listen`, where nobody could find that out.
-        note: told one line about whoever calls and is not let in.
-        limits: what one frame may make its receiver allocate.
-        forwards: bytes per second at most, for all others together; None: as many as they send.
+        secret: 32 bytes from which the key pair is derived.
+        listen: IPv4 ``IP:PORT``; port 0 picks a free one.
+        relays: URLs of iroh relays. No other relay is contacted.
+        outside: ``IP:PORT`` of port forwardings to `listen` that cannot be discovered.
+        note: logs a line about each refused client.
+        limits: bounds on the allocation for one received frame.
+        forwards: limit on all traffic forwarded for others, in bytes/s; None for no limit.
     """
 
     def __init__(
@@ -69,7 +68,7 @@ class Endpoint:
         self._connections: dict[Peer, Connection] = {}
         self._serving: dict[Peer, asyncio.Task[None]] = {}
         self._heard = Counter[Peer]()
-        self._why: dict[Peer, str] = {}  # the last connection to a peer has ended
+        self._why: dict[Peer, str] = {}  # why the last connection to each peer ended
         self._seen: list[str] = []
         self._closing = False
         self._answering: asyncio.Task[None] | None = None
@@ -79,7 +78,7 @@ class Endpoint:
         """See `Links.start`.
 
         Raises:
-            UserError: the engine is not installed, or the port is taken.
+            UserError: iroh is not installed, or the port is taken.
         """
         self._on_frame, self._on_lost, self._on_met = on_frame, on_lost, on_met
         self._engine = await engine.bind(self._secret, self._listen, self._relays)
@@ -89,7 +88,7 @@ class Endpoint:
         at = next(at for at in self._engine.bound_sockets() if not at.startswith("["))
         self._forwarding = Forwarding(at, self._holder, self._tunnel_gone, self._forwards)
         calls = Calls(self._key)
-        self._calling = Calling(
+        self._calling = Dialer(
             self._engine,
             self._door,
             calls,
@@ -98,7 +97,7 @@ class Endpoint:
             others=self._nearest,
             agreed=self._stand,
         )
-        answering = Answering(
+        answering = Acceptor(
             self._engine, self._door, calls, connected=self._connections.get, agreed=self._stand, note=self._note
         )
         self._answering = self._keep(answering.run(), "answer")
@@ -111,14 +110,14 @@ class Endpoint:
         places = dict.fromkeys((*self._outside, *found))
         reached = [place for place in places if can_be_reached(split(place)[0])]
         reached.sort(key=lambda place: (place not in self._outside, not is_public(place)))  # invitations take the first
-        relay = mine.relay_url() or next(iter(self._relays), None)  # the engine names it only once it is connected
+        relay = mine.relay_url() or next(iter(self._relays), None)  # iroh reports it only once connected
         return str(Address(self._key, tuple(reached[:MOST_PLACES]), relay))
 
     def seek(self, peer: Peer, address: str) -> None:
         """See `Links.seek`.
 
         Raises:
-            ValueError: this is no address.
+            ValueError: the address is not valid.
         """
         found = Address.read(address)
         if peer not in self._sought:
@@ -130,7 +129,7 @@ class Endpoint:
             sought.news.set()
 
     def trouble(self, peer: Peer) -> str | None:
-        """Why the last call of a peer that is sought led nowhere, in words; None if there was none, or it did."""
+        """Why the last attempt to dial `peer` failed; None if it succeeded or none was made."""
         return self._sought[peer][0].trouble if peer in self._sought else None
 
     def told(self, peer: Peer) -> str:
@@ -167,7 +166,7 @@ class Endpoint:
         )
 
     async def close(self, grace: float) -> None:
-        """See `Links.close`. The engine's own threads sleep until the process ends."""
+        """See `Links.close`. iroh's own threads sleep until the process ends."""
         if not hasattr(self, "_engine"):
             return
         for peer in list(self._sought):
@@ -175,11 +174,11 @@ class Endpoint:
             self._keep_task(task)
             task.cancel()
         self._closing = True
-        if self._answering is not None:  # whoever seeks me calls again as soon as our connection has closed
+        if self._answering is not None:  # peers redial as soon as their connection has closed
             self._answering.cancel()
         until = asyncio.get_running_loop().time() + grace
         forwarded = [peer for peer in self._connections if self.way(peer).through is not None]
-        for peers in (forwarded, list(self._connections)):  # who forwards for others is needed until these have closed
+        for peers in (forwarded, list(self._connections)):  # forwarded connections first: they need the direct ones
             closing = [self._connections.pop(peer) for peer in peers if peer in self._connections]
             left = max(until - asyncio.get_running_loop().time(), 0.0)
             await asyncio.gather(*(connection.close(left) for connection in closing))
@@ -196,12 +195,12 @@ class Endpoint:
     # --------------------------------------------------------------------------------------------------- connections
 
     def _stand(self, it: Agreed) -> None:
-        """A peer has been let in, and has let me in: from now on there are frames."""
+        """Start exchanging frames after both sides have admitted each other."""
         if self._closing:
             engine.hang_up(it.engine, BYE)
             return
         if (old := self._connections.get(it.peer)) is not None:
-            old.end("has connected anew", REPLACED)
+            old.end("has reconnected", REPLACED)
         self._learn(it.seen)
         connection = self._connections[it.peer] = Connection(
             it, limits=self._limits, on_frame=self._on_frame, on_end=self._ended, heard=partial(self._count, it.peer)
@@ -209,7 +208,7 @@ class Endpoint:
         self._serving[it.peer] = self._keep(self._forwarding.serve(connection), f"forward for {it.peer}")
         self._on_met(it.peer)
         for sought, _ in self._sought.values():
-            sought.news.set()  # this one may know the way
+            sought.news.set()  # the new peer may be able to forward
 
     def _ended(self, connection: Connection, why: str) -> None:
         if self._connections.get(connection.peer) is connection:
@@ -228,7 +227,7 @@ class Endpoint:
         for connection in list(self._connections.values()):
             path = engine.path(connection.engine)
             if path is not None and path.remote_addr == tunnel.place:
-                connection.end(f"{tunnel.through}, through whom it was connected, does not forward any more", BYE)
+                connection.end(f"its forwarding peer {tunnel.through} does not forward any more", BYE)
 
     def _holder(self, key: bytes) -> Connection | None:
         return next((connection for connection in self._connections.values() if connection.key == key), None)
@@ -244,14 +243,14 @@ class Endpoint:
         self._heard[peer] += nbytes
 
     def _learn(self, place: str) -> None:
-        """Somebody sees me at `place`, which my home router has made of my own."""
+        """Record an endpoint at which another peer observes this one, after NAT."""
         try:
             useful = bool(place) and can_be_reached(split(place)[0])
         except ValueError:
             return
         if useful and place not in (*self._seen, *self._engine.addr().direct_addresses()):
             self._seen.append(place)
-            self._keep(self._tell_engine(place), "learn a place")
+            self._keep(self._tell_engine(place), "add an external address")
 
     async def _tell_engine(self, place: str) -> None:
         with suppress(engine.iroh().IrohError):

@@ -1,10 +1,10 @@
-"""A way through a third peer, for two who cannot reach each other: packets of their engines, which it cannot read.
+"""Tunnels through a third peer, for two peers that cannot reach each other. The forwarder sees only ciphertext.
 
-    asker → member    "A" · key of whom it wants        member → the other    "C" · key of who asks
-    either answers "+" or "-"; then both directions carry packets: their length (uint16), and their bytes
+    client → forwarder    "A" · key of the target        forwarder → target    "C" · key of the client
+    each answers "+" or "-"; then both directions carry packets: length (uint16) · bytes
 
-At both ends a socket on this machine stands for the other peer: to the engine it is one more place where that one can
-be reached. Two engines that are connected by it look for a direct way by themselves, and leave it when they find one.
+At each end a local UDP socket stands in for the remote peer, and iroh treats it as one more endpoint of that peer. Once
+connected through the tunnel, both ends look for a direct path and switch to it if they find one.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from shoal.transport.peering.address import KEY_BYTES, split
 from shoal.transport.peering.engine import iroh
 
 MOST_TUNNELS, MOST_EACH = 64, 8
-"""That a member forwards for others, and of these for one peer. So many ends of tunnels it has itself, too."""
+"""Tunnels that a member forwards in total and per client. `MOST_TUNNELS` also limits its own tunnel ends."""
 IDLE_SECONDS = 30.0
-"""A tunnel that nobody uses is closed."""
+"""A tunnel is closed after this time without traffic."""
 ANSWER_SECONDS = 3.0
-"""A member that has not said by then whether it reaches somebody is gone: the next one is asked."""
+"""Time limit for a member's answer to a forwarding request; then the next member is asked."""
 
-_QUEUE_BYTES = 512 * 1024  # that wait for the member; what exceeds it is dropped, as in any router
+_QUEUE_BYTES = 512 * 1024  # queued for the forwarder; excess packets are dropped, as in a router
 _COPY_BYTES = 256 * 1024
-_BUFFER_BYTES = 4 << 20  # the system allows less, mostly
+_BUFFER_BYTES = 4 << 20  # most systems grant less
 _LONGEST_PACKET, _BURST = 1 << 16, 256
 _ASK, _CALL, _YES, _NO = b"A", b"C", b"+", b"-"
-_BEHIND = -1  # the priority of these streams: a peer's own frames go first
+_BEHIND = -1  # stream priority: a peer's own frames go first
 _LENGTH = struct.Struct("!H")
 
 
 class Member(Protocol):
-    """What is needed of a connection."""
+    """The attributes of a connection that forwarding uses."""
 
     peer: Peer
     key: bytes
@@ -45,11 +45,11 @@ class Member(Protocol):
 
 
 class Tunnel:
-    """One end: a socket on this machine, from whose other side the engine's packets go through a member.
+    """One end of a tunnel: a local socket that exchanges iroh's packets with a forwarding member.
 
     Args:
-        through: the member.
-        engine_at: where the engine listens.
+        through: the forwarding member.
+        engine_at: the local iroh endpoint.
         gone: called with this tunnel when it has ended.
     """
 
@@ -67,7 +67,7 @@ class Tunnel:
         self._socket.bind((host, 0))
         self._socket.connect((host, port))
         self.place = "{}:{}".format(*self._socket.getsockname())
-        """Where the other peer is, to my engine."""
+        """The local endpoint that stands in for the remote peer."""
         self._task = self._loop.create_task(self._run(), name=f"tunnel through {through}")
 
     def close(self) -> None:
@@ -83,7 +83,7 @@ class Tunnel:
                 both.create_task(self._leave())
                 both.create_task(self._arrive())
                 both.create_task(self._watch())
-        except* Exception:  # the member is gone, or nobody has used this
+        except* Exception:  # the forwarder is gone, or the tunnel was idle
             pass
         finally:
             self._loop.remove_reader(self._socket)
@@ -91,8 +91,8 @@ class Tunnel:
             self._gone(self)
 
     def _take(self) -> None:
-        """Packets of the engine."""
-        with suppress(OSError):  # there are no more, or the engine does not listen at this moment
+        """Queue iroh's outgoing packets."""
+        with suppress(OSError):  # no more packets, or iroh is not listening at the moment
             for _ in range(_BURST):
                 packet = self._socket.recv(_LONGEST_PACKET)
                 if len(self._waiting) + len(packet) <= _QUEUE_BYTES:
@@ -115,13 +115,13 @@ class Tunnel:
         raise EOFError
 
     def _deliver(self, data: bytes) -> bytes:
-        """Give the engine the packets in `data`; returns the beginning of one that has not come whole."""
+        """Pass the complete packets in `data` to iroh and return the incomplete remainder."""
         at = 0
         while at + 2 <= len(data):
             (length,) = _LENGTH.unpack_from(data, at)
             if at + 2 + length > len(data):
                 break
-            with suppress(OSError):  # its queue is full: lost, as anywhere else
+            with suppress(OSError):  # the queue is full: drop the packet
                 self._socket.send(data[at + 2 : at + 2 + length])
             at += 2 + length
         return data[at:]
@@ -134,8 +134,8 @@ class Tunnel:
             await asyncio.sleep(left)
 
 
-class Pace:
-    """Lets so many bytes through in a second; None: as many as come."""
+class RateLimiter:
+    """Limits throughput to `bytes_per_s`; None for no limit."""
 
     def __init__(self, bytes_per_s: float | None) -> None:
         self._rate, self._free_at = bytes_per_s, 0.0
@@ -148,13 +148,13 @@ class Pace:
 
 
 class Forwarding:
-    """What one peer does for others, and asks of them.
+    """Requests tunnels from other peers and forwards for them.
 
     Args:
-        limit: bytes per second that it forwards in all, if there is one.
-        engine_at: where its own engine listens.
-        member: a connection by the key of who is at its other end.
-        on_gone: told of a tunnel of its own that has ended.
+        limit: total forwarding rate in bytes/s; None for no limit.
+        engine_at: the local iroh endpoint.
+        member: looks up a connection by the remote key.
+        on_gone: called when one of this peer's own tunnels has ended.
     """
 
     def __init__(
@@ -164,11 +164,11 @@ class Forwarding:
         on_gone: Callable[[Tunnel], None],
         limit: float | None = None,
     ) -> None:
-        self._pace = Pace(limit)
+        self._pace = RateLimiter(limit)
         self.tunnels: dict[str, Tunnel] = {}
-        """The ends that this peer has, by the places for which they stand."""
+        """This peer's tunnel ends, by their local endpoints."""
         self._engine_at, self._member, self._on_gone = engine_at, member, on_gone
-        self._carried: dict[bytes, int] = {}  # by who asked
+        self._carried: dict[bytes, int] = {}  # forwarded tunnels per client key
 
     async def find(self, key: bytes, members: Iterable[Member]) -> Tunnel | None:
         """A tunnel to the holder of `key`, through the first of `members` that reaches it."""
@@ -181,7 +181,7 @@ class Forwarding:
         return None
 
     async def serve(self, member: Member) -> None:
-        """Answer what `member` asks, until its connection ends."""
+        """Handle the forwarding requests of `member` until its connection ends."""
         async with asyncio.TaskGroup() as tasks:
             with suppress(iroh().IrohError):
                 while True:
@@ -222,7 +222,7 @@ class Forwarding:
         return sum(self._carried.values()) < MOST_TUNNELS and self._carried.get(key, 0) < MOST_EACH
 
     async def _carry(self, member: Member, stream: Any, other: Member) -> None:
-        """Forward between two others until one of them has enough."""
+        """Forward between two peers until either closes its stream."""
         self._carried[member.key] = self._carried.get(member.key, 0) + 1
         try:
             async with asyncio.timeout(ANSWER_SECONDS):
@@ -241,7 +241,7 @@ class Forwarding:
             self._carried[member.key] -= 1
 
     async def _copy(self, source: Any, target: Any) -> None:
-        """Hand on what comes, as fast as it is taken."""
+        """Copy one direction, with back-pressure and the rate limit."""
         with suppress(iroh().IrohError):
             while data := await source.read(_COPY_BYTES):
                 await target.write_all(data)

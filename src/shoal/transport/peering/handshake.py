@@ -1,12 +1,12 @@
-"""What two peers say to each other before any frame, on the first stream of a connection.
+"""The handshake that precedes all frames, on the first stream of a connection.
 
-    caller   magic "SHLP" · instance (8) · calls answered (uint32) · bytes that follow (uint32) · its greeting
-    called   verdict (1) · instance (8) · number of the call (uint32) · bytes that follow (uint32) ·
-             where it sees the caller (64) · its greeting
-    caller   "+" · where it sees the called one (64) · how many more streams it opens (1), with a byte on each
+    client   magic "SHLP" · instance (8) · connections accepted (uint32) · length (uint32) · greeting
+    server   verdict (1) · instance (8) · connection number (uint32) · length (uint32) ·
+             observed endpoint of the client (64) · greeting
+    client   "+" · observed endpoint of the server (64) · number of further streams (1), with a byte on each
 
-Where one is seen from outside is what a home router has made of one's own place. The numbers let both sides agree on
-one connection when two calls cross: see `Calls`.
+Observed endpoints tell a peer its address after NAT. The counters let both sides choose the same connection when they
+dial each other simultaneously: see `Calls`.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ ADMITTED, REFUSED, CROSSED = b"+", b"-", b"x"
 
 
 class NoPeer(Exception):
-    """Who speaks there is no peer of Shoal."""
+    """The remote end is not a Shoal peer, or was refused."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """What a caller says. `instance` is drawn anew by each process; `answered` counts the calls of whom it calls that
-    it has answered."""
+    """The client's message. `instance` is random per process; `answered` counts the connections that the client has
+    accepted from the server."""
 
     instance: bytes
     answered: int
@@ -44,7 +44,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What is said to a caller. `greeting` of a refusal is its reason; `seen` is where the caller was seen."""
+    """The server's reply. In a refusal, `greeting` is the reason. `seen` is the client's observed endpoint."""
 
     verdict: bytes
     instance: bytes = bytes(8)
@@ -60,11 +60,11 @@ async def say(stream: Any, hello: Hello) -> None:
 
 async def hear(stream: Any) -> Hello:
     """Raises:
-    NoPeer: these are no words of a peer.
+    NoPeer: the message is malformed.
     """
     magic, instance, answered, length = _HELLO.unpack(await stream.read_exact(_HELLO.size))
     if magic != _MAGIC or length > GREETING_BYTES:
-        raise NoPeer("it is no peer of Shoal")
+        raise NoPeer("it is not a Shoal peer")
     return Hello(instance=instance, answered=answered, greeting=await _rest(stream, length))
 
 
@@ -75,18 +75,18 @@ async def answer(stream: Any, it: Answer) -> None:
 
 async def hear_answer(stream: Any) -> Answer:
     """Raises:
-    NoPeer: this is no answer of a peer.
+    NoPeer: the reply is malformed.
     """
     verdict, instance, number, length = _ANSWER.unpack(await stream.read_exact(_ANSWER.size))
     if verdict not in (ADMITTED, REFUSED, CROSSED) or not _PLACE_BYTES <= length <= GREETING_BYTES + _PLACE_BYTES:
-        raise NoPeer("who answers there is no peer of Shoal")
+        raise NoPeer("the remote end is not a Shoal peer")
     rest = await _rest(stream, length)
     seen = _seen(rest[:_PLACE_BYTES])
     return Answer(verdict=verdict, instance=instance, number=number, seen=seen, greeting=rest[_PLACE_BYTES:])
 
 
 async def agree(engine: Any, stream: Any, seen: str, strands: int) -> list[Any]:
-    """I let the called one in, too; returns the further streams."""
+    """Confirm that the client admits the server, then open and return the further streams."""
     await stream.write_all(ADMITTED + _place(seen) + bytes([strands]))
     opened = []
     for _ in range(strands):
@@ -96,14 +96,14 @@ async def agree(engine: Any, stream: Any, seen: str, strands: int) -> list[Any]:
 
 
 async def agreed(engine: Any, stream: Any) -> tuple[str, list[Any]]:
-    """The caller has let me in, too; returns where it sees me, and the further streams.
+    """Read the client's confirmation. Returns the server's observed endpoint and the further streams.
 
     Raises:
-        NoPeer: it has not.
+        NoPeer: the confirmation is malformed.
     """
     told = await stream.read_exact(2 + _PLACE_BYTES)
     if told[:1] != ADMITTED or not 1 <= told[-1] <= MOST_STRANDS:
-        raise NoPeer("it is no peer of Shoal")
+        raise NoPeer("it is not a Shoal peer")
     opened = []
     for _ in range(told[-1]):
         opened.append(await engine.accept_bi())
@@ -125,11 +125,11 @@ def _seen(place: bytes) -> str:
 
 @dataclass(slots=True, kw_only=True)
 class PeerStatus:
-    """The connection that stands between me and the holder of a key.
+    """Identifies the current connection to a peer.
 
     Args:
-        mine: I have called.
-        number: of the call, as the called one counts.
+        mine: whether this peer dialled it.
+        number: its sequence number, as counted by the server.
     """
 
     mine: bool
@@ -139,17 +139,17 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Agreed:
-    """Both sides have let each other in.
+    """A connection on which both sides have admitted each other.
 
     Args:
-        engine: the engine's connection.
-        urgent, bulk: streams of it, for what is urgent and for the rest.
-        seen: where the other sees me; empty if that says nothing.
+        engine: the iroh connection.
+        urgent, bulk: its streams for urgent frames and for all others.
+        seen: this peer's endpoint as observed by the other; empty if unknown.
     """
 
     peer: Peer
     key: bytes
-    standing: PeerStatus
+    status: PeerStatus
     engine: Any
     urgent: Sequence[Any]
     bulk: Sequence[Any]
@@ -157,39 +157,39 @@ class Agreed:
 
 
 class Calls:
-    """Decides which connection counts where both peers have called.
+    """Chooses one connection when both peers have dialled.
 
-    * Of two calls that cross, that of the smaller key counts.
-    * Who calls again has lost the connection that stands: the new one takes its place. It has not if it called before
-      it heard of that connection: then the calls have crossed, too.
+    * Of two simultaneous attempts, the one from the smaller key wins.
+    * A peer that dials again has lost the existing connection, so the new one replaces it, unless the peer dialled
+      before it knew of that connection: then the attempts were simultaneous too.
     """
 
     def __init__(self, me: bytes) -> None:
         self.instance = secrets.token_bytes(8)
         self._me = me
-        self._answered = Counter[bytes]()  # of those who were let in
-        self._said: set[bytes] = set()  # whom I have called, and they know it or will
+        self._answered = Counter[bytes]()  # admitted connections per key
+        self._said: set[bytes] = set()  # keys with an outgoing handshake in progress
         self._answering = Counter[bytes]()
 
     def hello(self, to: bytes, greeting: bytes) -> Hello | None:
-        """What I say when a call has come through; None if I am just answering the other's."""
+        """The `Hello` for an outgoing connection; None while an incoming one from the same peer is being accepted."""
         if self._answering[to]:
             return None
         self._said.add(to)
         return Hello(instance=self.instance, answered=self._answered[to], greeting=greeting)
 
     def over(self, to: bytes) -> None:
-        """My call has ended in one way or another."""
+        """Record the end of an outgoing attempt, successful or not."""
         self._said.discard(to)
 
-    def crosses(self, key: bytes, hello: Hello, standing: PeerStatus | None) -> bool:
-        """Whether this call must give way to mine."""
-        if standing is not None and standing.mine and hello.instance == standing.instance:
-            return hello.answered < standing.number
+    def crosses(self, key: bytes, hello: Hello, status: PeerStatus | None) -> bool:
+        """Whether this incoming connection must yield to an outgoing one."""
+        if status is not None and status.mine and hello.instance == status.instance:
+            return hello.answered < status.number
         return key in self._said and self._me < key
 
     def begin(self, key: bytes) -> int:
-        """I answer a call; returns its number. `end` follows."""
+        """Start accepting a connection and return its number. `end` must follow."""
         self._answering[key] += 1
         self._answered[key] += 1
         return self._answered[key]

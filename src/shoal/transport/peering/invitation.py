@@ -1,11 +1,10 @@
-"""An invitation is a word that can be pasted anywhere, ``shoal1…``: which run it is to, how to reach some of its
-members, and a proof that one of them has invited until a certain time.
+"""Invitations: strings of the form ``shoal1…`` that identify a run, give the addresses of some members, and prove that
+a member has granted access until a certain time.
 
-All members hold the run's `RunCredentials`, a secret with which each of them can invite, and check what another
-has written.
-Nobody else can, and nothing in an invitation tells what is trained.
+All members hold the `RunCredentials`, a secret with which each can issue and verify invitations. An invitation reveals
+nothing about what is trained.
 
-    marker   "shoal1": "1" is the format, and no letter of what follows
+    marker   "shoal1": "1" is the format version, and does not occur in base32
     rest     base32 of: bytes that follow (uint16) · run (8) · serial (5) · expires (uint32, seconds since 1970) ·
              proof (16) · contacts (see `_pack`) · checksum (4)
 """
@@ -33,19 +32,19 @@ if TYPE_CHECKING:
 
 MARKER = "shoal1"
 MOST_CONTACTS = 4
-"""Members that an invitation names. The more there are, the longer it holds when some of them leave."""
+"""Members named in an invitation. With more of them, it stays usable longer as members leave."""
 _HEAD = struct.Struct(">8s5sI16s")
 MOST_PLACES = 4
-"""Of each of them, the likeliest first."""
+"""Endpoints per contact, the most likely first."""
 _SUM_BYTES, _LENGTH_BYTES = 4, 2
 _FIRST_LETTERS = 8
-"""Of base32: five bytes."""
-_ANEW = "ask for the whole line again, and paste it between quotes"
+"""Base32 characters that encode five bytes."""
+_PASTE_HINT = "ask for the whole line again, and paste it between quotes"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contact:
-    """Where a member is: its name in the run, and its `Links.address`."""
+    """A member's name and its `Links.address`."""
 
     peer: Peer
     address: str
@@ -53,7 +52,7 @@ class Contact:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pass:
-    """What lets a newcomer in. `expires` in seconds since 1970."""
+    """The token that admits a newcomer. `expires` is in seconds since 1970."""
 
     run: bytes
     serial: bytes
@@ -62,13 +61,13 @@ class Pass:
 
     @property
     def name(self) -> str:
-        """What a person calls it, to revoke it."""
+        """The name by which a user revokes it."""
         return base64.b32encode(self.serial).decode().lower()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Invitation:
-    """A pass, and members to show it to."""
+    """A pass, and the members to present it to."""
 
     admits: Pass
     contacts: tuple[Contact, ...]
@@ -81,14 +80,14 @@ class Invitation:
         return MARKER + base64.b32encode(whole).decode().rstrip("=").lower()
 
     def ways_in(self) -> set[str]:
-        """How its first contact is reached from afar: public IP addresses, and the URL of the engine's relay."""
+        """The first contact's public IP addresses and the URL of its iroh relay."""
         address = Address.read(self.contacts[0].address)
         hosts = {split(place)[0] for place in address.places[:MOST_PLACES] if is_public(place)}
         return hosts | ({address.relay.rstrip("/")} if address.relay else set())
 
     @classmethod
     def find(cls, text: str) -> Invitation:
-        """The invitation in a text, whatever is around it, and however it was quoted or broken into lines.
+        """Extract the invitation from `text`, ignoring surrounding text, quoting and line breaks.
 
         Raises:
             UserError: there is none, or it is damaged or cut short.
@@ -125,7 +124,7 @@ class Invitation:
 
 @dataclass(frozen=True, slots=True)
 class RunCredentials:
-    """What makes a run's members: a secret that they share."""
+    """The secret shared by all members of a run."""
 
     secret: bytes
 
@@ -135,25 +134,25 @@ class RunCredentials:
 
     @property
     def run(self) -> bytes:
-        """Names the run, and says nothing of it."""
+        """An identifier of the run that reveals nothing about it."""
         return self._prove(b"run")[:8]
 
     def invite(self, *, expires: float, contacts: Sequence[Contact]) -> Invitation:
         """Args:
         expires: seconds since 1970.
-        contacts: the first `MOST_CONTACTS` are told.
+        contacts: only the first `MOST_CONTACTS` are included.
         """
         serial, until = secrets.token_bytes(5), min(int(expires), 2**32 - 1)
         admits = Pass(run=self.run, serial=serial, expires=until, proof=self._of_pass(serial, until))
         return Invitation(admits=admits, contacts=tuple(contacts[:MOST_CONTACTS]))
 
     def wrote(self, admits: Pass) -> bool:
-        """Whether a member of this run has written it."""
+        """Whether a member of this run issued the pass."""
         mine = self._of_pass(admits.serial, admits.expires)
         return admits.run == self.run and hmac.compare_digest(admits.proof, mine)
 
     def ticket(self, key: bytes) -> bytes:
-        """What shows that the holder of the public `key` is a member: worth nothing to anybody else."""
+        """Proof of membership for the holder of the public `key`; useless with any other key."""
         return self._prove(b"member" + key)
 
     def _of_pass(self, serial: bytes, expires: int) -> bytes:
@@ -164,7 +163,7 @@ class RunCredentials:
 
 
 def _pack(contact: Contact) -> bytes:
-    """The name without what follows from the key, then the address."""
+    """Encode a contact: its name without the key-derived suffix, then its address."""
     address, label = Address.read(contact.address), contact.peer.rpartition("-")[0].encode()
     places = [(ip_address(host).packed, port) for host, port in map(split, address.places[:MOST_PLACES])]
     relay = (address.relay or "").encode()
@@ -178,7 +177,7 @@ def _pack(contact: Contact) -> bytes:
 
 
 def _contacts(packed: bytes) -> tuple[Contact, ...]:
-    """What `_pack` made of each."""
+    """Decode a sequence of contacts encoded by `_pack`."""
     found, stream = list[Contact](), BytesIO(packed)
 
     def take(count: int) -> bytes:
@@ -207,7 +206,7 @@ def _sum(body: bytes) -> bytes:
 
 
 def _damaged(problem: str) -> UserError:
-    return UserError(problem, key="INVITATION", hint=_ANEW)
+    return UserError(problem, key="INVITATION", hint=_PASTE_HINT)
 
 
 def _brief(text: str) -> str:

@@ -1,8 +1,7 @@
-"""Who somebody is: a machine has one secret, each worker of a run a key that is made of it, and a peer a name that fits
-its key.
+"""Identities: a machine has one secret, each worker of a run a key derived from it, and a name derived from that key.
 
-So a worker that comes back to a run has its old name, two runs on one machine don't disturb each other, and who meets a
-machine in two runs cannot tell that it is the same.
+A worker that rejoins a run therefore keeps its name, two runs on one machine do not interfere, and a machine's
+identities in different runs cannot be linked.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ if TYPE_CHECKING:
     from shoal.core.world import Peer
 
 KEY_BYTES = 32
-"""Of a secret, and of an Ed25519 public key."""
+"""Length of a secret, and of an Ed25519 public key."""
 _MOST_WORKERS = 64
-"""Of one machine."""
+"""Workers per machine."""
 _LABEL_LETTERS, _PROOF_BYTES = 20, 5
 
 
@@ -36,13 +35,13 @@ def config_folder() -> Path:
 
 
 def machine_secret(folder: Path | None = None) -> bytes:
-    """This user's secret on this machine, made when it is first asked for.
+    """This user's secret on this machine, created on first use.
 
     Args:
-        folder: where it is kept; None: `config_folder`.
+        folder: where it is stored; `config_folder` by default.
 
     Raises:
-        UserError: others may read or write it, or the file holds something else.
+        UserError: the file is accessible to other users, or does not hold a key.
     """
     path = (folder or config_folder()) / "key"
     try:
@@ -53,16 +52,16 @@ def machine_secret(folder: Path | None = None) -> bytes:
         if not re.fullmatch(f"[0-9a-f]{{{2 * KEY_BYTES}}}", text):
             raise ValueError(text)
     except ValueError:
-        hint = "delete it: a new one is made, and with it a new name for this machine"
-        raise UserError("this is no key", file=str(path), hint=hint) from None
+        hint = "delete it: a new key is created, which gives this machine a new name"
+        raise UserError("not a valid key", file=str(path), hint=hint) from None
     except OSError as error:
         hint = "set XDG_CONFIG_HOME to a folder of your own"
-        raise UserError(f"the key cannot be kept here: {error.strerror}", file=str(path), hint=hint) from None
+        raise UserError(f"the key cannot be stored here: {error.strerror}", file=str(path), hint=hint) from None
     return bytes.fromhex(text)
 
 
 def worker_secret(machine: bytes, run: bytes, number: int = 0) -> bytes:
-    """The secret of this machine's worker `number` in a run, always the same one.
+    """Derive the secret of this machine's worker `number` in a run.
 
     Args:
         machine: from `machine_secret`.
@@ -80,36 +79,37 @@ def secret_of(peer: Peer, machine: bytes, run: bytes) -> bytes:
     for number in range(_MOST_WORKERS):
         if fits(peer, public_key(secret := worker_secret(machine, run, number))):
             return secret
-    raise UserError(f"{peer} is no worker of this machine", hint="has its key changed? Begin another run, or join anew")
+    hint = "has its key changed? Start another run, or join again"
+    raise UserError(f"{peer} is not a worker of this machine", hint=hint)
 
 
 def public_key(secret: bytes) -> bytes:
-    """What others know of the holder of `secret`.
+    """The Ed25519 public key of `secret`.
 
     Raises:
-        UserError: the library of such keys is not installed.
+        UserError: iroh is not installed.
     """
     try:
         import iroh
     except ImportError as error:
-        raise UserError("open runs need the iroh library", hint="pip install 'shoal[open]'") from error
+        raise UserError("elastic runs need the iroh library", hint="pip install 'shoal[open]'") from error
     return iroh.SecretKey.from_bytes(secret).public().to_bytes()
 
 
 def peer_name(label: str, key: bytes) -> Peer:
-    """What the holder of the public `key` is called: ``oslo-7fq2mxak``, of what a person calls it and of the key."""
+    """A peer name such as ``oslo-7fq2mxak``: the user's `label` and a suffix derived from the public `key`."""
     plain = re.sub(r"[^a-z0-9]+", "-", label.lower()).strip("-")[:_LABEL_LETTERS].strip("-")
     return f"{plain or 'peer'}-{_proof(key)}"
 
 
 def fits(peer: Peer, key: bytes) -> bool:
-    """Whether `peer` may be the name of who holds the public `key`."""
+    """Whether `peer` is a valid name for the public `key`."""
     label, _, proof = peer.rpartition("-")
     return proof == _proof(key) and peer == peer_name(label, key)
 
 
 def key_part(peer: Peer) -> str:
-    """What of a peer's name follows from its key, and stays the same whatever it calls itself."""
+    """The key-derived suffix of a peer name, which does not depend on the label."""
     return peer.rpartition("-")[2]
 
 
@@ -118,7 +118,7 @@ def _proof(key: bytes) -> str:
 
 
 def _create(path: Path) -> None:
-    """Write a new secret, unless another process is quicker."""
+    """Write a new secret atomically, unless another process does so first."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     aside = path.with_name(f".{secrets.token_hex(4)}.key")
     descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

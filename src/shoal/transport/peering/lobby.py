@@ -1,7 +1,7 @@
-"""Between the links and the world: whoever is connected, but does not train.
+"""The layer between the links and the world, which handles all traffic other than training.
 
-Guests take parcels before they join, relays forward, and members tell each other what they are doing and which
-invitations were ended. The world is told of members only, and hears only what is meant for it.
+Guests download artifacts before they join, relays forward, and members exchange their status, revocations and
+expulsions. The world sees only members and the frames that are meant for it.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from shoal.transport.peering.keys import key_part
 _REVOKED, _EXPELLED, _DOING = "lobby/revoked", "lobby/expelled", "lobby/doing"
 _OURS = "lobby/"
 LAST_WORD_S = 0.2
-"""In which somebody who is expelled may read why."""
+"""Time for an expelled peer to read the reason before it is disconnected."""
 
 
 def unheard(*told: object) -> None:
-    """Nobody listens."""
+    """A callback that does nothing."""
 
 
 class Lobby(DelegatingLinks):
-    """`Links` for a world that is told of members only. Without a world it is a guest's or a relay's.
+    """`Links` that report members only. Guests and relays use it without a world.
 
     Args:
-        links: whose door is `door`.
-        shelf: the parcels that others may ask for.
-        on_revoked: told the names of invitations that somebody else has revoked.
-        on_expelled: told whom somebody else has expelled, as of `Doorkeeper.expelled`.
+        door: the admission control of `links`.
+        shelf: the artifacts to serve.
+        on_revoked: called with the names of newly revoked invitations.
+        on_expelled: called with newly expelled peers, in the form of `Doorkeeper.expelled`.
     """
 
     def __init__(
@@ -55,14 +55,14 @@ class Lobby(DelegatingLinks):
         super().__init__(links)
         self.downloader = Downloader(partial(links.send, priority=PRIORITY), shelf)
         self.doing: dict[Peer, Mapping[str, Any]] = {}
-        """What each of the others says of itself."""
+        """The status that each other peer has published."""
         self.here: set[Peer] = set()
-        """Whom I am connected to, guests and relays among them."""
+        """All connected peers, including guests and relays."""
         self.addresses: dict[Peer, str] = {}
-        """How those were reached whom I was told to seek."""
+        """The addresses passed to `seek`."""
         self._door, self._on_revoked, self._on_expelled = door, on_revoked, on_expelled
         self.turned_away = ""
-        """What the others say if they want no more of me."""
+        """The message to show if this peer was expelled; otherwise empty."""
         door.known, door.address = self.whereabouts, lambda: links.address
         self._known = {*door.revoked, *door.expelled}
         self._members = set[Peer]()
@@ -77,7 +77,7 @@ class Lobby(DelegatingLinks):
         on_lost: OnLost = unheard,
         on_met: OnMet = unheard,
     ) -> None:
-        """As `Links.start`, of members."""
+        """Like `Links.start`; the callbacks concern members only."""
         self._on_frame, self._on_lost, self._on_met = on_frame, on_lost, on_met
         await self._links.start(on_frame=self._arrived, on_lost=self._lost, on_met=self._met)
 
@@ -100,25 +100,25 @@ class Lobby(DelegatingLinks):
     # ---------------------------------------------------------------------------------------------- among members
 
     def part(self, peer: Peer) -> Part:
-        """What `peer` has come as."""
+        """The role in which `peer` was admitted."""
         return self._door.parts.get(peer, "guest")
 
     def revoke(self, names: Iterable[str]) -> None:
-        """End these invitations; all others hear of it."""
+        """Revoke these invitations on all members."""
         self._door.revoke(names)
         self._spread()
 
     def expel(self, whom: Mapping[str, str]) -> None:
-        """Let these in no more, and show those out who are here; all others do the same."""
+        """Ban and disconnect these peers on all members."""
         self._door.expel(whom)
         self._spread()
 
     def came_with(self, peer: Peer) -> str:
-        """The name of the invitation with which `peer` has come; empty if that is not known."""
+        """The name of the invitation with which `peer` joined; empty if unknown."""
         return self._door.came_with.get(peer, "")
 
     def say(self, doing: Mapping[str, Any]) -> None:
-        """Tell the others what I am doing, if that is new."""
+        """Publish this peer's status, if it has changed."""
         told = json.dumps(doing, separators=(",", ":"))
         if told != self._said:
             self._said = told
@@ -126,12 +126,12 @@ class Lobby(DelegatingLinks):
                 self._tell(peer, _DOING, told)
 
     def whereabouts(self) -> dict[Peer, str]:
-        """Of those who are connected, and can help a newcomer."""
+        """The addresses of the connected members and relays, for introducing a newcomer."""
         known = self._door.addresses | self.addresses
         return {p: address for p, address in known.items() if address and p in self.here and self.part(p) != "guest"}
 
     def seek_introduced(self) -> None:
-        """Seek those whom others have introduced since the last call."""
+        """Dial the peers that others have introduced since the last call."""
         introduced, self._door.heard_of = self._door.heard_of, {}
         for peer, address in introduced.items():
             if peer not in self.here:
@@ -139,7 +139,7 @@ class Lobby(DelegatingLinks):
                     self.seek(peer, address)
 
     def _spread(self) -> None:
-        """Pass on which invitations were ended, and who was expelled, if the door has heard of others."""
+        """Gossip the revocations and expulsions that admission control has learned since the last call."""
         if news := [name for name in self._door.revoked if name not in self._known]:
             self._known.update(news)
             self._on_revoked(news)
@@ -159,7 +159,7 @@ class Lobby(DelegatingLinks):
 
     def _tell(self, peer: Peer, kind: str, *words: str) -> None:
         async def tell() -> None:
-            with suppress(PeerLost):  # it hears it when it comes again
+            with suppress(PeerLost):  # it is told again when it reconnects
                 await self._links.send(peer, Frame(Tag(kind, 0, words)), priority=PRIORITY)
 
         task = asyncio.get_running_loop().create_task(tell(), name=kind)
@@ -187,7 +187,7 @@ class Lobby(DelegatingLinks):
             self._on_lost(peer, why)
 
     def _gone(self, peer: Peer) -> bool:
-        """Whether it was a member."""
+        """Remove `peer` and return whether it was a member."""
         was_member = peer in self._members
         self._members.discard(peer)
         self._insiders.discard(peer)

@@ -1,6 +1,6 @@
-"""Hand bytes to iroh in one go. Its Python binding (1.2) copies them one by one, at 7 MB/s; so, at hundreds.
+"""Patches iroh's Python binding (1.2) to copy buffers with ``memmove``: hundreds of MB/s instead of 7 MB/s bytewise.
 
-If the binding is made otherwise, it stays as it is.
+A binding with different internals is left unchanged.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _TRIAL = bytes(range(256)) * 3
 
 
 def hasten(binding: ModuleType) -> bool:
-    """Replace what copies bytes in `binding`, the module ``iroh.iroh_ffi``; returns whether it could be done."""
+    """Patch the byte copy in `binding`, the module ``iroh.iroh_ffi``, and return whether that succeeded."""
     builder = getattr(binding, "_UniffiRustBufferBuilder", None)
     if builder is None or not callable(getattr(builder, "_reserve", None)) or not callable(builder.write):
         return False
@@ -41,7 +41,7 @@ def _write(self: Any, value: Any) -> None:
 
 
 def _copied(builder: Any) -> bytes:
-    """What a buffer holds after a first byte and `_TRIAL` were written to it, without that byte."""
+    """Self-test: write one byte and `_TRIAL` to a buffer, and read back everything after that byte."""
     made = builder()
     made.write(b"x")
     made.write(memoryview(_TRIAL))

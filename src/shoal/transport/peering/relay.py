@@ -1,7 +1,7 @@
-"""One relay for several runs: they share its key and port, and nothing else.
+"""One relay for several runs, which share only its key and port.
 
-Each run has its own secret, and so its own `Doorkeeper` and its own `Lobby`. A host registers a run by sending its
-secret together with the line that the relay printed. That line admits to no run.
+Each run has its own credentials, `Doorkeeper` and `Lobby`. A host registers a run by sending its credentials together
+with the registration line that the relay printed. That line alone admits to no run.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from shoal.transport.peering.invitation import RunCredentials
 from shoal.transport.peering.keys import KEY_BYTES
 
 
-class Share(DelegatingLinks):
+class RunLinks(DelegatingLinks):
     """The `Links` of one run at a relay: only that run's peers are reported. `Relay` owns the real ones."""
 
     on_frame: OnFrame
@@ -37,12 +37,12 @@ class Share(DelegatingLinks):
 
 
 class Relay:
-    """The `Door` of a relay, and the switch that hands each connection to its run.
+    """The admission control of a relay, which also routes each connection to its run.
 
     Args:
-        main: the door of the run in the relay's own folder, the only run whose members the relay calls by itself.
-        issuers: the secrets whose invitations may register a run; the first one signs the lines that are printed now.
-        register: called with a new run's secret and its host's time. It calls `add`, unless there is no room.
+        main: admission control for the run in the relay's own folder, the only run whose members the relay dials.
+        issuers: credentials whose invitations may register a run; the first signs newly printed lines.
+        register: called with a new run's credentials and its host's time. It calls `add` unless the relay is full.
     """
 
     def __init__(
@@ -52,19 +52,19 @@ class Relay:
         register: Callable[[RunCredentials, float | None], None],
     ) -> None:
         self._main, self._issuers, self._register = main, issuers, register
-        self._shares: dict[Doorkeeper, Share] = {}
+        self._shares: dict[Doorkeeper, RunLinks] = {}
         self._judged: dict[bytes, Doorkeeper] = {}  # until the greeting has been answered
-        self._admitted: dict[Peer, Share] = {}
-        self._connected: dict[Peer, Share] = {}
+        self._admitted: dict[Peer, RunLinks] = {}
+        self._connected: dict[Peer, RunLinks] = {}
 
     async def start(self, links: Links) -> None:
-        """Start `links`, whose door this is."""
+        """Start `links`, which must use this relay as their admission control."""
         self._links = links
         await links.start(on_frame=self._arrived, on_lost=self._lost, on_met=self._met)
 
-    def add(self, door: Doorkeeper) -> Share:
+    def add(self, door: Doorkeeper) -> RunLinks:
         """Serve the run of `door`."""
-        share = self._shares[door] = Share(self._links, door)
+        share = self._shares[door] = RunLinks(self._links, door)
         return share
 
     def remove(self, door: Doorkeeper) -> None:

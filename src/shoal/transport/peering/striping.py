@@ -1,6 +1,6 @@
-"""Several streams of the engine as one: over a single one go 1.25 MB a round trip, which is little from afar.
+"""Stripes one byte stream over several QUIC streams, since each carries only 1.25 MB per round trip.
 
-Which byte is on which strand follows from its place alone: the strands take turns after `BLOCK_BYTES`.
+The streams (strands) take turns every `BLOCK_BYTES`, so a byte's offset alone determines its stream.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from typing import Any
 BLOCK_BYTES = 256 * 1024
 MOST_STRANDS = 8
 _ROUND_TRIP_S = 0.05
-"""One strand for each: 25 MB/s, whatever the distance. More of them would hold more of what a slow link has yet to
-send, and nothing overtakes that."""
+"""One stream per this much round-trip time gives 25 MB/s at any distance. More streams would buffer more unsent data on
+a slow link, and nothing can overtake that data."""
 
 
 def needed(round_trip_s: float) -> int:
-    """How many strands a connection of this round trip has."""
+    """The number of streams for this round-trip time."""
     return min(max(round(round_trip_s / _ROUND_TRIP_S), 1), MOST_STRANDS)
 
 
-class Strands:
-    """Both directions of some of the engine's streams."""
+class StripedStream:
+    """One bidirectional byte stream over several QUIC streams."""
 
     def __init__(self, streams: Sequence[Any]) -> None:
         self._into, self._from = [stream.send() for stream in streams], [stream.recv() for stream in streams]
@@ -37,13 +37,13 @@ class Strands:
             piece = piece[len(part) :]
 
     async def read(self, most: int) -> bytes:
-        """At least one byte; none if the other side has finished."""
+        """Read at least one byte; empty if the other side has finished."""
         turn, done = divmod(self._read, BLOCK_BYTES)
         got = await self._from[turn % len(self._from)].read(min(most, BLOCK_BYTES - done))
         self._read += len(got)
         return got
 
     async def finish(self) -> None:
-        """Nothing follows."""
+        """Finish the sending side."""
         for stream in self._into:
             await stream.finish()

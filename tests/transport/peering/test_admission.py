@@ -157,7 +157,7 @@ def test_a_guest_goes_only_to_whom_the_invitation_names() -> None:
     liar[1].charter = RunCredentials(bytes(32))
     answer = json.loads(liar[1].greeting(guest[0])) | {"charter": "00" * 32}
     assert guest[1].admit(there[0], json.dumps(answer).encode()) == Refused(
-        f"{there[1].me} is in another run than the one of this invitation"
+        f"{there[1].me} is not in the run of this invitation"
     )
     assert guest[1].charter is None
 

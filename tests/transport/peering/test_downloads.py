@@ -131,7 +131,7 @@ def test_who_sends_something_else_is_asked_no_more(tmp_path: Path) -> None:
         guest = await run.peer("guest", "guest")
         await asyncio.sleep(0.01)
         guest.downloader.lost(host.me)
-        with pytest.raises(PeerLost, match=f"'{liar.me}' .*: was asked for a part of the run and sent something else"):
+        with pytest.raises(PeerLost, match=f"'{liar.me}' .*: was asked for a file of the run and sent something else"):
             await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         assert not (tmp_path / "got").exists()
         run.shelves[host.me].put(CONTENT)
@@ -154,7 +154,7 @@ def test_a_silent_member_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyP
         with pytest.raises(PeerLost, match="sent nothing for"):
             await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         run.cables.cut(host.me, guest.me)
-        with pytest.raises(PeerLost, match="is there still somebody in the run"):
+        with pytest.raises(PeerLost, match="is the run still going"):
             await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         await run.close()
 
@@ -165,7 +165,7 @@ def test_nothing_is_written_of_what_is_too_large(tmp_path: Path) -> None:
     async def test() -> None:
         run = Run()
         guest = await run.peer("guest", "guest")
-        with pytest.raises(UserError, match=r"what comes with this run is 10\.5 MB, and there is room for 10 MB"):
+        with pytest.raises(UserError, match=r"the files of this run take 10\.5 MB, and there is room for 10 MB"):
             await guest.downloader.fetch(PARCEL, tmp_path / "got", most=10e6)
         assert not (tmp_path / "got.part").exists()
         await run.close()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from shoal.transport.peering import striping
-from shoal.transport.peering.striping import Strands, needed
+from shoal.transport.peering.striping import StripedStream, needed
 
 
 class Stream:
@@ -52,7 +52,7 @@ def test_bytes_keep_their_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
 
     async def test() -> bytes:
         streams = [Stream(draw.choice([3, 50])) for _ in range(1 + seed % 4)]
-        one, other = Strands(streams), Strands(streams)
+        one, other = StripedStream(streams), StripedStream(streams)
 
         async def write() -> None:
             rest = memoryview(text)
