@@ -114,7 +114,7 @@ class TransportSuite:
         return connected(self.name, names, **options)
 
     def test_every_kind_of_tensor_crosses(self) -> None:
-        """Case D15: whatever their layout, the values arrive."""
+        """Whatever their layout, the values arrive."""
 
         async def test() -> None:
             async with self.connected(["a", "b"]) as ends:
@@ -146,7 +146,7 @@ class TransportSuite:
         run(test())
 
     def test_large_messages_cross_each_other(self) -> None:
-        """Case E4: larger than all buffers on the way, in all directions at the same time."""
+        """Larger than all buffers on the way, in all directions at the same time."""
         big = torch.arange(6_000_000, dtype=torch.float32)
 
         async def test() -> None:
@@ -274,7 +274,6 @@ class TransportSuite:
         run(test())
 
     def test_a_missing_peer_is_named(self) -> None:
-        """Case A11."""
 
         async def test() -> None:
             store = HashStore()

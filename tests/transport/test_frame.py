@@ -1,4 +1,4 @@
-"""Frames: what `pack` writes `blank` reads, and nothing else is believed."""
+"""Frames: `blank` reads what `pack` writes, and rejects everything else."""
 
 from __future__ import annotations
 

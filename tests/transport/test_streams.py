@@ -85,7 +85,7 @@ async def untouched(ends: dict[str, End]) -> None:
     ],
 )
 def test_who_does_not_belong_is_refused_with_the_reason(change: dict[str, object], why: str) -> None:
-    """Cases A6, A10 and D9: a stray run, a cloned peer or another plan, and the run that is going on is untouched."""
+    """A stray run, a cloned peer or another plan, and the run that is going on is untouched."""
 
     async def test() -> None:
         async with connected("streams", ["a", "b"]) as ends:
@@ -211,7 +211,7 @@ def test_frames_may_arrive_in_any_pieces() -> None:
 
 
 def test_a_peer_of_the_run_with_another_plan_fails_both() -> None:
-    """Case D9: nobody waits for the deadline, and the two plans are named."""
+    """Nobody waits for the deadline, and the two plans are named."""
 
     async def test() -> None:
         store = HashStore()

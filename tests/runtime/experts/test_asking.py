@@ -1,4 +1,4 @@
-"""Asking many peers at once: who is late is left out, who is silent is not asked, and who is back is found."""
+"""The expert client: late peers are omitted, silent ones are not queried, and returning ones are found again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where experts live after a change: nobody is without a home, and what was learnt goes along."""
+"""Expert placement after a membership change: every expert is placed, and keeps its state."""
 
 from __future__ import annotations
 

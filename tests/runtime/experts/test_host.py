@@ -1,4 +1,4 @@
-"""Experts at their peer: what they compute for others, and how they learn from it."""
+"""The expert server: its outputs, gradients and optimizer steps."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def ask(n: int, seed: int, weight: float | None = None) -> Ask:
 
 
 def test_an_expert_learns_from_all_that_it_is_asked_at_once() -> None:
-    """It computes the forward pass anew, and steps with the mean gradient."""
+    """It recomputes the forward pass, and steps with the mean gradient."""
     made, reference = module(), module()
     asks = [ask(5, 1, weight=0.5), ask(2, 2, weight=0.25)]
     found = answered(made, [asks])

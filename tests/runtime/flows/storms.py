@@ -1,4 +1,4 @@
-"""Random networks of places that build flows while notes are late, places die and others come; all from one seed."""
+"""Seeded random networks of routers that build flows under message delays, failures and joins."""
 
 from __future__ import annotations
 

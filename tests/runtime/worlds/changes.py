@@ -84,7 +84,7 @@ async def last_words(world: World) -> str:
 
 
 async def undisturbed(world: World) -> list[str]:
-    """Two wait for something while the third leaves; neither waits in vain."""
+    """Two peers wait for a message while the third leaves; both receive it."""
     first, second, third = world.members.peers
 
     async def wait() -> str:

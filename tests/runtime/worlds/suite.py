@@ -487,7 +487,7 @@ class WorldSuite:
         assert self.results(same_tag, 2)[1] == list(range(20))
 
     def test_everybody_may_send_before_receiving(self) -> None:
-        """Case E4: no order of sends and receives can deadlock."""
+        """No order of sends and receives can deadlock."""
         assert self.results(exchange, 4) == [6, 5, 4, 3]
 
     def test_first_come_first_served_serves_everybody_once(self) -> None:
@@ -613,7 +613,7 @@ class WorldSuite:
         assert torch.equal(twos, torch.full((1000,), 2.0))
 
     def test_a_wrong_shape_names_the_sender(self) -> None:
-        """Case D9: another model on one peer is noticed at the first message."""
+        """Another model on one peer is noticed at the first message."""
         got = self.launch(bad_shape, 2)
         first, second = sorted(got)
         assert got[second] == (first, 6)

@@ -229,7 +229,7 @@ def test_delays_let_messages_overtake_each_other_but_not_their_own_tag() -> None
 
 
 def test_misspelt_peers_are_refused() -> None:
-    """Case B2: a name that nothing has is not silently without effect."""
+    """A name that nothing has is not silently without effect."""
     for wrong in (
         Simulation(flat(2), faults=[Crash("p0009", at=1.0)]),
         Simulation(flat(2), faults=[Freeze("p0009", 1.0, 1.0)]),

@@ -130,7 +130,7 @@ def test_a_default_deadline_is_not_moved_by_takes_that_were_served() -> None:
 
 
 def test_memory_of_served_waits_is_bounded_and_no_message_is_kept() -> None:
-    """Case C16: nothing of a finished exchange stays behind."""
+    """Nothing of a finished exchange stays behind."""
 
     async def body(loop: VirtualLoop, inbox: Inbox) -> None:
         forever = loop.create_task(inbox.take(Tag("never"), "b"))

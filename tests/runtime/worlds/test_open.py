@@ -1,4 +1,4 @@
-"""Open runs in virtual time: members come, leave, die and are cut off, and the others go on."""
+"""Simulated elastic runs: members join, leave, crash and are partitioned, and the others continue."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def storm(seed: int) -> tuple[int, list[Fault], int]:
 
 
 HARD = 1553, 1915, 2271, 4260, 5359, 5374, 6088, 6419
-"""Storms in which somebody once waited in vain."""
+"""Seeds that exercise hard-to-reach hangs."""
 
 
 @pytest.mark.system

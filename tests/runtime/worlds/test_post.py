@@ -1,4 +1,4 @@
-"""The post under faults of the network: what a partition keeps back, what it loses, and what goes on afterwards."""
+"""Message delivery under partitions: which transfers stall, which are lost, and which resume."""
 
 from __future__ import annotations
 

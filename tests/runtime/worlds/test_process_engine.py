@@ -132,7 +132,7 @@ async def unequal(world: World, *, odd: Any) -> tuple[str, str]:
 
 @pytest.mark.parametrize("odd", [torch.ones(1010), torch.ones(1000, dtype=torch.float64)])
 def test_another_size_or_dtype_never_reaches_the_engine(crowd: Crowd, odd: Tensor) -> None:
-    """Case D9: Gloo would abort the process. Everybody learns who differs and how, and lives."""
+    """Gloo would abort the process. Everybody learns who differs and how, and lives."""
     endings = crowd.run(partial(unequal, odd=odd), NAMES, collective="engine")
     assert {peer: ending.value[0] for peer, ending in endings.items()} == {"a": "c", "b": "c", "c": "a"}
     for ending in endings.values():

@@ -179,7 +179,7 @@ def test_a_peer_that_was_given_up_learns_why(crowd: Crowd) -> None:
 
 
 def test_a_peer_that_computes_for_long_is_not_silent(crowd: Crowd) -> None:
-    """Case C12: twice the deadline of silence in one computation."""
+    """Twice the deadline of silence in one computation."""
     endings = crowd.run(partial(busy, seconds=4.0), NAMES, peer_deadline=2.0)
     assert [ending.error for ending in endings.values()] == [None] * 3
     assert endings["a"].value is not None
@@ -213,14 +213,14 @@ def test_a_finished_run_leaves_nothing(crowd: Crowd) -> None:
 
 @pytest.mark.slow
 def test_a_hundred_runs_leave_nothing(crowd: Crowd) -> None:
-    """Case C16: the number of open files is constant."""
+    """The number of open files is constant."""
     for _ in range(100):
         nothing_is_left(crowd.run(partial(exchange_big, rounds=1), NAMES))
 
 
 @pytest.mark.slow
 def test_missing_peers_are_named_at_the_start(crowd: Crowd) -> None:
-    """Case A11: two of four come; both leave soon after the deadline and name the other two."""
+    """Two of four come; both leave soon after the deadline and name the other two."""
     names = [*NAMES, "d"]
     endings = crowd.run(exchange_big, names, start_deadline=15.0, absent=("b", "d"))
     assert sorted(endings) == ["a", "c"]

@@ -63,7 +63,7 @@ def listener(host: str = "127.0.0.1") -> Any:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "::1"])
 def test_all_find_one_another_wherever_the_store_is(host: str) -> None:
-    """Case A5: an IPv4 address, a name, an IPv6 address."""
+    """An IPv4 address, a name, an IPv6 address."""
     with keep_store(host) as where:
         found = gather(where, ["a", "b", "c"])
     assert len({meeting.hello.run for meeting in found}) == 1
@@ -96,7 +96,7 @@ def test_the_first_peer_keeps_the_store_if_nobody_else_does() -> None:
 
 
 def test_a_peer_offers_the_address_of_its_route_to_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case A1: whatever the machine's name resolves to."""
+    """Whatever the machine's name resolves to."""
     others = [a for known in addresses.interfaces().values() for a in known if not addresses.is_loopback(a)]
     if not others:
         pytest.skip("this machine has no address but loopback ones")
@@ -107,7 +107,7 @@ def test_a_peer_offers_the_address_of_its_route_to_the_store(monkeypatch: pytest
 
 
 def test_loopback_is_refused_when_another_machine_joins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case A1: all peers stop at once and name the address and the settings that change it."""
+    """All peers stop at once and name the address and the settings that change it."""
     machines = iter(["this", "another"])
     monkeypatch.setattr(addresses, "machine_name", lambda: next(machines))
     with keep_store() as where:
@@ -118,7 +118,7 @@ def test_loopback_is_refused_when_another_machine_joins(monkeypatch: pytest.Monk
 
 
 def test_peers_of_two_address_families_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case A5: both families and both peers are named."""
+    """Both families and both peers are named."""
     offers = iter(["127.0.0.1", "::1"])
     monkeypatch.setattr(addresses, "offered_host", lambda route, setting: next(offers))
     with keep_store() as where:
@@ -129,7 +129,7 @@ def test_peers_of_two_address_families_are_refused(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("setting", ["nosuch0", "^lo,docker", "lo,eth0", "203.0.113.7", "fe80::1"])
 def test_a_wrong_interface_lists_those_that_exist(setting: str) -> None:
-    """Case A2: an unknown name, an exclusion list, a list, an address of another machine."""
+    """An unknown name, an exclusion list, a list, an address of another machine."""
     with pytest.raises(UserError) as error:
         addresses.offered_host("127.0.0.1", setting)
     text = str(error.value)
@@ -140,7 +140,7 @@ def test_a_wrong_interface_lists_those_that_exist(setting: str) -> None:
 
 @pytest.mark.parametrize("setting", ["lo", "127.0.0.1", "[::1]", "::1", "127.0.0.2"])
 def test_an_interface_or_an_address_of_this_machine_is_taken(setting: str) -> None:
-    """Case A2: the environment is each host's own, so hosts may differ."""
+    """The environment is each host's own, so hosts may differ."""
     assert addresses.is_loopback(addresses.offered_host("192.0.2.1", setting))
 
 
@@ -170,7 +170,6 @@ def test_engines_take_the_interface_that_was_chosen(monkeypatch: pytest.MonkeyPa
 
 
 def test_listening_ports_lie_in_the_range(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case A3."""
     first = free_port()
     allowed = range(first, min(first + 20, 65536))
     monkeypatch.setenv("SHOAL_PORT_RANGE", f"{allowed.start}-{allowed.stop - 1}")
@@ -190,7 +189,6 @@ def test_listening_ports_lie_in_the_range(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_too_small_a_range_says_how_many_ports_are_needed() -> None:
-    """Case A3."""
     with pytest.raises(UserError, match=r"SHOAL_PORT_RANGE: 2 ports are too few.*3 ports are needed on this machine"):
         addresses.listen("127.0.0.1", range(40000, 40002), needed=3)
 
@@ -207,7 +205,7 @@ def test_a_malformed_range_is_refused(text: str) -> None:
 
 
 def test_an_engine_that_chooses_ports_itself_is_refused_with_a_range(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case A3: Gloo cannot be told where to listen."""
+    """Gloo cannot be told where to listen."""
     monkeypatch.setenv("SHOAL_PORT_RANGE", "40000-40100")
 
     async def test() -> None:
@@ -226,7 +224,7 @@ def test_a_store_outside_the_range_is_refused(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_taken_port_names_port_and_owner() -> None:
-    """Case A6: a second run with the same options fails at once; it says who holds the port."""
+    """A second run with the same options fails at once; it says who holds the port."""
     with keep_store() as where:
         (outcome,) = gather(Coordinator(host=where.host, port=where.port), ["a"])
         assert isinstance(outcome, UserError)
@@ -250,7 +248,6 @@ def test_strangers_at_the_stores_port_keep_nobody_from_meeting() -> None:
 
 
 def test_missing_peers_are_named() -> None:
-    """Case A11."""
 
     async def test() -> None:
         store, names = HashStore(), ["a", "b", "c", "d"]
@@ -264,7 +261,7 @@ def test_missing_peers_are_named() -> None:
 
 
 def test_a_missing_keeper_of_the_store_is_named() -> None:
-    """Case A11: the address and the reason are there too."""
+    """The address and the reason are there too."""
     (outcome,) = gather(Coordinator(host="127.0.0.1", port=free_port()), ["a", "b"], come=["b"], deadline=0.3)
     assert isinstance(outcome, PeerLost)
     assert outcome.peer == "a"
@@ -279,7 +276,7 @@ def test_a_name_that_nobody_knows_is_told() -> None:
 
 
 def test_a_second_process_of_one_name_is_refused_and_the_first_goes_on() -> None:
-    """Case A10: the message says which process holds the name."""
+    """The message says which process holds the name."""
 
     async def test() -> None:
         store, names = HashStore(), ["a", "b"]
@@ -296,7 +293,7 @@ def test_a_second_process_of_one_name_is_refused_and_the_first_goes_on() -> None
 
 
 def test_a_process_of_another_run_is_refused() -> None:
-    """Case A6: it was started with other peers, and the run that is going on is untouched."""
+    """It was started with other peers, and the run that is going on is untouched."""
 
     async def test() -> None:
         with keep_store() as where:
@@ -318,7 +315,7 @@ def test_two_runs_may_use_one_store() -> None:
 
 
 def test_peers_with_different_plans_refuse_each_other() -> None:
-    """Case D9: all find out before the first exchange."""
+    """All find out before the first exchange."""
 
     async def test() -> list[Any]:
         with keep_store() as where:
@@ -363,6 +360,6 @@ def test_the_environment_survives_the_way_to_a_child() -> None:
     ],
 )
 def test_an_unusable_environment_names_the_variable(env: dict[str, str], key: str) -> None:
-    """Case A8: port 0 cannot be told to others."""
+    """Port 0 cannot be told to others."""
     with pytest.raises(UserError, match=key):
         from_environment(env)

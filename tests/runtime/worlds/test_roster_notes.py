@@ -48,7 +48,7 @@ def test_a_newcomer_that_is_dropped_right_after_its_admission_is_told(monkeypatc
 
 @pytest.mark.parametrize("missed", ["a", "gone"])
 def test_a_member_that_has_given_up_an_attempt_gets_a_new_one(missed: str) -> None:
-    """Also if it has waited in vain for the member that must ask, or for a peer that is no member any more."""
+    """Also after a failed wait for the coordinator, or for a peer that is no longer a member."""
 
     async def test() -> None:
         loop, notes, first = asyncio.get_running_loop(), list[tuple[str, str, str]](), first_members("ab")

@@ -1,4 +1,4 @@
-"""Starts of the same processes, one after another, at a store that remembers them all."""
+"""Successive starts of the same processes on one store."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ def test_a_queued_computation_sees_what_the_one_before_it_wrote(fuzz: bool) -> N
 
 
 def test_slower_devices_and_links_never_make_it_faster() -> None:
-    """Case H4: the result moves with the cluster, and in the right direction."""
+    """The result moves with the cluster, and in the right direction."""
 
     async def program(world: World) -> float:
         other = world.peers[1 - place(world)]
@@ -472,7 +472,7 @@ def test_traces_are_bounded() -> None:
 @pytest.mark.system
 @pytest.mark.parametrize("expand", [False, True])
 def test_nothing_of_a_finished_step_stays_in_memory(expand: bool) -> None:
-    """Case C16: after hundreds of exchanges, some of them given up, only the last ones' tensors are alive."""
+    """After hundreds of exchanges, some of them given up, only the last ones' tensors are alive."""
 
     async def program(world: World) -> int:
         other, seen = world.peers[1 - place(world)], []

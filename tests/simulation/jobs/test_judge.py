@@ -1,4 +1,4 @@
-"""The estimate that planners search with, against the virtual world that decides."""
+"""The planners' estimate, compared with the simulation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shaper against what its links are told to be, on a made clock."""
+"""The traffic shaper against its configured links, on a manual clock."""
 
 from __future__ import annotations
 
@@ -214,7 +214,7 @@ def test_losses_lie_in_their_binomial_interval(loss: float, seed: int) -> None:
 
 
 def test_a_cut_way_is_dead_at_once_and_heals() -> None:
-    """What is under way is lost too; the way back is not touched."""
+    """Packets in flight are lost too; the reverse direction is unaffected."""
     ways = {(0, 1): ShapedLink("there", 0.1), (1, 0): ShapedLink("back", 0.1)}
     bench = Bench(ways, {"there": 1e6, "back": 1e6})
     bench.offer(0.0, 0, 1, "before", 1000)

@@ -1,4 +1,4 @@
-"""Peers behind home routers find each other through a third, and go on without it where the routers let them."""
+"""Peers behind NATs connect through a third peer, and switch to a direct path where the NATs allow it."""
 
 from __future__ import annotations
 

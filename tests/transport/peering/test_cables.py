@@ -1,4 +1,4 @@
-"""Links inside one process: what tests of others rely on."""
+"""The in-memory `Links` that other tests rely on."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may not come in, and who says what it should not: refused in one line, soon, at little cost."""
+"""Unknown and misbehaving clients are refused quickly and cheaply, with one log line."""
 
 from __future__ import annotations
 
