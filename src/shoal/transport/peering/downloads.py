@@ -35,7 +35,6 @@ ASK, GIVE = "lobby/ask", "lobby/piece"
 PRIORITY = -1
 """Priority of all lobby traffic: below that of training."""
 
-Parcel = Artifact
 Give = Callable[[Peer, Frame], Awaitable[None]]
 Put = Callable[[int, memoryview], None]
 Progress = Callable[[int, int], None]
