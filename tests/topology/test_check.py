@@ -154,7 +154,7 @@ def test_groups_that_are_not_the_rows() -> None:
 
 
 def test_claims_that_do_not_hold() -> None:
-    assert "another at step" in refused(lie(FromRows(PAIRS, CROSS), period=lambda p, i: 1))
+    assert "differs at step" in refused(lie(FromRows(PAIRS, CROSS), period=lambda p, i: 1))
     assert "fixed = False" in refused(lie(FromRows(PAIRS, CROSS), fixed=True))
     assert "directed = True" in refused(lie(FromRows(CIRCLE), directed=False))
     assert "at least 1" in refused(lie(FromRows(PAIRS), period=lambda p, i: 0))
@@ -163,7 +163,7 @@ def test_claims_that_do_not_hold() -> None:
 def test_a_graph_in_pieces_is_refused_with_its_pieces() -> None:
     """Case B4: two pieces are an error that lists the components."""
     text = refused(FromRows(PAIRS))
-    assert "2 pieces: a, b | c, d" in text
+    assert "2 disconnected components: a, b | c, d" in text
 
 
 def test_a_lone_worker_is_connected() -> None:

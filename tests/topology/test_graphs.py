@@ -60,7 +60,7 @@ def test_a_complete_graph_is_a_group() -> None:
 
 @pytest.mark.parametrize(
     ("edges", "problem"),
-    [([[0, 3]], "no worker"), ([["zoe", 0]], "no worker"), ([[1, 1]], "itself"), ([[0, 1], [1, 0]], "twice")],
+    [([[0, 3]], "not a worker"), ([["zoe", 0]], "not a worker"), ([[1, 1]], "itself"), ([[0, 1], [1, 0]], "twice")],
 )
 def test_edges_that_cannot_be(edges: list[object], problem: str) -> None:
     with pytest.raises(UserError, match=problem):

@@ -1,10 +1,12 @@
-"""Who talks to whom, and with what weights: mixing matrices as pure functions of (peers, islands, step, me).
+"""Communication topologies: time-varying mixing matrices W(t), under which x_i becomes Σ_j W[i, j] x_j.
 
-A topology answers for one step t one row of the mixing matrix W(t): `takes` is what I take of whom, `gives` is to whom
-I send. Where W(t) is "everybody in my group has the same weight", `group` says so and a mixing may use a collective.
-Implementations: one file each, listed by ``shoal list topology``; `make` makes the one that a job names, `settle` first
-turns what only one machine can know into plain edges. `check` refuses a topology that would lose the mean, deadlock or
-never agree; `spectral` says how fast it agrees; an `Underlay` says how long the `traffic` of a round takes.
+A topology is a pure function of (peers, islands, step, peer) to one row of W(t): `takes` gives the weights of the
+in-neighbours and `gives` the out-neighbours. If W(t) is a partition into groups with equal weights, `group` says so
+and a collective can be used. Workers are numbered in the sorted order of their names.
+
+Each public module is one topology, listed by ``shoal list topology``. `settle` resolves files and network-specific
+designs into explicit edges, and `make` constructs the result. `check` rejects a topology that would change the mean,
+deadlock or never reach consensus; `spectral` gives its contraction per period; an `Underlay` times a round's `traffic`.
 """
 
 from shoal.topology._check import check

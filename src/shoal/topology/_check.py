@@ -1,4 +1,4 @@
-"""Refuse a topology that would lose the mean, deadlock or never agree, before the first message."""
+"""Rejects a topology that would change the mean, deadlock or never reach consensus, before the run starts."""
 
 from __future__ import annotations
 
@@ -17,16 +17,15 @@ TOLERANCE = 1e-9
 
 
 def check(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, int], *, push_sum: bool = False) -> None:
-    """Check W(t) at every step of a period, for a topology that is not one of ours.
+    """Validate a custom topology at every step of a period.
 
-    Every W(t) is doubly stochastic with positive weights and a positive diagonal; rows, `gives` and groups are sorted
-    and agree with each other; W has the period, the fixed neighbours and the symmetry that the topology claims; and
-    over a period everybody is connected, so that consensus is reached in the limit. Costs two periods of every row,
-    O(non-zero weights); matrices are never built.
+    Every W(t) must be doubly stochastic, with positive weights and a positive diagonal. Rows, `gives` and groups must
+    be sorted and consistent. The period, `fixed` and `directed` must be as declared, and the union of a period's graphs
+    must be connected. Reads two periods of rows, in O(non-zero weights), without building matrices.
 
     Args:
-        push_sum: only the columns need to sum to 1, for mixings that correct for the rows; then over a period everybody
-            must hear of everybody, which double stochasticity implies.
+        push_sum: only the columns must sum to 1, because the algorithm corrects for the rows. The union must then be
+            strongly connected, which double stochasticity would imply.
 
     Raises:
         UserError: names the topology, the step and the row.
@@ -52,12 +51,12 @@ def check(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, int],
     if len(pieces) > 1:
         listed = " | ".join(", ".join(sorted(piece)) for piece in pieces)
         raise checker.error(
-            f"over a period of {period} the peers fall into {len(pieces)} pieces: {listed}", "link them"
+            f"over a period of {period} the peers form {len(pieces)} disconnected components: {listed}", "link them"
         )
     if push_sum and (deaf := _one_way(heard)):
         a, b = deaf
         raise checker.error(
-            f"over a period of {period} nothing of {a!r} ever comes to {b!r}", "link them that way, too"
+            f"over a period of {period} there is no path from {a!r} to {b!r}", "add a link in that direction"
         )
 
 
@@ -75,14 +74,13 @@ class _Checker:
         )
 
     def rows(self, t: int) -> Rows:
-        """All rows of W(t), each a sorted set of positive weights of known peers, me included, with sum 1 unless the
-        mixing corrects for other sums."""
+        """All rows of W(t), each checked: sorted, known peers, positive weights, a diagonal, and the sum."""
         rows: Rows = {}
         known = set(self.peers)
         for me in self.peers:
             row = rows[me] = self.topology.takes(self.peers, self.island, t, me)
             if unknown := sorted(row.keys() - known):
-                raise self.error(f"takes from {unknown}, who are not peers", "take from peers only", t=t, row=me)
+                raise self.error(f"takes from {unknown}, which are not peers", "take from peers only", t=t, row=me)
             if list(row) != sorted(row):
                 raise self.error(
                     f"the order is {list(row)}", "return the weights in sorted order of peers", t=t, row=me
@@ -91,7 +89,7 @@ class _Checker:
                 raise self.error("no weight for itself", "give the peer's own value a positive weight", t=t, row=me)
             for peer, weight in row.items():
                 if not weight > 0:
-                    raise self.error(f"weight {weight!r} for {peer!r}", "leave out who has no weight", t=t, row=me)
+                    raise self.error(f"weight {weight!r} for {peer!r}", "list only positive weights", t=t, row=me)
             total = math.fsum(row.values())
             if not self.push_sum and not math.isclose(total, 1.0, abs_tol=TOLERANCE):
                 hint = "a row of W must sum to 1, unless mixing.name is stochastic-gradient-push"
@@ -114,7 +112,7 @@ class _Checker:
                 )
 
     def exchanges(self, t: int, rows: Rows) -> None:
-        """Whoever waits for a message is sent one, and nobody else."""
+        """Check that every receive has a matching send, and vice versa."""
         takers: dict[Peer, list[Peer]] = {peer: [] for peer in self.peers}
         for me in self.peers:
             for peer in rows[me]:
@@ -125,11 +123,11 @@ class _Checker:
             if gives != takers[me]:
                 problem = f"gives to {gives}, but {takers[me]} take from it"
                 raise self.error(
-                    problem, "gives() must list, sorted, the others whose row has a weight for me", t=t, row=me
+                    problem, "gives() must list, sorted, the other peers whose rows include this one", t=t, row=me
                 )
 
     def groups(self, t: int, rows: Rows) -> None:
-        """Either nobody has a group, or W(t) is the partition that the groups say."""
+        """Check that either no peer has a group, or W(t) is the partition that the groups describe."""
         groups = {me: self.topology.group(self.peers, self.island, t, me) for me in self.peers}
         for me, group in groups.items():
             if (group is None) != (groups[self.peers[0]] is None):
@@ -138,8 +136,8 @@ class _Checker:
                 continue
             if list(group) != list(rows[me]) or any(list(rows[peer]) != list(group) for peer in group):
                 raise self.error(
-                    f"the group is {list(group)}, which is not whom each of its members takes from",
-                    "group() must be the sorted list of those whom every member takes from, or None",
+                    f"the group is {list(group)}, but that is not what each of its members takes from",
+                    "group() must be the sorted list of peers that every member takes from, or None",
                     t=t,
                     row=me,
                 )
@@ -147,7 +145,7 @@ class _Checker:
                 if not math.isclose(weight, 1 / len(group), abs_tol=TOLERANCE):
                     raise self.error(
                         f"weight {weight!r} for {peer!r} in a group of {len(group)}",
-                        "in a group everybody weighs the same; return None from group() otherwise",
+                        "all members of a group must have equal weights; return None from group() otherwise",
                         t=t,
                         row=me,
                     )
@@ -156,13 +154,13 @@ class _Checker:
         for me in self.peers:
             if not _same(rows[me], again[me]):
                 raise self.error(
-                    f"is another at step {t + period}", f"W must repeat after its period, {period}", t=t, row=me
+                    f"differs at step {t + period}", f"W must repeat after its period, {period}", t=t, row=me
                 )
             if self.topology.fixed and rows[me].keys() != first[me].keys():
-                raise self.error("the neighbours are others than at step 0", "set fixed = False", t=t, row=me)
+                raise self.error("the neighbours differ from those at step 0", "set fixed = False", t=t, row=me)
             for peer, weight in rows[me].items():
                 if not self.topology.directed and not math.isclose(rows[peer].get(me, 0.0), weight, abs_tol=TOLERANCE):
-                    problem = f"takes {weight!r} of {peer!r}, who takes {rows[peer].get(me, 0.0)!r} back"
+                    problem = f"takes {weight!r} of {peer!r}, which takes {rows[peer].get(me, 0.0)!r} back"
                     raise self.error(problem, "set directed = True", t=t, row=me)
 
 
@@ -171,7 +169,7 @@ def _same(a: Mapping[Peer, float], b: Mapping[Peer, float]) -> bool:
 
 
 def _one_way(heard: nx.DiGraph[Peer]) -> tuple[Peer, Peer] | None:
-    """Two peers (a, b) such that nothing of a reaches b, or None. `heard` leads from each to those who take from it."""
+    """Peers (a, b) with no path from a to b, or None. The edges of `heard` lead from senders to receivers."""
     import networkx as nx  # slow to load, and seldom needed
 
     one = min(heard)

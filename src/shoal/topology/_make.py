@@ -1,4 +1,4 @@
-"""From what a job says to a topology: a name, or a table with the name and the topology's own options."""
+"""Constructs the topology that a job gives as a name, or as a table with a name and options."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ def make(chosen: Chosen) -> Topology:
     """The topology that `chosen` names.
 
     Raises:
-        UserError: there is none of this name.
-        pydantic.ValidationError: its options are not of the right form.
+        UserError: the name is unknown.
+        pydantic.ValidationError: its options are invalid.
     """
     strategy, options = registry.strategy("topology", registry.split(chosen)[0]), _validated(chosen)
     return strategy() if options is None else strategy(options)
 
 
 def settle(chosen: Chosen, *, base: Path, peers: Sequence[Peer], underlay: Callable[[], Underlay]) -> Chosen:
-    """`chosen` as every worker can make it and gets the same: files read, designs made.
+    """Resolve `chosen` into a form that is identical on every worker: read its files and compute its design.
 
-    A topology's module that has something to settle has a function of this name for it.
+    A topology module that needs this defines a function of the same name.
 
     Args:
-        base: the folder that paths start from.
-        underlay: gives the network that the peers share, to topologies that are designed for it.
+        base: the directory for relative paths.
+        underlay: returns the peers' shared network, for topologies that are designed for it.
     """
     settler = getattr(registry.load("topology", registry.split(chosen)[0]), "settle", None)
     return chosen if settler is None else settler(_validated(chosen), base=base, peers=peers, underlay=underlay)

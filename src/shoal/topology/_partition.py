@@ -1,4 +1,4 @@
-"""Topologies whose W(t) is at every step a partition into groups that average: the group says everything."""
+"""Base class of topologies that partition the peers into averaging groups at every step."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def place(peers: Sequence[Peer], me: Peer) -> int:
 
 
 def heads(peers: Sequence[Peer], island: Mapping[Peer, int]) -> tuple[Peer, ...]:
-    """The first of each island's peers, in their order. Who has no island is on island 0."""
+    """The first peer of each island, in peer order. A peer missing from `island` is on island 0."""
     first: dict[int, Peer] = {}
     for peer in peers:
         first.setdefault(island.get(peer, 0), peer)

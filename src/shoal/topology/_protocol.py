@@ -1,4 +1,4 @@
-"""The seam's signature, and the matrix that any topology stands for."""
+"""The interface of a topology, and its conversion to a matrix."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ class Topology(Protocol):
     """Mixing weights over named peers. `peers` is sorted everywhere; `island` maps a peer to its island's number.
 
     Every W(t) must be doubly stochastic with a positive diagonal, or mixing would change the workers' mean. The peers
-    and islands handed in are never changed in place, so an implementation may remember what it derived from them.
+    and islands passed in are never modified, so an implementation may cache what it derives from them.
     """
 
     @property
     def fixed(self) -> bool:
-        """The same neighbours at every step."""
+        """Whether the neighbours are the same at every step."""
         ...
 
     @property
     def directed(self) -> bool:
-        """Some W(t) is not symmetric, for some number of peers."""
+        """Whether W(t) can be asymmetric, for some step and number of peers."""
         ...
 
     def period(self, peers: Sequence[Peer], island: Mapping[Peer, int]) -> int:
@@ -33,17 +33,17 @@ class Topology(Protocol):
         ...
 
     def takes(self, peers: Sequence[Peer], island: Mapping[Peer, int], t: int, me: Peer) -> Mapping[Peer, float]:
-        """Row `me` of W(t): non-zero weights, me included, in sorted order of peers; they sum to 1."""
+        """Row `me` of W(t): the non-zero weights, including the diagonal, sorted by peer. They sum to 1."""
         ...
 
     def gives(self, peers: Sequence[Peer], island: Mapping[Peer, int], t: int, me: Peer) -> Sequence[Peer]:
-        """The other peers whose row of W(t) has a weight for me, sorted."""
+        """The other peers whose row of W(t) includes `me`, sorted."""
         ...
 
     def group(self, peers: Sequence[Peer], island: Mapping[Peer, int], t: int, me: Peer) -> Sequence[Peer] | None:
-        """My group, sorted and with me in it, if W(t) is a partition into groups with weight 1/|group| each.
+        """The sorted group containing `me`, if W(t) is a partition into groups with weights 1/|group|.
 
-        None where it is not; then it is None for all peers of that step.
+        Otherwise None, for all peers of that step.
         """
         ...
 

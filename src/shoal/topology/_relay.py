@@ -1,7 +1,7 @@
-"""Relaying: parameters reach those who take them through other workers, where that spares links that are shared.
+"""Relaying: forwards parameters through other workers to relieve shared links.
 
-A source's parameters travel down a tree of workers: each hands on what it has received, as it is. Where many leave one
-site through one uplink, one worker beyond it takes them and passes them on inside its own site.
+A source's parameters travel unchanged down a tree of workers. If several workers at a remote site need them, one
+receives them and forwards them within that site.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ from shoal.topology._protocol import Peer, Topology
 from shoal.topology._underlay import Flow, Underlay
 
 Tree = Mapping[Peer, Peer]
-"""Who gets a source's parameters → from whom."""
+"""Child → parent in the tree of one source."""
 
 _SHARPNESS = 12
-"""A power of loads whose sum is nearly the largest load's, and falls whenever one of several largest ones does."""
+"""The search minimises the sum of loads to this power: a smooth maximum, which falls if one of several peaks does."""
 _SMALLEST = 1e-9
 
 
 def tree(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, int], t: int, source: Peer) -> Tree:
-    """How the parameters of `source` travel at step t; straight to all who take them, unless the topology says more."""
+    """The tree of `source` at step t: direct to every receiver, unless the topology defines relays."""
     relayed = getattr(topology, "relayed", None)
     straight = dict.fromkeys(topology.gives(peers, island, t, source), source)
     return straight if relayed is None else {**straight, **relayed(peers, source)}
 
 
 def relays(underlay: Underlay, wanted: Mapping[Peer, Iterable[Peer]]) -> dict[Peer, dict[Peer, Peer]]:
-    """A tree for each source, on which a round takes no longer than with straight messages.
+    """A tree for each source, such that a round takes no longer than with direct messages.
 
-    Begins with straight messages. Each step looks at the fullest category, and makes the one change of who gets
-    something from whom that helps it and the others most; so it ends in a local optimum.
+    A greedy search starts from direct messages and repeatedly reassigns the one parent that best relieves the most
+    loaded category, until it reaches a local optimum.
 
     Args:
-        wanted: source → who takes its parameters.
+        wanted: source → the peers that need its parameters.
 
     Source: the model is that of Sun, Nguyen and He, Communication Optimization for Decentralized Learning atop
     Bandwidth-limited Edge Networks (2025), who solve it as a mixed-integer program; this search is ours.
@@ -48,7 +48,7 @@ def relays(underlay: Underlay, wanted: Mapping[Peer, Iterable[Peer]]) -> dict[Pe
 
 
 def flows_of(trees: Mapping[Peer, Tree]) -> dict[Flow, float]:
-    """What goes from whom to whom, in multiples of the parameters' size."""
+    """The traffic of each flow, in multiples of the model size."""
     flows: dict[Flow, float] = {}
     for tree_ in trees.values():
         for child, parent in tree_.items():
@@ -57,10 +57,10 @@ def flows_of(trees: Mapping[Peer, Tree]) -> dict[Flow, float]:
 
 
 def traffic(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, int], t: int) -> dict[Flow, float]:
-    """What goes from whom to whom at step t when parameters are mixed, in multiples of the parameters' size.
+    """The traffic of each flow at step t, in multiples of the model size.
 
-    A group of more than two averages by ring all-reduce, 2(g - 1)/g from each member to the next one, as gossip does;
-    elsewhere everybody's parameters travel to each of those who take them.
+    As in gossip, a group of g > 2 uses a ring all-reduce, 2(g - 1)/g from each member to the next. Otherwise each
+    worker's parameters go to all of its out-neighbours.
     """
     sent: dict[Flow, float] = {}
     for me in peers:
@@ -88,7 +88,7 @@ class _Search:
         self.unit = max(self.loads, default=0.0) or 1.0
 
     def improve(self) -> bool:
-        """Make the best change that helps the fullest category. False: there is none."""
+        """Apply the best change that relieves the most loaded category; return False if there is none."""
         if not self.loads:
             return False
         worst = max(range(len(self.loads)), key=self.loads.__getitem__)
@@ -110,7 +110,7 @@ class _Search:
         return True
 
     def _others(self, source: Peer, child: Peer) -> Iterator[dict[Peer, Peer]]:
-        """The trees in which `child` gets it from another: one who has it, or one who fetches it for that."""
+        """The trees in which `child` has another parent: a node of the tree, or a peer added as a relay."""
         tree_ = self.trees[source]
         below = _below(tree_, child)
         for other in (source, *tree_):
@@ -121,13 +121,13 @@ class _Search:
                 yield {**tree_, other: tree_[child], child: other}
 
     def _pruned(self, source: Peer, tree_: dict[Peer, Peer]) -> dict[Peer, Peer]:
-        """Without those who do not want it and hand it to nobody."""
+        """`tree_` without relays that have no children."""
         while idle := set(tree_) - set(tree_.values()) - set(self.wanted[source]):
             tree_ = {child: parent for child, parent in tree_.items() if child not in idle}
         return tree_
 
     def _gain(self, tree_: Tree, other: Tree) -> float:
-        """How much worse everything becomes; negative: better."""
+        """The change in the objective; negative is better."""
         gain = 0.0
         for c, seconds in self._change(tree_, other).items():
             before = self.loads[c] / self.unit
@@ -135,7 +135,7 @@ class _Search:
         return gain
 
     def _change(self, tree_: Tree, other: Tree) -> dict[int, float]:
-        """Category → seconds more, if `other` takes the place of `tree_`."""
+        """Category → additional seconds if `other` replaces `tree_`."""
         old, new = {(p, c) for c, p in tree_.items()}, {(p, c) for c, p in other.items()}
         found: dict[int, float] = {}
         for flows, sign in ((old - new, -1.0), (new - old, 1.0)):
@@ -146,7 +146,7 @@ class _Search:
 
 
 def _below(tree_: Tree, top: Peer) -> set[Peer]:
-    """`top` and all who get it through it."""
+    """`top` and its descendants."""
     found, grew = {top}, True
     while grew:
         more = {child for child, parent in tree_.items() if parent in found} - found

@@ -1,4 +1,4 @@
-"""Topologies that are a list of symmetric rounds: each says which links carry which weight, the rest follows."""
+"""Base classes of topologies that are a sequence of symmetric rounds, each given by its weighted links."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from shoal.topology._partition import place
 from shoal.topology._protocol import Peer
 
 Link = tuple[int, int, float]
-"""Two places in the sorted peers, and the weight that each has in the other's row."""
+"""Two indices into the sorted peers, and the weight of their link."""
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """One W(t), symmetric. `rows[i]` has the non-zero weights of row i by place, i included, in order.
+    """One symmetric W(t). `rows[i]` maps the sorted column indices of row i to its non-zero weights.
 
-    `groups`: W is a partition into groups with weight 1/|group| each.
+    `groups` is true if W is a partition into groups with weights 1/|group|.
     """
 
     rows: tuple[Mapping[int, float], ...]
@@ -26,7 +26,7 @@ class Round:
 
     @classmethod
     def of(cls, n: int, links: Iterable[Link]) -> Round:
-        """The round of these links (each once); what is left of a row's 1 is the peer's own weight."""
+        """The round with these links, each given once. The diagonal completes each row to 1."""
         others: list[dict[int, float]] = [{} for _ in range(n)]
         for i, j, weight in links:
             others[i][j] = others[j][i] = weight
@@ -40,7 +40,7 @@ def _is_group(rows: Sequence[Mapping[int, float]], row: Mapping[int, float]) -> 
 
 
 class Rounds(ABC):
-    """A topology made of rounds. `round` is asked for every row, so it must remember what is dear to make."""
+    """A topology made of rounds. `round` is called for every row, so it should cache expensive results."""
 
     fixed = False
     directed = False

@@ -1,4 +1,4 @@
-"""How fast a topology agrees."""
+"""A topology's rate of convergence to consensus."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def spectral(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, in
 
 
 def contraction(period: Iterable[NDArray[np.float64]]) -> float:
-    """The same of any mixing matrices [n, n], W(0) first; of one symmetric matrix it is its second largest eigenvalue
-    in magnitude.
+    """`spectral` for explicit [n, n] matrices, W(0) first. For one symmetric matrix it is the second largest
+    eigenvalue magnitude.
 
     Raises:
         ValueError: there is no matrix.

@@ -1,4 +1,4 @@
-"""What topology rounds cost on a network that its links share: categories of flows, and the time of a round."""
+"""The duration of a round of communication on a network with shared links."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from shoal.topology._protocol import Peer
 
 Flow = tuple[Peer, Peer]
-"""From one peer to another."""
+"""(sender, receiver)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Category:
-    """The flows that share one part of the underlay, and its capacity."""
+    """The flows that share one bottleneck, such as an uplink, and its capacity."""
 
     name: str
     bytes_per_s: float
@@ -21,7 +21,7 @@ class Category:
 
 
 class Underlay:
-    """A network known by its categories alone; its inside need not be known.
+    """A network described only by its categories, without its internal structure.
 
     Source: Sun, Nguyen and He, Communication Optimization for Decentralized Learning atop Bandwidth-limited Edge
     Networks (2025), whose τ(E) = max over F of κ |E ∩ F| / C_F this is. For relaying see `relays`.
@@ -43,10 +43,10 @@ class Underlay:
         return loads
 
     def seconds(self, traffic: Mapping[Flow, float]) -> float:
-        """How long `traffic` (bytes per flow, all from the same moment on) takes: as long as its fullest category.
+        """The duration of `traffic` (bytes per flow, all starting together): that of the most loaded category.
 
-        With equally large flows this is exactly the time that max-min fair sharing gives, latency apart; with others
-        it is a lower bound.
+        Ignoring latency, this equals the time under max-min fair sharing for equal flows, and is a lower bound
+        otherwise.
         """
         return max(self.loads(traffic), default=0.0)
 
@@ -56,7 +56,7 @@ class Underlay:
 
 
 def separate(peers: Sequence[Peer]) -> Underlay:
-    """Every peer has its own up- and downlink, of one byte a second, and shares nothing else."""
+    """An underlay in which each peer has its own uplink and downlink of 1 B/s, and nothing is shared."""
     ups = (Category(name=f"up {p}", bytes_per_s=1.0, flows=frozenset((p, q) for q in peers if q != p)) for p in peers)
     downs = (
         Category(name=f"down {p}", bytes_per_s=1.0, flows=frozenset((q, p) for q in peers if q != p)) for p in peers

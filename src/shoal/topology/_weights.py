@@ -1,7 +1,7 @@
-"""Weights for the links of a given graph: simple rules, and those that agree fastest.
+"""Link weights for a given graph: simple rules, and weights optimised for fastest consensus.
 
-Eigenvalues differ in their last bits from one BLAS kernel to another, and a descent amplifies that. So whatever comes
-from them is rounded to a coarse grid before anything is decided by it, and every machine takes the same steps.
+Eigenvalues differ in their last bits between BLAS kernels, and gradient descent amplifies that. Values derived from
+them are therefore rounded to a coarse grid before any decision, so that every machine takes the same steps.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 Array = NDArray[np.float64]
 Ends = NDArray[np.int64]
 Pairs = Sequence[tuple[int, int]]
-"""Undirected links, each once, between the places 0 … n - 1."""
+"""Undirected links, each given once, between the indices 0 … n - 1."""
 
 OWN = 1e-3
-"""What every peer keeps of its own value at least, so that no row is without its diagonal."""
+"""The smallest diagonal weight."""
 _SHARPNESS = (8.0, 32.0, 128.0, 512.0, 2048.0)
 _VALUE_GRID = 2.0**-32
 _GRADIENT_GRID = 2.0**-16
@@ -43,7 +43,7 @@ def rho(w: Array) -> float:
 
 
 def metropolis(n: int, pairs: Pairs) -> list[float]:
-    """1 / (1 + the larger degree) on each link: positive diagonals on any graph, and only neighbours need be asked.
+    """1 / (1 + the larger degree) on each link. This gives positive diagonals on any graph, from local information.
 
     Source: Xiao, Boyd and Kim, Distributed average consensus with least-mean-square deviation (2007).
     """
@@ -55,8 +55,8 @@ def metropolis(n: int, pairs: Pairs) -> list[float]:
 
 
 def best_constant(n: int, pairs: Pairs) -> float:
-    """The one weight for all links that agrees fastest: 2 / (λ_1 + λ_{n-1}), of the Laplacian's largest and second
-    smallest eigenvalue. Diagonals may be negative.
+    """The uniform link weight with the fastest consensus: 2 / (λ_1 + λ_{n-1}), from the Laplacian's largest and second
+    smallest eigenvalues. Diagonals may be negative.
 
     Source: Xiao and Boyd, Fast linear iterations for distributed averaging (2004).
     """
@@ -68,13 +68,13 @@ def best_constant(n: int, pairs: Pairs) -> float:
 def optimise(n: int, pairs: Pairs, *, start: Sequence[float] | None = None, steps: int = 40) -> list[float]:
     """Weights on `pairs` that nearly minimise ρ = ||W - J||₂, never worse than Metropolis' or the best constant one.
 
-    ρ is convex in the weights but has kinks where eigenvalues meet, which is where its minimum is. So the smooth
-    log-sum-exp of the eigenvalues' magnitudes is descended, with line search, ever more sharply. Every diagonal stays
-    at least `OWN`, and no weight is negative.
+    ρ is convex in the weights but not smooth where eigenvalues coincide, which is where its minimum lies. So this
+    descends the log-sum-exp of the eigenvalue magnitudes, with line search and increasing sharpness. Diagonals stay at
+    least `OWN`, and weights non-negative.
 
     Args:
-        start: weights that the result must not be worse than, either.
-        steps: of descent, at each sharpness.
+        start: a further starting point; the result is never worse than it.
+        steps: descent steps at each sharpness.
     """
     if n == 1 or not pairs:
         return []
@@ -125,7 +125,7 @@ def _smooth(n: int, pairs: Pairs, ends: Ends, a: Array, sharpness: float) -> tup
 
 
 def _feasible(n: int, ends: Ends, a: Array) -> Array:
-    """`a` with no negative weight, and scaled down where a peer would keep less than `OWN` of its own."""
+    """`a` clamped to non-negative values, and scaled down where a diagonal would fall below `OWN`."""
     a = np.maximum(a, 0.0)
     given = np.bincount(ends.ravel(), weights=np.repeat(a, 2), minlength=n)
     scale = np.minimum(1.0, (1.0 - OWN) / np.maximum(given, 1e-300))

@@ -1,4 +1,18 @@
-"""Islands in pairs at distance 1, 2, 4…, half of the pairs at a time: only half of the islands use the slow network."""
+"""Exponential graph over islands in which only half of the islands use the slow links at each step.
+
+Use it for fast islands joined by slow links. With N islands, round r = 0 … ceil(log2 N) - 1 pairs island i with island
+i XOR 2^r and takes two steps. The round's pairs are coloured alternately, in the order of their lower island. In each
+step the pairs of one colour average over both islands, while all other islands, including those without a partner,
+average internally. For four islands:
+
+    t = 0   [A B] [C] [D]        t = 2   [A C] [B] [D]
+    t = 1   [A] [B] [C D]        t = 3   [A] [B D] [C]
+
+The average is exact at every step for one island, at every other step for two, and after 2p steps from the start of a
+round for 2^p equal islands. Otherwise the mean is preserved, and consensus is in general reached only in the limit.
+
+Source: Wang et al., From Promise to Practice (ICLR 2025), for 2^p equal islands; the other cases are Shoal's.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +24,7 @@ from shoal.topology._protocol import Peer
 
 
 class AlternatingExponentialRing(Partition):
-    """AER: the one-peer exponential graph over islands, in which only every other pair talks across at a time.
-
-    Islands are the nodes 0 … N-1, in the order of their numbers. Round r = 0 … ceil(log2 N)-1 pairs node i with node
-    i XOR 2^r and takes two steps. The pairs of a round, in the order of their lower node, are coloured alternately. In
-    the first step each pair of colour 0 averages over all peers of both islands, while every other island averages
-    inside itself; in the second step the colours change places. The period is 2·ceil(log2 N) steps.
-
-    A node whose partner would be ≥ N has none in that round (N not a power of two) and averages inside itself.
-
-    What is exact:
-
-    * one island: the average at every step. Two islands, of any sizes: at every other step.
-    * N = 2^p and all islands of one size: the average after 2p steps, counted from the start of a round.
-    * otherwise (N not a power of two, or unequal islands): not in finite time, sizes like 1, 2, 2, 4 apart. W(t) is
-      doubly stochastic all the same, the mean is kept, and consensus is reached in the limit, by the factor that
-      `shoal.topology.spectral` gives per period.
-
-    Islands of one are fine: "averages inside itself" then means that the peer keeps its value. A peer that `island`
-    does not mention is on island 0.
-
-    Source: Wang et al., From Promise to Practice (ICLR 2025), for 2^p equal islands; the rest is ours.
-    """
+    """Islands are the nodes 0 … N-1, in the order of their numbers. A peer missing from `island` is on island 0."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[int, int], tuple[Sequence[Peer], Mapping[Peer, int], _Islands]] = {}
@@ -48,8 +41,8 @@ class AlternatingExponentialRing(Partition):
         return tuple(sorted(islands.members[node] + islands.members[other]))
 
     def _islands(self, peers: Sequence[Peer], island: Mapping[Peer, int]) -> _Islands:
-        """Who is on which node. Costs O(n), so it is remembered for the very objects asked about: owners are never
-        changed in place, a regrouping makes new ones. Holding the objects keeps their identities from being reused."""
+        """The peers of each node. Costs O(n), so it is cached by the identity of the arguments, which are never
+        modified. The cache holds them so that their identities are not reused."""
         key = (id(peers), id(island))
         if key not in self._known:
             if len(self._known) >= _REMEMBERED:
@@ -59,7 +52,7 @@ class AlternatingExponentialRing(Partition):
 
 
 _REMEMBERED = 64
-"""Owner sets kept in memory per topology: at least the sync groups of one worker."""
+"""Owner sets cached per topology; at least the number of one worker's sync groups."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,11 @@
-"""At most k partners at a time, and the exact average after a few mixes for every number of workers."""
+"""Base-(k+1) graph: at most k partners per step, and the exact average after one period for any number of workers.
+
+Use it instead of `one-peer-exponential` when the number of workers n is not a power of two. W(t) is symmetric. The
+period is at most 2 log_{k+1}(n) + 2 steps, and log_{k+1}(n) if n is a power of k + 1; the average is exact at its end.
+
+Source: Takezawa et al., Beyond Exponential Graph: Communication-Efficient Topologies for Decentralized Learning via
+Finite-time Convergence (NeurIPS 2023), algorithms 1 to 3.
+"""
 
 from __future__ import annotations
 
@@ -17,35 +24,26 @@ Steps = list[list[Link]]
 
 
 class Options(registry.Options):
-    """The Base-(k+1) graph has one knob."""
-
     k: int = Field(
         default=1,
         ge=1,
-        description="Most partners at a time. Raise it for fewer mixes to agreement, with more traffic each.",
+        description="Most partners per step. Raise it to reach consensus in fewer steps, with more traffic in each.",
     )
 
 
 class BaseKPlus1(Rounds):
-    """The Base-(k+1) graph: a sequence of sparse rounds whose product is the exact average, for every n and k.
-
-    It is built from two others.
+    """The graph is built from two others.
 
     * The k-peer hyper-hypercube, for n whose prime factors are all at most k + 1: n is written as the product of the
-      fewest numbers up to k + 1, and each round averages along one of these "digits" of the workers' numbers.
-    * The simple Base-(k+1) graph, for any n, written as the sum of a_l (k+1)^p_l with falling p_l and 1 ≤ a_l ≤ k.
-      Each term is a set of workers that first averages inside. Then every worker of the later sets talks with one of
-      each of the first set's a_1 pieces, with weight (k+1)^p_1 / n: that gives it the share of the average that the
-      first set has to give, and leaves each piece with the right mean, so that the piece is done when it has averaged
-      inside. The second set goes on with those after it in the same way, while the first averages.
+      fewest numbers up to k + 1, and each round averages along one of these "digits" of the workers' indices.
+    * The simple Base-(k+1) graph, for any n, written as the sum of a_l (k+1)^p_l with decreasing p_l and 1 ≤ a_l ≤ k.
+      Each term is a set of workers that first averages internally. Every worker of the later sets then exchanges with
+      one worker in each of the first set's a_1 pieces, with weight (k+1)^p_1 / n. It thereby gets the first set's share
+      of the average, and each piece is left with the global mean, so it only has to average internally. Meanwhile the
+      second set does the same with the sets after it.
 
-    The graph itself takes out of n the largest factor p whose primes are at most k + 1, builds the simple graph in each
-    of p parts of n / p workers, and lets the parts agree along a hyper-hypercube; or it is the simple graph of all, if
-    that is not longer. The period is at most 2 log_{k+1}(n) + 2 rounds, and log_{k+1}(n) where n is a power of k + 1.
-    The average is exact after a period, counted from its start.
-
-    Source: Takezawa et al., Beyond Exponential Graph: Communication-Efficient Topologies for Decentralized Learning via
-    Finite-time Convergence (NeurIPS 2023), algorithms 1 to 3.
+    The full graph takes the largest factor p of n whose primes are at most k + 1, builds the simple graph in each of p
+    parts, and joins the parts by a hyper-hypercube. The simple graph over all workers is used if it is not longer.
     """
 
     def __init__(self, options: Options | None = None) -> None:
@@ -59,9 +57,9 @@ class BaseKPlus1(Rounds):
         return rounds[t % len(rounds)]
 
 
-@lru_cache(maxsize=64)  # a thousand virtual workers ask for the same
+@lru_cache(maxsize=64)  # shared by all simulated workers
 def _rounds(n: int, k: int) -> tuple[Round, ...]:
-    """One period; a lone worker has one round with nobody in it."""
+    """One period; a single worker has one round without links."""
     return tuple(Round.of(n, links) for links in base(tuple(range(n)), k) or [[]])
 
 
@@ -147,7 +145,7 @@ def _pieces(places: Places, k: int) -> list[list[Places]]:
 
 
 def _beside(sequences: Sequence[Steps]) -> Steps:
-    """Sequences over different places, side by side; who is done rests."""
+    """Merge sequences over disjoint workers so that they run concurrently."""
     length = max(map(len, sequences), default=0)
     return [[link for steps in sequences if r < len(steps) for link in steps[r]] for r in range(length)]
 

@@ -1,4 +1,8 @@
-"""Everybody averages with everybody: consensus after one mix, at the price of all-to-all traffic."""
+"""All workers average together at every step: exact consensus, at the cost of global communication.
+
+Gossip over this graph still differs from all-reduce, because each gradient is taken at the worker's own parameters.
+Use it on one fast network, or as a baseline for other topologies.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +13,6 @@ from shoal.topology._protocol import Peer
 
 
 class Complete(Partition):
-    """One group of all peers, weight 1/n each. Exact average after one mix, for every n."""
-
     fixed = True
 
     def period(self, peers: Sequence[Peer], island: Mapping[Peer, int]) -> int:

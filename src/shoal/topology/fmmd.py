@@ -1,4 +1,16 @@
-"""A sparse graph designed for the network: links chosen by Frank-Wolfe steps, then weighed to agree fastest."""
+"""A sparse graph designed for the cluster's network by Frank-Wolfe mixing matrix design.
+
+Starting from W = I, each step links the two workers that differ most in the slowest-converging direction, preferring
+lightly loaded links among near-equal pairs. The weights are then optimised to minimise ρ = ||W - J||, J = 11ᵀ/n. The
+number of links minimises (seconds per round) / (1 - ρ), where a round lasts as long as its busiest shared link needs.
+
+The planner computes the design once and stores it in the plan as a `graph`; this takes seconds for 32 workers. Plans
+whose buckets have owners in different places are refused. A fixed graph converges more slowly per byte than changing
+partners, so compare with `base-k-plus-1` and `alternating-exponential-ring` first.
+
+Source: Sun, Nguyen and He, Communication Optimization for Decentralized Learning atop Bandwidth-limited Edge Networks
+(2025). The choice among near-equal pairs, the number of links and the relay search are Shoal's.
+"""
 
 from __future__ import annotations
 
@@ -20,32 +32,29 @@ from shoal.topology._weights import Array, matrix_of, on_grid, optimise, rho
 from shoal.utils import registry
 
 _NEAR = 0.8
-"""Of pairs that differ nearly as much as the most different one, the one that loads the network least is taken."""
+"""Pairs within this factor of the best gap count as near-equal; the one that loads the network least is chosen."""
 _GROWTH = 1.25
 _SMALL = 1e-6
 _SAME_EIGENVALUE, _TIE = 1e-5, 1e-8
-"""Differences up to which eigenvalues, and what is computed from eigenvectors, count as equal: far above rounding."""
+"""Tolerances for eigenvalues and for values derived from eigenvectors, far above rounding error."""
 
 
 class Options(registry.Options):
-    """How many links."""
-
     links: int | None = Field(
         default=None,
         ge=1,
-        description="Most links of the graph, at least workers - 1 (default: as many as agree fastest, in seconds).",
+        description="Most links in the graph, at least workers - 1 (default: the number that converges soonest).",
     )
     relay: bool = Field(
         default=False,
-        description="Whether parameters may reach a neighbour through other workers. Set it if many workers share one"
-        " way out.",
+        description="Let workers forward each other's parameters; see `graph`. Set it if many workers share an uplink.",
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Design:
-    """A graph with weights, by places. `seconds`: a round on the underlay, for one byte of parameters. `relays`:
-    (source, from, to) where parameters do not come straight."""
+    """A weighted graph over peer indices. `seconds` is the duration of a round per byte of parameters; `relays` lists
+    (source, from, to) for parameters that are not sent directly."""
 
     pairs: tuple[tuple[int, int], ...]
     weights: tuple[float, ...]
@@ -55,27 +64,19 @@ class Design:
 
     @property
     def cost(self) -> float:
-        """Seconds of a round by its spectral gap: what training takes, as far as it waits for agreement."""
+        """Seconds per round divided by the spectral gap, which is proportional to the time to consensus."""
         return self.seconds / max(1.0 - self.rho, 1e-15)
 
 
 class Fmmd(OneRound):
-    """Frank-Wolfe mixing matrix design: minimise ρ = ||W - J|| over mixtures of swaps, one link a step.
+    """Minimises ρ = ||W - J|| over convex combinations of swaps, adding one link per step.
 
-    W begins as I. Each step takes the eigenvector u of the eigenvalue of W - J that is largest in magnitude, the
-    pair (i, j) with the largest (u_i - u_j)², and W ← (1 - γ) W + γ S_ij with γ = 2 / (step + 2), where S_ij swaps i
-    and j. Where that eigenvalue is negative, the best "swap" is I itself. The links so chosen are then weighed anew.
-    So many links are used as give the least (seconds of a round) / (1 - ρ), unless `links` says how many; the seconds
-    are those of the underlay. Of pairs that do nearly as well the step prefers the one that loads the underlay least.
+    Each step takes the eigenvector u of the largest-magnitude eigenvalue of W - J and the pair (i, j) with the largest
+    (u_i - u_j)², and sets W ← (1 - γ) W + γ S_ij, where γ = 2 / (step + 2) and S_ij swaps i and j. If that eigenvalue
+    is negative, I takes the place of S_ij. Repeated eigenvalues and ties are resolved by peer order, so the design does
+    not depend on a machine's rounding.
 
-    With `relay` a round's seconds are those of the best relaying that was found, for every number of links.
-
-    Repeated eigenvalues and ties are resolved by the order of the peers, so the design does not depend on how a machine
-    rounds. A plan holds the outcome, as a graph.
-    Asked directly it is for peers that share nothing, with one link each.
-
-    Source: Sun, Nguyen and He, Communication Optimization for Decentralized Learning atop Bandwidth-limited Edge
-    Networks (2025). The choice among near-equal pairs and of the number of links is ours.
+    Used directly rather than through `settle`, this class assumes that peers share no links.
     """
 
     def __init__(self, options: Options | None = None) -> None:
@@ -96,11 +97,7 @@ def settle(options: Options, *, base: Path, peers: Sequence[Peer], underlay: Cal
 
 
 def design(peers: Sequence[Peer], underlay: Underlay, *, links: int | None = None, relay: bool = False) -> Design:
-    """The graph that agrees fastest on `underlay`, in seconds; with `links`, the best one of at most so many.
-
-    Args:
-        relay: messages may be handed on by others.
-    """
+    """The graph that converges soonest on `underlay`, or the best with at most `links`. `relay` allows forwarding."""
     if len(peers) < 2:
         return Design(pairs=(), weights=(), rho=0.0, seconds=0.0)
     found = designs(peers, underlay, links=links, relay=relay)
@@ -110,10 +107,10 @@ def design(peers: Sequence[Peer], underlay: Underlay, *, links: int | None = Non
 def designs(
     peers: Sequence[Peer], underlay: Underlay, *, links: int | None = None, relay: bool = False
 ) -> list[Design]:
-    """Designs with more and more links, each containing those before it; ρ never grows."""
+    """Nested designs with increasing numbers of links; ρ never increases."""
     n = len(peers)
     if links is not None and links < n - 1:
-        problem = f"{n} workers are not linked by fewer than {n - 1} links"
+        problem = f"{n} workers cannot be connected by fewer than {n - 1} links"
         raise UserError(problem, key="mixing.topology.links", value=links, hint=f"write {n - 1} or more")
     limit = min(n * (n - 1) // 2, 2 * n * math.ceil(math.log2(n)) if links is None else links)
     pairs = select(peers, underlay, limit)
@@ -132,7 +129,7 @@ def designs(
 def _design(
     peers: Sequence[Peer], underlay: Underlay, pairs: Sequence[tuple[int, int]], weights: list[float], relay: bool
 ) -> Design:
-    """Without the links that came out with no weight to speak of, as far as ρ does not suffer."""
+    """The `Design` for these links, without those of negligible weight."""
     used = [(pair, weight) for pair, weight in zip(pairs, weights, strict=True) if weight > _SMALL]
     kept, left = tuple(pair for pair, _ in used), tuple(weight for _, weight in used)
     wanted: dict[Peer, list[Peer]] = {peer: [] for peer in peers}
@@ -156,7 +153,7 @@ def _design(
 
 
 def select(peers: Sequence[Peer], underlay: Underlay, count: int) -> list[tuple[int, int]]:
-    """Up to `count` links, in the order in which Frank-Wolfe steps come upon them."""
+    """Up to `count` links, in the order in which the Frank-Wolfe steps choose them."""
     n = len(peers)
     chosen: dict[tuple[int, int], None] = {}
     loads = [0.0] * len(underlay.categories)
@@ -180,8 +177,8 @@ def select(peers: Sequence[Peer], underlay: Underlay, count: int) -> list[tuple[
 
 
 def _direction(basis: Array) -> Array:
-    """A unit vector of the space that the orthonormal columns of `basis` span, the same for every basis of it: the
-    projection of the peer that lies closest to the space; of equally close peers, the last."""
+    """A unit vector in the span of the orthonormal `basis` that does not depend on the choice of basis: the projection
+    of the peer closest to that space, or of the last among equally close peers."""
     closeness = (basis**2).sum(axis=1)
     peer = np.flatnonzero(closeness > closeness.max() - _TIE)[-1]
     return basis @ basis[peer] / math.sqrt(closeness[peer])

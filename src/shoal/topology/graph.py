@@ -1,4 +1,14 @@
-"""Any graph, given as a list of edges, with Metropolis weights or your own."""
+"""Any fixed undirected graph, given as a list of edges, with Metropolis or explicit weights.
+
+By default an edge has the weight 1 / (1 + the larger degree of its ends), which makes W symmetric and doubly
+stochastic on any graph. Explicit weights must sum to less than 1 at each worker; the remainder is its own weight. In a
+pipeline, worker numbers count within the replicas of each stage.
+
+Relays change no result, but each adds a latency, and a relay is not blamed for non-finite values that it forwards.
+They are used by `gossip`, `local-sgd`, `oldsgd`, `dmsgd`, `dposg` and `stochastic-gradient-push`.
+
+Source: Xiao, Boyd and Kim, Distributed average consensus with least-mean-square deviation (2007).
+"""
 
 from __future__ import annotations
 
@@ -22,23 +32,22 @@ _FORM = 'write [0, 1], ["a", "b"] or, with a weight, [0, 1, 0.25]'
 
 
 class Options(registry.Options):
-    """The edges of a graph: here, or in a file."""
-
     edges: tuple[Edge, ...] = Field(
         default=(),
-        description="Undirected edges between workers, by name or by number in the order of names; with a weight on"
-        " each edge, or on none (Metropolis weights).",
+        description="Undirected edges between workers, by name or by number in name order. A third entry is a weight,"
+        " on all edges or on none.",
     )
     file: str | None = Field(
         default=None,
         min_length=1,
-        description="A text file with an edge per line (a b, or a b weight; # begins a comment), relative to the job.",
+        description="Instead of edges: a text file, relative to the job, with one edge per line (a b, or a b weight;"
+        " # begins a comment).",
     )
 
     relays: tuple[tuple[int, int, int], ...] = Field(
         default=(),
-        description="Who gets whose parameters through whom, by number: [source, from, to]; from must get them, too."
-        " What it does not say goes straight. Set it where links are shared: `fmmd` with relay = true finds them.",
+        description="Forwarding rules [source, from, to], by worker number: `to` gets the parameters of `source`"
+        " through `from`. Other messages go directly. `fmmd` with relay = true finds such rules for shared links.",
     )
 
     @field_validator("edges", mode="before")
@@ -53,18 +62,15 @@ class Options(registry.Options):
         if bool(self.edges) == (self.file is not None):
             raise WrongValueError("one of edges and file is needed", "write e.g. edges = [[0, 1], [1, 2]]")
         if len({len(edge) for edge in self.edges}) > 1:
-            raise WrongValueError("some edges have a weight and some have none", "weigh all or none", key="edges")
+            raise WrongValueError("some edges have a weight and some have none", "weight all or none", key="edges")
         return self
 
 
 class Graph(OneRound):
-    """A fixed graph. Without weights every edge has 1 / (1 + the larger degree of its ends), which makes W(t) symmetric
-    and doubly stochastic on any graph, with a positive diagonal (Metropolis and Hastings; Xiao, Boyd and Kim 2007).
-
-    With `relays` the parameters that a worker takes may come through others, who hand them on as they are.
+    """A fixed graph.
 
     Raises:
-        UserError: an edge names no worker, joins one to itself, or stands there twice; or a relay is out of reach.
+        UserError: an edge names an unknown worker, is a self-loop or is repeated; or a relay is unreachable.
     """
 
     def __init__(self, options: Options) -> None:
@@ -72,7 +78,7 @@ class Graph(OneRound):
         self._relayed: tuple[Sequence[Peer], dict[Peer, dict[Peer, Peer]]] | None = None
 
     def relayed(self, peers: Sequence[Peer], source: Peer) -> Mapping[Peer, Peer]:
-        """Who gets the parameters of `source` from somebody else, and from whom. See `topology.tree`."""
+        """Child → parent for the relayed messages of `source`; see `topology.tree`."""
         if not self.relays:
             return {}
         if self._relayed is None or self._relayed[0] is not peers:
@@ -89,8 +95,8 @@ class Graph(OneRound):
             while more := {child for child, parent in tree.items() if parent in has} - has:
                 has |= more
             if out := set(tree) - has:
-                what = f"nothing of {source!r} reaches {min(out)!r} through its relays"
-                raise UserError(what, key="mixing.topology.relays", hint="let each get it from one who does")
+                what = f"no chain of relays from {source!r} reaches {min(out)!r}"
+                raise UserError(what, key="mixing.topology.relays", hint="relay only through workers that receive it")
         return found
 
     def made(self, peers: Sequence[Peer]) -> Round:
@@ -100,7 +106,7 @@ class Graph(OneRound):
             if i == j:
                 raise _wrong(edge, "joins a worker to itself", "leave it out")
             if (i, j) in pairs:
-                raise _wrong(edge, "stands there twice", "write it once; it holds both ways")
+                raise _wrong(edge, "is listed twice", "write it once; edges are undirected")
             pairs[i, j] = edge[2] if len(edge) == 3 else 0.0
         if self.edges and len(self.edges[0]) == 3:
             weights = list(pairs.values())
@@ -110,10 +116,10 @@ class Graph(OneRound):
 
 
 def settle(options: Options, *, base: Path, peers: Sequence[Peer], underlay: Callable[[], Underlay]) -> dict[str, Any]:
-    """The same graph without a file: what it says is in the edges.
+    """The same graph with its file, if any, read into `edges`.
 
     Raises:
-        UserError: the file cannot be read, or a line of it is no edge.
+        UserError: the file cannot be read, or a line is not an edge.
     """
     edges = options.edges if options.file is None else _read(base / options.file)
     relays = {"relays": [list(relay) for relay in options.relays]} if options.relays else {}
@@ -162,7 +168,7 @@ def _place(end: int | str, peers: Sequence[Peer]) -> int:
             return place(peers, end)
         except KeyError:
             hint = f"write one of {', '.join(peers[:8])}{' …' if len(peers) > 8 else ''}"
-    raise UserError(f"an edge of the graph has the end {end!r}, which is no worker", key="mixing.topology", hint=hint)
+    raise UserError(f"an edge of the graph ends at {end!r}, which is not a worker", key="mixing.topology", hint=hint)
 
 
 def _wrong(edge: Edge, problem: str, hint: str) -> UserError:

@@ -1,4 +1,9 @@
-"""Any mixing matrices of your own, written down: one, or a period of them."""
+"""Explicit mixing matrices: one, or a sequence that repeats.
+
+They may be asymmetric. Each must be doubly stochastic, with non-negative entries and a positive diagonal, and together
+they must connect all workers; this is checked before the run. With `stochastic-gradient-push` only the columns must
+sum to 1, and every worker must have a path to every other.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +24,6 @@ Matrix = tuple[tuple[float, ...], ...]
 
 
 class Options(BaseModel):
-    """The matrices: here, or in a file."""
-
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
     steps: tuple[Matrix, ...] = Field(
@@ -28,7 +31,7 @@ class Options(BaseModel):
         description="W(0), W(1), … of a period, each a list of rows; workers are in the order of their names.",
     )
     file: str | None = Field(
-        default=None, min_length=1, description="A JSON file with such a list, relative to the job's folder."
+        default=None, min_length=1, description="Instead of steps: a JSON file with that list, relative to the job."
     )
 
     @model_validator(mode="after")
@@ -44,7 +47,7 @@ class Options(BaseModel):
 
 
 class Matrices:
-    """W(t) = steps[t mod period], symmetric or not. `shoal.topology.check` says what is wrong with one.
+    """W(t) = steps[t mod period]. `shoal.topology.check` validates the matrices.
 
     Raises:
         UserError: there are more or fewer workers than rows.

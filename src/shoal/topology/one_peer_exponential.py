@@ -1,4 +1,13 @@
-"""One peer at distance 1, 2, 4, 8… in turns: exact average after log2(n) mixes when n is a power of two."""
+"""One partner per step, at distance 1, 2, 4, …: the exact average after log2(n) steps if n is a power of two.
+
+The usual choice when all links are alike. At step t a worker averages, with weight 1/2, with the worker at distance
+2^k, k = t mod ceil(log2 n). If n is a power of two, i pairs with i XOR 2^k and W(t) is symmetric. Otherwise i receives
+from (i - 2^k) mod n and sends to (i + 2^k) mod n: W(t) is directed but doubly stochastic, so the mean is preserved and
+consensus is reached only in the limit.
+
+Sources: Assran et al., Stochastic Gradient Push (ICML 2019); Ying et al., Exponential Graph is Provably Efficient for
+Decentralized Deep Training (NeurIPS 2021).
+"""
 
 from __future__ import annotations
 
@@ -9,17 +18,6 @@ from shoal.topology._protocol import Peer
 
 
 class OnePeerExponential:
-    """At step t a peer averages, with weight 1/2, with one peer at distance 2^k, k = t mod ceil(log2 n).
-
-    * n = 2^p: pairs i ↔ i XOR 2^k, the edges of a hypercube. Symmetric; the exact average after p mixes.
-    * other n: a directed circulant shift; peer i takes from (i - 2^k) mod n and gives to (i + 2^k) mod n. Every W(t) is
-      doubly stochastic, so the mean is kept, but the average is never exact in finite time: only the limit is.
-      The consensus error shrinks by `shoal.topology.spectral` per period.
-
-    Source: Assran et al., Stochastic Gradient Push (ICML 2019); Ying et al., Exponential Graph is Provably Efficient
-    for Decentralized Deep Training (NeurIPS 2021).
-    """
-
     fixed = False
     directed = True  # whenever n is not a power of two
 
@@ -46,7 +44,7 @@ class OnePeerExponential:
 
 
 def _partner(n: int, i: int, t: int, direction: int) -> int:
-    """Whom peer i meets at step t; where n is no power of two, it gives ahead (1) and takes from behind (-1)."""
+    """Peer i's partner at step t. Unless n is a power of two, `direction` selects the receiver (1) or sender (-1)."""
     distance = 1 << t % (n - 1).bit_length()
     return i ^ distance if _is_power_of_two(n) else (i + direction * distance) % n
 

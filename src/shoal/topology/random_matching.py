@@ -1,4 +1,12 @@
-"""Random partners, others at every step: a graph that varies in time, from a seed."""
+"""Random pairs that change at every step, drawn from a seed.
+
+Each pair averages with weight 1/2; with an odd number of workers, one is idle. Several matchings are overlaid with
+Metropolis weights. Consensus is in general reached only in the limit: for even n, a matching multiplies the expected
+squared distance from the average by (n - 2)/(2 (n - 1)). The draw is a SHA-256 hash of seed and step, so it is the
+same on every machine.
+
+Source: Boyd, Ghosh, Prabhakar and Shah, Randomized gossip algorithms (2006), synchronous model.
+"""
 
 from __future__ import annotations
 
@@ -15,28 +23,16 @@ from shoal.utils import registry
 
 
 class Options(registry.Options):
-    """What is random, and how much."""
-
     degree: int = Field(
         default=1,
         ge=1,
-        description="Matchings per step, so most partners of a worker. Raise it to agree in fewer steps.",
+        description="Matchings per step, and so the most partners per worker. Raise it for faster consensus.",
     )
-    seed: int = Field(default=0, ge=0, description="Decides who meets whom.")
-    period: int = Field(default=128, ge=1, description="Steps after which the matchings come again.")
+    seed: int = Field(default=0, ge=0, description="Seed of the matchings.")
+    period: int = Field(default=128, ge=1, description="Steps after which the matchings repeat.")
 
 
 class RandomMatching(Rounds):
-    """At step t all workers are matched at random, `degree` times over; with an odd number, one rests each time.
-
-    One matching averages in pairs with weight 1/2. Several are laid over one another, and their links, each counted
-    once, have Metropolis weights. Every W(t) is symmetric and doubly stochastic. No finite number of steps is exact;
-    after a matching the expected squared distance from the average is (n - 2)/(2 (n - 1)) of what it was, for even n.
-
-    The draw depends on seed, step and number of workers alone, through SHA-256, so it is the same on every machine.
-    Source: Boyd, Ghosh, Prabhakar and Shah, Randomized gossip algorithms (2006), whose synchronous model this is.
-    """
-
     def __init__(self, options: Options | None = None) -> None:
         self.options = options or Options()
 
@@ -48,7 +44,7 @@ class RandomMatching(Rounds):
         return _matched(len(peers), o.degree, o.seed, t % self.period(peers, island))
 
 
-@lru_cache(maxsize=512)  # a thousand virtual workers ask for the same
+@lru_cache(maxsize=512)  # shared by all simulated workers
 def _matched(n: int, degree: int, seed: int, t: int) -> Round:
     pairs: dict[tuple[int, int], None] = {}
     for layer in range(degree):

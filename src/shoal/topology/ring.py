@@ -1,4 +1,11 @@
-"""One neighbour of a ring at a time, in turns: the least traffic per step, and the slowest agreement."""
+"""One ring neighbour per step, alternating sides: the fewest links, and the slowest consensus.
+
+Pairs average with weight 1/2. For even n they are (0,1)(2,3)…, then (n-1,0)(1,2)…, and the consensus error shrinks by
+|cos(2π/n)| every two steps, so n = 4 is exact. For odd n, worker t mod n is idle at step t and the period is n. Time to
+consensus grows with n², so from about eight workers on prefer an exponential topology.
+
+Source: Wang et al., From Promise to Practice (ICLR 2025), for even n; the odd case is Shoal's.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +16,6 @@ from shoal.topology._protocol import Peer
 
 
 class Ring(Partition):
-    """The one-peer ring: at every step the cycle is cut into pairs that average with weight 1/2.
-
-    * n even: period 2; pairs (0,1)(2,3)…, then (n-1,0)(1,2)…. The consensus error shrinks by exactly cos(2π/n) per
-      period, so n = 4 is exact after one period.
-    * n odd: period n; at step t peer t mod n keeps its value and the others are paired along the cycle, starting
-      behind it. Nobody is left out more often than the others.
-    * n = 2: the pair, exact after every step; n = 1: nobody to mix with.
-
-    Source: Wang et al., From Promise to Practice (ICLR 2025), for even n; the odd case is ours.
-    """
-
     def period(self, peers: Sequence[Peer], island: Mapping[Peer, int]) -> int:
         n = len(peers)
         return n if n % 2 else min(2, n // 2)
