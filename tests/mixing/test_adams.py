@@ -213,7 +213,7 @@ def test_elements_without_a_gradient_stay() -> None:
 
 
 def test_what_does_not_fit_is_refused_with_the_reason() -> None:
-    with pytest.raises(ValidationError, match="grow without end"):
+    with pytest.raises(ValidationError, match="error feedback would diverge"):
         one_bit_adam.Options(codec="random-k/0.1")
     with pytest.raises(UserError, match=r"optimizer.name.*adamw"):
         train(Problem(2, equal_start=True), replace(one_bit("sign"), optimizer=sgd))

@@ -158,10 +158,10 @@ def test_resumed_settled_and_stormy_runs_have_the_same_bits(name: str) -> None:
 
 def test_codecs_that_cannot_work_are_refused_with_the_reason() -> None:
     for options, why in (
-        (lambda: all_reduce.Options(codec="random-k/0.01"), "grow without end"),
+        (lambda: all_reduce.Options(codec="random-k/0.01"), "error feedback would diverge"),
         (lambda: gossip.Options(codec="top-k/0.01"), "the parameters themselves"),
         (lambda: gossip.Options(codec="sign"), "the parameters themselves"),
-        (lambda: deep_squeeze.Options(codec="random-k/0.01"), "grow without end"),
+        (lambda: deep_squeeze.Options(codec="random-k/0.01"), "error feedback would diverge"),
     ):
         with pytest.raises(ValidationError, match=why):
             options()

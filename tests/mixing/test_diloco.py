@@ -133,7 +133,7 @@ def test_outer_steps_that_drive_workers_apart_are_refused() -> None:
     (reason,) = unfit(
         "diloco", traits, FitTo(weights=mixer(setting("diloco", topology="random-matching"), 9), period=9)
     )
-    assert reason.key == "mixing.outer_momentum" and "run apart" in reason.why
+    assert reason.key == "mixing.outer_momentum" and "would diverge" in reason.why
 
 
 def test_diloco_has_the_sign_and_the_momentum_of_its_paper() -> None:
@@ -192,7 +192,7 @@ def test_in_a_codec_too_a_run_can_be_cut_and_timed(name: str, options: dict[str,
 
 
 def test_neighbours_do_not_tell_what_they_moved() -> None:
-    with pytest.raises(UserError, match=r"mixing.codec: .*different places, got 'int4/256'; leave mixing.topology out"):
+    with pytest.raises(UserError, match=r"mixing.codec: .*different points, got 'int4/256'; leave mixing.topology out"):
         train(Problem(2), setting("local-sgd", topology="ring", options={"codec": "int4"}))
 
 
@@ -215,7 +215,7 @@ def test_a_fragment_is_all_that_travels_at_once_and_overlap_hides_it() -> None:
     ("options", "what"),
     [
         ({"period": 2, "overlap": 2}, "the mean must arrive"),
-        ({"period": 2, "fragments": 3}, "cannot take turns"),
+        ({"period": 2, "fragments": 3}, "cannot be staggered"),
         ({"keep": 1.0}, "less than 1"),
     ],
 )
@@ -226,5 +226,7 @@ def test_diloco_options_that_cannot_be(options: dict[str, Any], what: str) -> No
 
 def test_more_fragments_than_blocks_are_refused() -> None:
     s = setting("diloco", options={"fragments": 3}, bucket_bytes=1 << 20)
-    with pytest.raises(UserError, match=r"mixing.fragments: 2 blocks cannot make so many fragments, got 3; lower"):
+    with pytest.raises(
+        UserError, match=r"mixing.fragments: 2 buckets are too few for this many fragments, got 3; lower"
+    ):
         train(Problem(2), s)

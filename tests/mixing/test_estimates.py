@@ -217,8 +217,8 @@ def test_a_step_that_is_left_out_still_mixes() -> None:
 
 def test_codecs_that_cannot_work_are_refused_with_the_reason() -> None:
     for options, why in (
-        (lambda: choco.Options(codec="random-k/0.01"), "shrinks the error"),
-        (lambda: ecd.Options(codec="top-k/0.01"), "grows from step to step"),
+        (lambda: choco.Options(codec="random-k/0.01"), "does not shrink the error"),
+        (lambda: ecd.Options(codec="top-k/0.01"), "grows with every step"),
         (lambda: dcd.Options(codec="zip"), "no codec 'zip'"),
         (lambda: choco.Options(gamma=1.5), "less than or equal to 1"),
     ):

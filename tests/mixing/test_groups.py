@@ -62,5 +62,5 @@ def test_each_block_moves_as_if_all_had_its_mixing(first: Chosen, others: Chosen
 
 
 def test_workers_cannot_rest_for_some_blocks_alone() -> None:
-    with pytest.raises(UserError, match=r"mixing.name: in it workers rest in some steps, .* for some blocks alone"):
+    with pytest.raises(UserError, match=r"mixing.name: it lets workers skip steps, .* for only some buckets"):
         train(Problem(2), Setting(mixing=grouped("gossip", "hop")))

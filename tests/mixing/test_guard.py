@@ -144,11 +144,11 @@ def test_what_a_mean_may_be_called() -> None:
         assert gossip.Options(mean=good).mean == good
     for wrong, hint in (
         ("trimed-mean", "trimmed-mean"),
-        ("trimmed-mean/0.5", "below a half"),
+        ("trimmed-mean/0.5", "between 0 and 0.5"),
         ("guarded/2", "no number"),
-        ("centred-clipping/-1", "a length"),
+        ("centred-clipping/-1", "a positive radius"),
     ):
         with pytest.raises((WrongValueError, ValueError), match=hint):
             gossip.Options(mean=wrong)
-    with pytest.raises(ValueError, match="trimming leaves nothing"):
+    with pytest.raises(ValueError, match="trimming would leave nothing"):
         sparse_loco.Options(mean="trimmed-mean")

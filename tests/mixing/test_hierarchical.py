@@ -147,14 +147,14 @@ def test_islands_take_local_steps_between_mixings_as_workers_do(n: int, size: in
 @pytest.mark.parametrize(
     ("asked", "why"),
     [
-        ("all-reduce", "gradients travel in it"),
+        ("all-reduce", "it exchanges gradients"),
         ("none", "never agree"),
         ("ad-psgd", "every step together"),
         ("oscars", "every step together"),
         ("hierarchical", "islands of its own"),
         ("gosip", "no such mixing"),
         ({"name": "diloco", "period": 0}, "diloco: period"),
-        ({"period": 3}, "names no mixing"),
+        ({"period": 3}, "names no algorithm"),
     ],
 )
 def test_what_cannot_mix_islands_is_refused_with_the_reason(asked: object, why: str) -> None:

@@ -464,9 +464,9 @@ def test_bytes_of_a_step() -> None:
 @pytest.mark.parametrize(
     ("rules", "key", "said"),
     [
-        ({"backup": 1}, "backup", "without tokens nothing bounds"),
-        ({"skip": 2, "staleness": 1}, "skip", "does not know that it is behind"),
-        ({"skip": 2, "max_gap": 4}, "skip", "all wait for every worker's every step"),
+        ({"backup": 1}, "backup", "without max_gap a worker could get arbitrarily far"),
+        ({"skip": 2, "staleness": 1}, "skip", "cannot tell that it is behind"),
+        ({"skip": 2, "max_gap": 4}, "skip", "neighbours wait for every step of a worker"),
         ({"max_gap": 0}, "max_gap", "greater than or equal to 1"),
     ],
 )
@@ -476,5 +476,5 @@ def test_rules_that_do_not_go_together_are_refused(rules: dict[str, int], key: s
 
 
 def test_waiting_for_nobody_is_refused() -> None:
-    with pytest.raises(UserError, match=r"mixing.backup: 'p0000' takes from 1 others and would wait for nobody, got 1"):
+    with pytest.raises(UserError, match=r"mixing.backup: 'p0000' would wait for none of .* has 1\), got 1"):
         train(Problem(2), setting(Rules(max_gap=3, backup=1), circulant(2, 1)))

@@ -177,7 +177,7 @@ def test_one_workers_infinite_gradient_is_left_out(staleness: Staleness) -> None
 
 
 def test_nobody_to_compute_is_refused() -> None:
-    with pytest.raises(UserError, match=r"mixing.servers: 2 peers would leave nobody to compute, got 2; write fewer"):
+    with pytest.raises(UserError, match=r"mixing.servers: all 2 peers would be servers, .* got 2; write fewer"):
         train(Problem(2), setting(0, 2))
 
 

@@ -1,11 +1,13 @@
-"""How a block moves from x(t) to x(t+1), and how its owners come to agree.
+"""Synchronisation algorithms ("mixings"): how a parameter bucket is updated and its replicas are kept in agreement.
 
-A mixing owns the update: it decides when the local optimizer steps and what is averaged with whom. It is written
-against `World`, `Block` and `Gate` alone, so it runs unchanged in processes and in virtual time. Implementations: one
-file each, listed by ``shoal list mixing``. A module whose exchanges are not the same in every step says so to who
-predicts them: ``rhythm(options)`` is (first step of the steady state, steps after which it repeats itself). One whose
-traits hang on its options has a function ``traits(options)``, see `traits_of`. `unfit` says what a mixing does not go
-with.
+An algorithm owns the update: it decides when the local optimizer steps and what is averaged with which peers. It uses
+only `World`, `Block` and `Gate`, so it runs unchanged in processes and in simulation. Each public module is one
+algorithm, listed by ``shoal list mixing``. A module may also define ``traits(options)`` if its traits depend on its
+options (see `traits_of`), and ``rhythm(options)``, giving (first steady-state step, period), if its communication
+varies between steps. `unfit` lists the settings that an algorithm does not support.
+
+In the modules' formulas, x_i are worker i's parameters, W(t) is the topology's matrix, C a codec, and "step" the change
+made by the local optimizer.
 """
 
 from shoal.mixing._groups import Groups, mixing_of

@@ -1,8 +1,8 @@
-"""What 1-bit Adam and 0/1 Adam share: AdamW without bias correction, whose moments the mixing itself keeps.
+"""Shared by 1-bit Adam and 0/1 Adam: AdamW without bias correction, with moments kept by the algorithm itself.
 
-Both average gradients and momenta over *workers*: a gradient is the sum over a worker's samples, in units of an equal
-share of a full batch. So unequal shares are weighted as they must be, and where targets are masked a step counts for as
-much as it has targets. A parameter that nobody used in a step counts as one whose gradient is zero.
+Both average gradients and momenta over workers. A worker's gradient is the sum over its samples, divided by an equal
+share of a full batch. Unequal shares are thus weighted correctly, and with masked targets a step counts in proportion
+to its targets. A parameter that no worker used counts as having a zero gradient.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ M, V = "adam.m", "adam.v"
 
 
 class AdamOptions(FeedbackOptions):
-    codec: CodecName = Field(default="sign", description="The codec of momenta: one of `shoal list compress`.")
+    codec: CodecName = Field(default="sign", description="Codec for the momenta: one of `shoal list compress`.")
 
 
 class OwnAdam(Base):
-    """The moments in `mixing_state`, their means over workers, and the step that they make.
+    """Keeps Adam's moments in `mixing_state`, averages them over workers and applies the step.
 
-    An element that never had a gradient while v was updated has no scale to be stepped with, and stays. Without this,
-    the signs of a codec, which knows no zero, would move it by ``lr · scale / eps``.
+    An element whose v is zero never had a gradient while v was updated, and is left unchanged. Otherwise a sign codec,
+    which cannot represent zero, would move it by ``lr · scale / eps``.
     """
 
     def __init__(self, context: Context) -> None:
@@ -61,7 +61,7 @@ class OwnAdam(Base):
         self.moment(block, V).mul_(beta).addcmul_(g, g, value=1 - beta)
 
     def momentum(self, block: Block, scale: float) -> Tensor:
-        """``b1 m + (1 - b1) scale g`` in a tensor of its own; m itself if the gradient must be left out."""
+        """``b1 m + (1 - b1) scale g`` as a new tensor; a copy of m if the gradient is skipped."""
         beta, m = _options(block)["betas"][0], self.moment(block, M)
         if scale == 0.0:
             return m.clone()
@@ -70,7 +70,7 @@ class OwnAdam(Base):
         return moved
 
     def step_by(self, block: Block, start: Tensor, m: Tensor, *, rate: float, decay: float) -> Tensor:
-        """``(1 - decay · weight decay) start - rate · m / (sqrt(v) + eps)``, where there is a v."""
+        """``(1 - decay · weight decay) start - rate · m / (sqrt(v) + eps)``, the last term only where v > 0."""
         options = _options(block)
         moved = start * (1 - decay * options["weight_decay"])
         change = m / self.moment(block, V).sqrt().add_(options["eps"])
@@ -78,16 +78,16 @@ class OwnAdam(Base):
         return moved.sub_(change, alpha=rate)
 
     def work(self, block: Block, label: str = "update", *, vectors: int = 8) -> Work:
-        """A computation that reads or writes so many vectors like the block's gradient."""
+        """The cost of a computation that reads or writes `vectors` gradient-sized vectors."""
         return Work(label, touched_bytes=float(vectors * block.numel * block.g.element_size()), lane="update")
 
 
 def _options(block: Block) -> Mapping[str, Any]:
-    """Those of the optimizer whose place the mixing takes.
+    """The options of the optimizer that the algorithm replaces.
 
     Raises:
-        UserError: it is no AdamW.
+        UserError: that optimizer is not AdamW.
     """
     if not {"betas", "eps", "weight_decay"} <= block.optimizer_options.keys():
-        raise UserError("this mixing is an AdamW", key="optimizer.name", hint='write optimizer.name = "adamw"')
+        raise UserError("this algorithm requires AdamW", key="optimizer.name", hint='write optimizer.name = "adamw"')
     return block.optimizer_options

@@ -1,4 +1,4 @@
-"""What averages parameters: with the neighbours of a step, in the weights of W(t), or with a whole group alike."""
+"""Base class of algorithms that average parameters, with the weights of W(t) or equally over a group."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from shoal.utils.finite import finite
 
 @dataclass(frozen=True, slots=True)
 class Relay:
-    """How somebody's parameters come to me (None: they are mine), and to whom I hand them on."""
+    """This worker's place in one source's relay tree; `parent` is None at the source."""
 
     parent: Peer | None
     children: Sequence[Peer]
@@ -31,9 +31,9 @@ class Relay:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What W(t) means for me: whom I take from (me included) and give to, or the group that I average with.
+    """This worker's row of W(t): weights (including its own), out-neighbours and, if any, its averaging group.
 
-    `relays` says how parameters travel, by whose they are, where they do not all come straight.
+    `relays` gives its place in each source's tree, or is None if all messages go directly.
     """
 
     takes: Mapping[Peer, float]
@@ -47,12 +47,12 @@ class Row:
 
 
 class Averaging(Base):
-    """A mixing whose workers hold parameters of their own and average them, by a topology or all with all.
+    """An algorithm whose workers have separate parameters and average them, over a topology or globally.
 
-    Optimizer state stays with its worker: averaging Adam's second moments, too, did not lower the loss.
+    Optimizer state stays local: also averaging Adam's second moments did not lower the loss.
 
     Raises:
-        UserError: its traits say that it needs a topology, and there is none.
+        UserError: the traits require a topology, and there is none.
     """
 
     def __init__(self, context: Context) -> None:
@@ -61,25 +61,25 @@ class Averaging(Base):
         self._row: tuple[int, Owners, Row] | None = None
 
     def coded_sum(self, name: str) -> CodedSum | None:
-        """What sums over all, in this codec, how far each has moved since all met; None for one that loses nothing.
+        """A global sum of parameter deltas in the codec `name`; None if the codec is lossless.
 
         Raises:
-            UserError: there are a topology and a codec, or the codec's sums would hide what each has sent.
+            UserError: a lossy codec is combined with a topology or a robust mean.
         """
         codec = parse(name)
         if codec.lossless:
             return None
         if self.guard.robust:
-            problem = "a mean that judges what each worker sends cannot be of sums, and in a codec sums travel"
+            problem = "a robust mean needs each worker's contribution, but with a codec only sums are sent"
             raise UserError(problem, key="mixing.codec", value=codec.name, hint='write mixing.name = "sparse-loco"')
         if self.topology is not None:
-            problem = "what workers moved can only be averaged over all: neighbours begin a round at different places"
+            problem = "compressed deltas can only be averaged over all workers: neighbours start from different points"
             hint = 'leave mixing.topology out, or write mixing.name = "choco"'
             raise UserError(problem, key="mixing.codec", value=codec.name, hint=hint)
         return CodedSum(self.world, codec, feedback=True, number=rounds_met)
 
     def row(self, owners: Owners, t: int) -> Row:
-        """My row of W(t); all blocks of a step share it. Without a topology all are one group."""
+        """This worker's row of W(t), cached for the step. Without a topology all owners form one group."""
         if self._row is None or self._row[0] != t or self._row[1] is not owners:
             where = (owners.peers, owners.island, t, self.world.me)
             if self.topology is None:
@@ -93,18 +93,18 @@ class Averaging(Base):
         return self._row[2]
 
     async def mix(self, block: Block, t: int, row: Row, source: Tensor | None = None) -> Tensor:
-        """My row of ``W X`` for `block`, in a tensor of its own; X is `source` of every worker, or `block.x`.
+        """This worker's row of ``W X`` as a new tensor, where X stacks every worker's `source` (default `block.x`).
 
-        Nobody may write `source` until it returns.
+        `source` must not be written until this returns.
         """
         return await self.exchange(block, Tag("mix", t, block.key), row, block.x if source is None else source)
 
     async def exchange(self, block: Block, tag: Tag, row: Row, source: Tensor) -> Tensor:
-        """The same in messages with this tag, where a step has several rounds."""
+        """`mix` with an explicit tag, for steps with several rounds."""
         if row.group is not None and len(row.group) > 2 and not self.guard.robust:
             return await self.average(block, row.group, tag, source)
         messages, sends = await self.swap(tag, row, dense(source))
-        reuse = row.relays is None  # what came is nobody else's
+        reuse = row.relays is None  # received tensors are not being forwarded
         combine = partial(self._combine, block, row.takes, messages, tag.step, source, reuse=reuse)
         mixed = await self.compute("mix", combine, (len(messages) + 2) * _nbytes(source), timing=source)
         for send in sends:
@@ -112,7 +112,7 @@ class Averaging(Base):
         return mixed
 
     async def swap(self, tag: Tag, row: Row, body: Payload) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
-        """Send `body` to all who take it; what I take, in the order of peers, and what is still being sent."""
+        """Send `body` to the out-neighbours; return the received messages in peer order, and the pending sends."""
         if row.relays is not None:
             return await self._swap_by_relays(tag, row, row.relays, body)
         return await self.swap_straight(tag, row.gives, row.takes, body)
@@ -120,7 +120,7 @@ class Averaging(Base):
     async def _swap_by_relays(
         self, tag: Tag, row: Row, relays: Mapping[Peer, Relay], body: Payload
     ) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
-        """Every message says whose parameters it has, and is taken for theirs, whoever hands it on."""
+        """`swap` through relays. A message is tagged with, and attributed to, its original source."""
         sends: list[Task[None]] = []
 
         async def pass_on(owner: Peer, relay: Relay) -> Message:
@@ -136,7 +136,7 @@ class Averaging(Base):
         return {owner: messages[owner] for owner in sorted(row.takes) if owner != self.world.me}, sends
 
     def _relays(self, topology: Topology, owners: Owners, t: int) -> Mapping[Peer, Relay] | None:
-        """My place in the trees of all owners; None where everything goes straight."""
+        """This worker's place in each owner's relay tree; None without relays."""
         peers, me = owners.peers, self.world.me
         if not getattr(topology, "relays", ()):
             return None
@@ -158,9 +158,10 @@ class Averaging(Base):
         coded: CodedSum | None = None,
         centre: Callable[[], Tensor] | None = None,
     ) -> Tensor:
-        """The mean of `source` over `group`, by a collective on a copy. `coded` sums over all owners of a block. Sums
-        hide what each has brought; a robust mean has everybody send it to everybody, and looks for it near `centre`
-        (zero)."""
+        """The mean of `source` over `group`, by a collective on a copy, or by `coded` over all owners.
+
+        A robust mean needs the individual contributions, so they are sent all-to-all; it starts from `centre` (zero).
+        """
         if self.guard.robust and len(group) > 1:
             return await self._hear_all(block, group, tag, source, centre or partial(torch.zeros_like, source))
         touched = 2.0 * _nbytes(source)
@@ -193,7 +194,7 @@ class Averaging(Base):
         return found
 
     async def place(self, block: Block, x: Tensor) -> None:
-        """`block.x` becomes `x`."""
+        """Set `block.x` to `x`."""
         await self.compute("place", partial(block.step, x, 0.0), 2.0 * block.nbytes)
 
     def _combine(
@@ -206,12 +207,12 @@ class Averaging(Base):
         *,
         reuse: bool = False,
     ) -> Tensor:
-        """The weighted sum in the order of peers, whatever arrived first; 16-bit parameters are summed in float32.
+        """The weighted sum in peer order, independent of arrival order; 16-bit parameters are summed in float32.
 
-        Only a sum that is not finite has its parts looked at, one by one.
+        The terms are checked individually only if the sum is not finite.
 
         Args:
-            reuse: the memory of the messages may become the sum's.
+            reuse: the result may overwrite a received tensor.
         """
         used = {peer: message for peer, message in messages.items() if peer in takes}
         reads = {peer: partial(message.one, source, finite=False) for peer, message in used.items()}
@@ -224,7 +225,7 @@ class Averaging(Base):
                 return self.guard.row(source.to(block.g.dtype), others, takes)
         else:
             received = {peer: read() for peer, read in reads.items()}
-        parts = [(received.get(peer, source), takes[peer]) for peer in sorted(takes)]  # every row has my own peer
+        parts = [(received.get(peer, source), takes[peer]) for peer in sorted(takes)]  # every row has a diagonal
         dtype = block.g.dtype
         if len(parts) == 2 and parts[0][1] + parts[1][1] == 1.0 and source.dtype == dtype:
             (a, _), (b, share) = parts  # pairs are the most frequent rows: one pass instead of two
@@ -245,13 +246,13 @@ class Averaging(Base):
         return source.to(block.g.dtype, copy=True)
 
     def _check_own(self, block: Block, x: Tensor, t: int) -> None:
-        """If `x` is not finite, it is mine that is to blame: say so before anybody else must."""
+        """Raise `Diverged` in this worker's name if `x` is not finite, before a peer has to report it."""
         if not finite(x):
             raise Diverged(f"peer {self.world.me!r} at step {t}: the parameters of {block.spec.name} are not finite")
 
 
 def among(takes: Mapping[Peer, float], me: Peer, found: Mapping[Peer, Tensor]) -> Mapping[Peer, float]:
-    """My row without those whose parameters cannot be used: their weight is mine."""
+    """The row `takes` without peers missing from `found`; their weight moves to `me`."""
     missing = [peer for peer in takes if peer != me and peer not in found]
     if not missing:
         return takes

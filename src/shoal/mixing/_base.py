@@ -1,4 +1,4 @@
-"""What all mixings share: where they keep their context, defaults that do nothing, and the update as a computation."""
+"""Base class of all synchronisation algorithms: the context, default hooks and the local optimizer step."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ T = TypeVar("T")
 
 
 def _nothing() -> Any:
-    """There is nothing to compute after a step."""
+    """The default for `then` in `Base.step`."""
 
 
 class Base:
-    """A mixing in which nothing happens before or after the updates."""
+    """An algorithm that does nothing before or after the updates."""
 
     traits = Traits()
 
@@ -34,9 +34,9 @@ class Base:
         self.context = context
         self.world, self.blocks, self.gate = context.world, context.blocks, context.gate
         self._flight: dict[Key, Task[Any]] = {}
-        """Block → what of it travels from one step to the next, and what that comes to."""
+        """Bucket → the exchange that is in flight from one step to the next."""
         self.guard = Guard(self.world, getattr(context.options, "mean", "plain"), self._refuse)
-        """For mixings that read what each worker sends."""
+        """Validates contributions, for algorithms that read them individually."""
 
     def _refuse(self, peer: Peer, t: int, why: str) -> None:
         self.gate.refuse(peer, t, why)
@@ -48,7 +48,7 @@ class Base:
         pass
 
     async def settle(self) -> None:
-        """All that travels has arrived. What it came to is kept for the step that waits for it."""
+        """Wait for all exchanges in flight. Their results are kept for the step that needs them."""
         for flight in self._flight.values():
             await flight
 
@@ -62,7 +62,7 @@ class Base:
         return t
 
     async def compute(self, label: str, fn: Callable[[], T], nbytes: float, *, timing: T | None = None) -> T:
-        """What `fn` returns, computed on the lane ``"update"``; it reads and writes `nbytes`."""
+        """Run `fn`, which reads and writes `nbytes`, on the ``"update"`` lane."""
         found = await self.world.run(fn, Work(label, touched_bytes=float(nbytes), lane="update"), timing=timing)
         self.guard.flush()
         return found
@@ -70,7 +70,7 @@ class Base:
     async def swap_straight(
         self, tag: Tag, to: Sequence[Peer], sources: Iterable[Peer], body: Payload
     ) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
-        """Send `body` to all of `to`; what came from `sources`, in the order of peers, and what is still being sent."""
+        """Send `body` to `to`; return the messages from `sources` in peer order, and the pending sends."""
         sends = [self.world.spawn(self.world.send(peer, tag, body), tag.kind) for peer in to[:-1]]
         for peer in to[-1:]:  # the last, often the only one, needs no task of its own
             await self.world.send(peer, tag, body)
@@ -87,13 +87,13 @@ class Base:
         vectors: float = 0.0,
         timing: T | None = None,
     ) -> T:
-        """The local step of `block`, as one computation on the lane ``"update"``; or around the step of somebody else.
+        """Take the local optimizer step for `block` on the ``"update"`` lane, or through `Context.local_step`.
 
         Args:
-            base: what the parameters are before the step (None: what they are now), or what computes it.
-            then: computed after the step; what it returns is returned.
-            vectors: how many vectors like the block's `base` and `then` read or write, beside an update's own.
-            timing: returned instead where there are no values.
+            base: the parameters to step from, or a function that computes them; None for the current ones.
+            then: runs after the step, and its result is returned.
+            vectors: bucket-sized vectors that `base` and `then` read or write, in addition to the update.
+            timing: returned instead in a timing-only simulation.
         """
         lent = self.context.local_step
         work = Work("update", touched_bytes=block.update_bytes + vectors * block.nbytes, lane="update")
@@ -115,7 +115,7 @@ def topology_of(context: Context) -> Topology:
     """The context's topology.
 
     Raises:
-        UserError: there is none, and this mixing needs one.
+        UserError: there is none.
     """
     if context.topology is None:
         raise UserError("this mixing needs a topology", key="mixing.topology", hint='write for example "ring"')
@@ -123,5 +123,5 @@ def topology_of(context: Context) -> Topology:
 
 
 def chosen(context: Context, kind: type[OptionsT]) -> OptionsT:
-    """The context's options, which are of this kind; or their defaults, where it was made without any."""
+    """The context's options if they are a `kind`, else the defaults."""
     return context.options if isinstance(context.options, kind) else kind()

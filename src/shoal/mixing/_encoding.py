@@ -1,4 +1,4 @@
-"""What a mixing sends, in a codec: encoded and decoded inside computations, and checked where it arrives."""
+"""Codec options of synchronisation algorithms, and the encoding and validation of their messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal.utils.finite import finite
 from shoal.utils.units import WrongValueError
 
 LARGE = 1 << 20
-"""Elements for which codecs are compared before there are any blocks."""
+"""Vector size at which codecs are assessed before the buckets are known."""
 
 
 def _known(name: str) -> str:
@@ -31,45 +31,41 @@ def _known(name: str) -> str:
 
 
 CodecName = Annotated[str, AfterValidator(_known)]
-"""A codec as a message says it: ``"int8"``, ``"top-k/0.01"``, ``"random-k/0.1/plain"``."""
+"""A codec with its options: ``"int8"``, ``"top-k/0.01"``, ``"random-k/0.1/plain"``."""
 
 
 class CodecOptions(registry.Options):
-    """Options of a mixing that sends in a codec."""
+    """Options of an algorithm that can compress its messages."""
 
     codec: CodecName = Field(
         default="none",
-        description='The codec of what workers send each other: one of `shoal list compress`, with its options: "int8",'
-        ' "top-k/0.01". Set it if links are slow.',
+        description='Codec for messages between workers: one of `shoal list compress` with its options, such as "int8"'
+        ' or "top-k/0.01". Set it if links are slow.',
     )
 
 
 class FeedbackOptions(CodecOptions):
-    """The same where what a codec leaves out is sent later."""
+    """Options of an algorithm that compresses with error feedback."""
 
     @model_validator(mode="after")
     def _shrinks(self) -> Self:
         if getattr(self, "feedback", True) and parse(self.codec).contraction(LARGE) <= 0:
-            why = f"what {self.codec} leaves out would grow without end: it is no codec that shrinks the error"
+            why = f"error feedback would diverge with {self.codec}, which does not shrink the error"
             raise WrongValueError(why, 'write "sign", or "random-k/RATIO/plain"', key="codec")
         return self
 
 
 def refuse_coarse(codec: str, *, below: float, why: str, hint: str) -> None:
-    """Refuse a codec whose `Codec.contraction` is below `below`.
-
-    Raises:
-        WrongValueError: it is, with the reason `why`.
-    """
+    """Raise `WrongValueError` with the reason `why` if the codec's `Codec.contraction` is less than `below`."""
     delta = parse(codec).contraction(LARGE)
     if delta < below:
         raise WrongValueError(
-            f"{why}, and {codec} promises to keep {delta:.2g} of a vector's square", hint, key="codec"
+            f"{why}, and {codec} is only guaranteed to keep {delta:.2g} of a vector's squared norm", hint, key="codec"
         )
 
 
 class Coded:
-    """Vectors of blocks as messages and back, for one peer. `hint`: what helps if there is nothing finite to send."""
+    """Encodes and decodes bucket vectors for one peer. `hint` is the advice given if a vector is not finite."""
 
     def __init__(self, world: World, codec: Codec, *, hint: str = "lower optimizer.lr") -> None:
         self.world, self.codec, self._hint = world, codec, hint
@@ -81,25 +77,25 @@ class Coded:
             Diverged: `x` is not finite.
         """
         body = self.pack_any(block, x, t)
-        if not finite(x):  # asked last: on a GPU the answer takes until all of this is done
+        if not finite(x):  # checked last, because on a GPU it synchronises
             me, name = self.world.me, block.spec.name
-            raise Diverged(f"peer {me!r} at step {t}: what is to be sent of {name} is not finite; {self._hint}")
+            raise Diverged(f"peer {me!r} at step {t}: the vector to send for {name} is not finite; {self._hint}")
         return body
 
     def pack_any(self, block: Block, x: Tensor, t: int, *part: int) -> Payload:
-        """As `pack`, for vectors that may be not finite; what is decoded then is not finite either.
+        """`pack` without the finiteness check; a non-finite vector decodes to a non-finite one.
 
         Args:
-            part: which part of the block's vector it is, if not the whole.
+            part: identifies the chunk, if `x` is not the whole bucket.
         """
         return encode(self.codec, x, self.world.rng("codec", self.world.me, t, *block.key, *part))
 
     def size(self, numel: int, dtype: torch.dtype) -> Payload:
-        """What `pack` makes of `numel` elements, without values: for timing mode."""
+        """A payload of the size that `pack` produces, without values, for timing-only simulation."""
         return only_bytes(self.codec.nbytes(numel, dtype.itemsize), self.codec.name)
 
     def unpack(self, body: Payload, like: Tensor) -> Tensor:
-        """What I packed myself, as everybody who receives it decodes it; call it inside a computation."""
+        """Decode this worker's own payload exactly as its receivers do; call it inside a computation."""
         return self.codec.decode(Packet(tuple(part.to(like.device) for part in body.tensors)), like)
 
     def unpack_from(self, message: Message, like: Tensor, *, finite_only: bool = True) -> Tensor:

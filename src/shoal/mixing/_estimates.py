@@ -1,11 +1,11 @@
-"""Gossip in which everybody keeps an estimate of its neighbours' parameters, and only changes of it travel.
+"""Compressed gossip in which workers keep estimates of their neighbours' parameters and send only changes.
 
-A worker and all its neighbours hold the same estimate of the worker's parameters, since all of them apply the same
-decoded bytes to it: the owner when it sends, the others when they receive. What the codec leaves out stays in the
-difference between parameters and estimate, and so is sent later: no error memory is needed beside it.
+A worker and its neighbours hold identical estimates of its parameters, because all apply the same decoded bytes: the
+owner on sending, the others on receiving. The compression error remains in the difference between parameters and
+estimate and is sent later, so no separate error feedback is needed.
 
-The message of step t is made right after the update of step t - 1 and awaited by the update of step t, so it has a full
-iteration to arrive, as in `shoal.mixing.gossip`.
+The message of step t is created right after update t - 1 and awaited by update t, so it has a full iteration to arrive,
+as in `shoal.mixing.gossip`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ DENSE = parse("none")
 
 @dataclass(frozen=True, slots=True)
 class Circle:
-    """Whom I ever take from and give to, sorted. `row`: my row of W, if it is the same at every step."""
+    """A worker's in- and out-neighbours over a whole period, sorted. `row` is its row of W, if W is constant."""
 
     sources: tuple[Peer, ...]
     targets: tuple[Peer, ...]
@@ -54,7 +54,7 @@ class Circle:
 
 @dataclass(frozen=True, slots=True)
 class _Flight:
-    """The messages of one block and step on their way. `opening`: they are the very first of a run."""
+    """The messages in flight for one bucket and step. `opening` marks those that initialise the estimates."""
 
     t: int
     opening: bool
@@ -62,43 +62,42 @@ class _Flight:
 
 
 class Estimates(Base):
-    """The common course of a step; a subclass says from where it steps (`base`) and what is told of it (`tell`).
+    """The shared step. A subclass defines the point to step from (`base`) and the vector to send (`tell`).
 
-    State per block, in float32 for 16-bit parameters: ``LABEL.own`` is what the others think my parameters are, and
-    ``LABEL.N`` what I think those of peer number N are. If W never changes, the neighbours' sum, weighted by W, is all
-    that is needed, and ``LABEL.sum`` is kept instead.
+    State per bucket, in float32 for 16-bit parameters: ``LABEL.own`` is the estimate of this worker, and ``LABEL.N``
+    that of peer number N. If W is constant, the neighbours' weighted sum ``LABEL.sum`` is kept instead.
 
-    A neighbour is whoever is one at any step of the topology's period: an estimate must hear of every change. When the
-    owners of a block change, neighbours do, and nobody knows who has heard what: ``LABEL.among`` says whose estimates
-    these are, and among others all begin anew. Estimates that do not say it are the present owners'.
+    An estimate must receive every change, so a peer is a neighbour if it is one at any step of the period.
+    ``LABEL.among`` identifies the owners that the estimates belong to (the current ones, if it is absent); when the
+    owners change, all estimates restart.
     """
 
     traits = Traits(topology=True, directed_ok=True, lends=True, hides=True, vectors=2, reforms=True, forgets=True)
     label: str
     exact_start = True
-    """The first message holds the parameters as they are; else estimates begin at zero."""
+    """Whether the first message is uncompressed; otherwise estimates start at zero."""
     hint = "lower optimizer.lr"
-    """What helps if parameters grow beyond all bounds."""
+    """The advice given if the parameters diverge."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.topology = topology_of(context)
         self.coded = Coded(self.world, parse(chosen(context, CodecOptions).codec), hint=self.hint)
         self._first = Coded(self.world, DENSE, hint=self.hint) if self.exact_start else self.coded
-        """Of a run's very first message."""
-        self._under_way: dict[Key, _Flight | None] = {}  # None: everything is in the estimates
+        """Encodes the message that initialises the estimates."""
+        self._under_way: dict[Key, _Flight | None] = {}  # None: the estimates are up to date
         self._circles: dict[tuple[Peer, ...], Circle] = {}
 
     @abstractmethod
     def base(self, block: Block, t: int) -> Tensor:
-        """What the local optimizer steps from at step t, in a tensor of its own."""
+        """The parameters that the local optimizer steps from at step t, as a new tensor."""
 
     @abstractmethod
     def tell(self, block: Block, t: int) -> Tensor:
-        """What is to be told of step t, which is done (a difference to be added to the estimate)."""
+        """The vector to send after step t, which `factors` folds into the estimate."""
 
     def factors(self, told_at: int) -> tuple[float, float]:
-        """(a, b): an estimate that hears C(z) becomes ``a · estimate + b · C(z)``. `told_at`: the message's step."""
+        """(a, b) such that the message C(z) of step `told_at` sets an estimate to ``a · estimate + b · C(z)``."""
         return 1.0, 1.0
 
     async def begin(self, t: int) -> int:
@@ -113,11 +112,11 @@ class Estimates(Base):
         return t
 
     def merged(self, done: int, peer: Peer) -> int:
-        """The others hear of a step while they do the next one."""
+        """Neighbours receive a step's message during the next step."""
         return max(0, done - 1)
 
     async def _start(self, block: Block, t: int) -> None:
-        """A run begins, or goes on from where everybody has heard everything: a checkpoint, or a change of members."""
+        """Initialise the estimates, unless they were restored for the same owners."""
         state, among = block.mixing_state, _mark(block.owners.peers)
         if self._name("own") in state:
             if int(state.get(self._name("among"), among)) == among:
@@ -140,12 +139,12 @@ class Estimates(Base):
         self._launch(block, t + 1, body, opening=False)
 
     async def settle(self) -> None:
-        """What was told is in everybody's estimates, so they are what a resumed run goes on from."""
+        """Apply all messages in flight to the estimates, so that a run can resume from them."""
         for block in self.blocks:
             await self._hear(block)
 
     def estimate(self, block: Block, t: int) -> Tensor:
-        """``sum_j W_ij(t) estimate_j`` in a tensor of its own; call it inside a computation."""
+        """``sum_j W_ij(t) estimate_j`` as a new tensor; call it inside a computation."""
         circle, state = self._circle(block), block.mixing_state
         if circle.row is not None:
             return state[self._name("sum")].add(state[self._name("own")], alpha=circle.row[self.world.me])
@@ -156,7 +155,7 @@ class Estimates(Base):
         return mixed
 
     def own(self, block: Block) -> Tensor:
-        """What the others think `block.x` is, once they have heard everything."""
+        """The estimate of this worker's `block.x`, as neighbours hold it once all messages have arrived."""
         return block.mixing_state[self._name("own")]
 
     # ---------------------------------------------------------------- messages
@@ -181,7 +180,7 @@ class Estimates(Base):
         return body
 
     def told(self, block: Block) -> None:
-        """My own estimate has changed."""
+        """Called after this worker's own estimate has changed."""
 
     def _decoded(self, block: Block, body: Payload, coded: Coded) -> Tensor:
         return block.layout.clear_padding(coded.unpack(body, block.g))
@@ -207,7 +206,7 @@ class Estimates(Base):
         await self.compute(self.label, partial(self._take, block, messages, flight), touched)
 
     def _take(self, block: Block, messages: Mapping[Peer, Message], flight: _Flight) -> None:
-        """Estimates of others hear what was told, in the order of peers."""
+        """Apply the received messages to the neighbours' estimates, in peer order."""
         row = self._circle(block).row
         coded = self._first if flight.opening else self.coded
         a, b = (1.0, 1.0) if flight.opening else self.factors(flight.t)
@@ -236,7 +235,7 @@ class Estimates(Base):
 
 
 def _mark(peers: Sequence[Peer]) -> int:
-    """A number that other peers do not have."""
+    """A checksum that identifies `peers`."""
     return crc32("\n".join(peers).encode())
 
 

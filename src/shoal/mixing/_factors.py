@@ -1,8 +1,8 @@
-"""A sum of gradients of linear maps, for which their factors travel instead of themselves.
+"""Sums the gradients of linear layers by sending their factors instead of the gradients.
 
-The gradient of a weight [out, in] is ``gᵀ x``, of the map's inputs x [rows, in] and the gradients g [rows, out] of what
-it made of them. With few rows these are much smaller than their product. They go once around the ring of owners, and
-each of them multiplies all, in the order of peers. Nothing is lost.
+The gradient of a weight [out, in] is ``gᵀ x``, for inputs x [rows, in] and output gradients g [rows, out]. With few
+rows the factors are much smaller than their product. They are all-gathered around a ring, and each owner multiplies
+them in peer order. The method is lossless.
 
 Source: sufficient factor broadcasting, as Poseidon (Zhang et al., 2015) and TAG (Zhang et al., 2023) use it.
 """
@@ -20,7 +20,7 @@ from shoal.core.world import Peer, Tag, Work, World, dense, only_bytes
 
 
 async def sum_by_factors(world: World, block: Block, t: int) -> None:
-    """Replace `Block.wire` by its sum over the owners, of a block whose spec has `rows`.
+    """Replace `Block.wire` by its sum over the owners. The bucket's spec must have `rows`.
 
     Raises:
         PeerLost, Late: as `World.send` and `World.recv`.
@@ -44,17 +44,17 @@ async def sum_by_factors(world: World, block: Block, t: int) -> None:
 
 
 def _widths(block: Block) -> list[int]:
-    """Of a row of factors: the input that all maps of the block read, and what each of them makes."""
+    """Column widths of a row of factors: the input shared by the bucket's layers, then each layer's output."""
     return [block.spec.slices[0].shape[1], *(piece.shape[0] for piece in block.spec.slices)]
 
 
 def _tail(block: Block) -> int:
-    """Numbers that are summed beside the gradient."""
+    """The number of values that follow the gradient in `Block.wire`."""
     return len(block.wire) - block.numel
 
 
 def _packed(block: Block) -> Tensor:
-    """My factors row by row, and the tail. The block forgets them."""
+    """Take the recorded factors from `block`, and flatten them row by row, followed by the tail."""
     noted = block.take_factors()
     columns = [torch.cat([x for x, _ in noted[0]]), *(torch.cat([g for _, g in own]) for own in noted)]
     rows = torch.cat([column.to(block.wire) for column in columns], dim=1)

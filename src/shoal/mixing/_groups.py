@@ -1,7 +1,7 @@
-"""Several mixings in one worker, each for blocks of its own: embeddings by all-reduce, say, and the rest by gossip.
+"""Different algorithms for different buckets, such as all-reduce for embeddings and gossip for the rest.
 
-All ask the same gate, so a step is clipped or left out for the whole model. They are begun, ended and settled one after
-another, in the same order at all peers, so that messages which are about no block cannot be taken for another group's.
+All groups share one `Gate`, so clipping and skipped steps apply to the whole model. Their hooks run one after another,
+in the same order on all peers, so that messages without a bucket key cannot be confused between groups.
 """
 
 from __future__ import annotations
@@ -16,11 +16,10 @@ from shoal.mixing.fit import Setting, unfit
 
 
 class Groups:
-    """Args:
-    parts: name, mixing and blocks of each group.
+    """Combines `parts`, each a (name, algorithm, buckets), into one algorithm.
 
     Raises:
-        UserError: a mixing lets workers rest, which cannot be had for a part of the model.
+        UserError: an algorithm lets workers skip steps, which is impossible for only part of the model.
     """
 
     def __init__(self, parts: Sequence[tuple[str, Mixing, Sequence[Block]]]) -> None:
@@ -35,7 +34,7 @@ class Groups:
             replicas_equal=all(t.replicas_equal for t in every),
             reforms=all(t.reforms for t in every),
         )
-        """What holds for the whole model; see `mixing_of` for the rest."""
+        """The traits of the whole model; use `mixing_of` for those of one bucket."""
 
     def of(self, block: Block) -> Mixing:
         return self._of[block.key]
@@ -68,5 +67,5 @@ class Groups:
 
 
 def mixing_of(mixing: Mixing, block: Block) -> Mixing:
-    """What mixes `block`: `mixing` itself, or one of its groups."""
+    """The algorithm that updates `block`: `mixing` itself, or one of its groups."""
     return mixing.of(block) if isinstance(mixing, Groups) else mixing

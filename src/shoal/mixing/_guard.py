@@ -1,14 +1,13 @@
-"""What others send is judged before it is averaged: whose cannot be used is left out, and named.
+"""Validates workers' contributions before they are averaged; unusable ones are excluded and reported.
 
-A mixing that reads contributions one by one has its `Guard` average them. It is on in an open run, where nobody vouches
-for the others, and wherever the job names a mean of its own. Off, contributions are taken as they are, and one that
-cannot be used ends the run.
+The `Guard` is on in an elastic run, where peers are not trusted, and whenever the job sets `mean`. If it is off,
+contributions are averaged as they are, and an unusable one ends the run.
 
-Left out is who sends another shape or codec, an element that is not finite, or a vector that is far too long:
+A contribution is excluded if it has the wrong shape or codec, a non-finite element, or far too large a norm:
 
-* a neighbour's parameters are measured by my own;
-* a share in a common mean by the median of all, as SparseLoCo's makers do. Who has done more work than the median may
-  have moved further. Of two shares none is the longer by a median, so this takes three.
+* a neighbour's parameters are compared with this worker's own;
+* a contribution to a global mean is compared with the median norm, as SparseLoCo's authors do, allowing more for a
+  worker that did more than the median work. A median needs three contributions to single one out.
 """
 
 from __future__ import annotations
@@ -31,16 +30,16 @@ from shoal.utils.finite import finite
 from shoal.utils.units import WrongValueError
 
 EXPLODED = 10.0
-"""Times as long as usual that no honest vector is. Workers' parameters differ by percents; what they have moved in a
-round differs by as much as their numbers of steps do."""
+"""A norm above this multiple of the expected one is rejected. Replicas' parameters differ by a few percent, and their
+deltas in a round by the ratio of their step counts."""
 SMALL = 0.01
-"""Root mean square of parameters that may just have grown from zero, as biases do: my own say nothing then."""
+"""Floor on the expected root mean square of parameters, for those that start at zero, such as biases."""
 MEANS = {"plain": None, "guarded": None, "centred-clipping": None, "trimmed-mean": 0.2}
-"""Name → its number where none is given."""
+"""Name → default parameter."""
 
 
 Read = Callable[[], Tensor]
-"""Gives the vector of a message, or raises `BadMessage`."""
+"""Returns the vector of a message, or raises `BadMessage`."""
 
 
 def _known(text: str) -> str:
@@ -51,33 +50,36 @@ def _known(text: str) -> str:
         return text
     examples = {"centred-clipping": "centred-clipping/0.5", "trimmed-mean": "trimmed-mean/0.2"}
     if name not in examples:
-        raise WrongValueError(f"{name} has no number", f'write "{name}"')
+        raise WrongValueError(f"{name} takes no number", f'write "{name}"')
     try:
         fits = 0.0 < float(number) < (0.5 if name == "trimmed-mean" else math.inf)
     except ValueError:
         fits = False
     if not fits:
-        what = "a share below a half" if name == "trimmed-mean" else "a length"
-        raise WrongValueError(f"the number of {name} is {what}", f'write e.g. "{examples[name]}"')
+        what = "a fraction between 0 and 0.5" if name == "trimmed-mean" else "a positive radius"
+        raise WrongValueError(f"the number after {name} must be {what}", f'write e.g. "{examples[name]}"')
     return text
 
 
 class GuardOptions(registry.Options):
-    """Options of a mixing that reads what each worker sends."""
+    """Options of an algorithm that reads contributions individually."""
 
     mean: Annotated[str, AfterValidator(_known)] = Field(
         default="plain",
-        description='How what workers send is averaged: "guarded" leaves out what cannot be right and names its sender'
-        ' (an open run always does). Write "centred-clipping" or "trimmed-mean/0.2" if up to a fifth of them may lie.',
+        description='How contributions are averaged. With "plain", an unusable one ends the run. "guarded", the minimum'
+        " in an elastic run, excludes and reports one that is malformed, non-finite or ten times the expected norm;"
+        ' it cannot do so where only sums are sent. "centred-clipping[/RADIUS]" (default radius: the median distance)'
+        ' and "trimmed-mean/0.2" tolerate up to a fifth of Byzantine workers, and replace sums by all-to-all messages.'
+        " With only two workers, give a radius.",
     )
 
 
 class Guard:
-    """All but `flush` is called inside computations.
+    """Call every method except `flush` inside a computation.
 
     Args:
-        mean: as `GuardOptions` has it.
-        tell: told whose contribution is left out, at which step and why.
+        mean: see `GuardOptions`.
+        tell: called with the peer, step and reason for each excluded contribution.
     """
 
     def __init__(self, world: World, mean: str, tell: Callable[[Peer, int, str], None]) -> None:
@@ -86,29 +88,29 @@ class Guard:
         self._number = float(number) if number else MEANS[self._name]
         self.on = mean != "plain" or (world is not None and world.open)
         self.robust = self._name in ("centred-clipping", "trimmed-mean")
-        """The job asks for more than a sum: no sum may be made on the way."""
+        """Whether the mean needs individual contributions, which rules out summing them in transit."""
         self._found: deque[tuple[Peer, int, str]] = deque()
 
     def near(self, t: int, own: Tensor, others: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
-        """The parameters of `others` that can be averaged with `own`, in the order of peers."""
+        """The parameters of `others` that are usable next to `own`, in peer order."""
         usual = max(length(own), SMALL * math.sqrt(own.numel()))
         found = self._read(t, others)
         return self._judge(t, found, {peer: length(x) for peer, x in found.items()}, dict.fromkeys(found, usual))
 
     def row(self, own: Tensor, others: Mapping[Peer, Tensor], weights: Mapping[Peer, float]) -> Tensor:
-        """The robust mean of `own` and others' parameters, weighted by my row of W."""
+        """The robust mean of `own` and `others`, weighted by this worker's row of W."""
         if self._name == "trimmed-mean":
             return self._mean({self._world.me: own, **others}, weights, own)
         share = sum(weights[peer] for peer in others)
         return torch.lerp(own, self._mean(others, weights, own), share) if share else own.clone()
 
     def mean(self, t: int, all_: Mapping[Peer, Read], weights: Mapping[Peer, float], *, centre: Tensor) -> Tensor:
-        """The weighted mean of what all brought: the same, to the bit, for all who got the same.
+        """The weighted mean of the usable contributions; bit-identical on all peers that received the same.
 
-        In a robust mean nobody counts for more than the median: who lies may lie about its work, too.
+        A robust mean caps weights at their median, because a Byzantine worker can also overstate its work.
 
         Args:
-            centre: where it should be, the same for all: the mean of the round before, or zero. It is the mean of none.
+            centre: the previous mean or zero, equal on all peers. Returned if nothing is usable.
         """
         good = self.usable(t, all_, weights)
         if self.robust and good:
@@ -119,7 +121,7 @@ class Guard:
         return self._mean(good, weights, centre)
 
     def usable(self, t: int, all_: Mapping[Peer, Read], weights: Mapping[Peer, float]) -> dict[Peer, Tensor]:
-        """Of what all brought to a common mean, in the order of peers: what can be averaged."""
+        """The usable contributions to a global mean, in peer order."""
         found = self._read(t, all_)
         lengths = {peer: length(x) for peer, x in found.items()}
         usual = median([lengths[peer] for peer in found if math.isfinite(lengths[peer])] or [0.0])
@@ -128,17 +130,17 @@ class Guard:
         return self._judge(t, found, lengths, most)
 
     def finite(self, t: int, all_: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
-        """The same of parts of a sum, whose lengths say nothing: they grow with the samples behind them."""
+        """`usable` without the norm check, for terms of a sum, whose norms grow with their sample counts."""
         found = self._read(t, all_)
         lengths = {peer: 0.0 if finite(x) else math.inf for peer, x in found.items()}
         return self._judge(t, found, lengths, dict.fromkeys(found, 0.0))
 
     def refuse(self, peer: Peer, t: int, why: str) -> None:
-        """What `peer` brings to step `t` is left out."""
+        """Record that the contribution of `peer` to step `t` is excluded."""
         self._found.append((peer, t, why))
 
     def flush(self) -> None:
-        """Tell what computations have found. They may have threads of their own; this is for the loop's."""
+        """Report the recorded exclusions. Call it on the event loop; computations may run in other threads."""
         while self._found:
             self._tell(*self._found.popleft())
 
@@ -159,7 +161,7 @@ class Guard:
             if math.isfinite(lengths[peer]) and lengths[peer] <= EXPLODED * usual[peer]:
                 good[peer] = x
             elif bool(x.isfinite().all()):
-                why = f"{lengths[peer] / usual[peer]:.3g} times as long as it should be"
+                why = f"its norm is {lengths[peer] / usual[peer]:.3g} times the expected one"
                 self.refuse(peer, t, why)
             else:
                 self.refuse(peer, t, "not finite")

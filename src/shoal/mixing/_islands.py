@@ -1,8 +1,8 @@
-"""The world as an island sees it: its peers are the islands, each under the name of its first device.
+"""A view of the world in which each island is one peer, named after its first device.
 
-All devices of an island run the same mixing on the same bits, so it needs to know nothing of islands. What it sends
-leaves the island once, from the device whose turn it is, the message's *bridge*; what comes arrives at the bridge,
-which hands it to the others. Bridges take turns over blocks and steps, so that every device's way out is used.
+All devices of an island run the same algorithm on identical data, so the algorithm need not know about islands. Each
+message leaves an island once, from a device called its *bridge*, and arrives at the other island's bridge, which
+broadcasts it locally. The role rotates over buckets and steps, so that every device's uplink is used.
 """
 
 from __future__ import annotations
@@ -22,11 +22,7 @@ SPREAD = "spread"
 
 
 class Islands:
-    """A `World` whose peers are the islands of `owners`. What has nothing to do with peers is the device's own world's.
-
-    Args:
-        world: the device's.
-    """
+    """A `World` whose peers are the islands of `owners`. Everything else is delegated to the device's `world`."""
 
     def __init__(self, world: World, owners: Owners) -> None:
         self._world = world
@@ -44,12 +40,12 @@ class Islands:
         return getattr(self._world, name)
 
     async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
-        """As `World.send`, by the bridge alone."""
+        """As `World.send`; only the bridge sends."""
         if self._world.me == self._bridge(self.me, tag):
             await self._world.send(self._bridge(to, tag), tag, body, priority=priority)
 
     async def recv(self, tag: Tag, *, source: Peer, within: float | None = None) -> Message:
-        """As `World.recv`: the same bits at every device of the island."""
+        """As `World.recv`; every device of the island receives the same bits."""
         bridge, inside = self._bridge(self.me, tag), Tag(SPREAD, tag.step, (tag.kind, source, *tag.part))
         if self._world.me != bridge:
             message = await self._world.recv(inside, source=bridge, within=within)
@@ -68,7 +64,7 @@ class Islands:
         nbytes: int | None = None,
         order: Sequence[Key] = (),
     ) -> None:
-        """As `World.collective`, among the bridges. They are others in every step, so no `order` stands."""
+        """As `World.collective`, among the bridges. These change at every step, so `order` is ignored."""
         bridge, inside = self._bridge(self.me, tag), Tag(SPREAD, tag.step, (tag.kind, *tag.part))
         size = x.numel() * x.element_size() if nbytes is None else nbytes
         if self._world.me == bridge:
@@ -80,13 +76,13 @@ class Islands:
         await self._world.run(partial(_take, x, message), work, timing=None)
 
     async def _spread(self, tag: Tag, body: Payload) -> None:
-        """Hand `body` to the island's other devices."""
+        """Send `body` to the island's other devices."""
         others = [peer for peer in self.team.members if peer != self._world.me]
         for sending in [self._world.spawn(self._world.send(to, tag, body), SPREAD) for to in others]:
             await sending
 
     def _bridge(self, head: Peer, tag: Tag) -> Peer:
-        """Which device of an island a message is for; everybody computes the same."""
+        """The bridge of island `head` for `tag`; all peers compute the same."""
         return self._teams[head].carrier(crc32(str(tag.part[:1]).encode()) + tag.step)
 
 
@@ -95,7 +91,7 @@ def _take(x: Tensor, message: Message) -> None:
 
 
 class OfIslands:
-    """A block whose owners are the islands; all else is the device's own block's."""
+    """A view of a bucket whose owners are the islands."""
 
     def __init__(self, block: Block, owners: Owners) -> None:
         self._block, self.owners = block, owners

@@ -1,4 +1,4 @@
-"""Means of what workers have learnt, weighted by how much that was."""
+"""Merges workers' parameter deltas, weighted by the work behind them."""
 
 from __future__ import annotations
 
@@ -16,19 +16,17 @@ from shoal.mixing._encoding import Coded
 from shoal.mixing._guard import Guard
 
 NUMBERS = torch.zeros(2, dtype=torch.float64)
-"""What travels behind a contribution: the steps and the tokens that it has come from."""
+"""Template of the (steps, tokens) that are sent after a delta."""
 
 
 class Merge:
-    """Args:
-    rda: keep the length of what is merged, see `rda`; but for parameters whose names fit a pattern in `plain`.
-    """
+    """If `rda` is set, merges by the function `rda`, except for parameters that match a pattern in `plain`."""
 
     def __init__(self, said: Coded, guard: Guard, *, rda: bool, plain: Sequence[str]) -> None:
         self._said, self._guard, self._rda, self._plain = said, guard, rda, plain
 
     def __call__(self, block: Block, said: Sequence[Message]) -> Tensor:
-        """Of what those have said who count, in the order of peers; in an open run without who sends nonsense."""
+        """The merged delta of the messages `said`, given in peer order. An active guard excludes unusable ones."""
         numbers = {message.source: self._numbers(message) for message in said}
         weights = {peer: tokens * tokens / steps if steps else 0.0 for peer, (steps, tokens) in numbers.items()}
         reads = {message.source: partial(self._unpacked, block, message) for message in said}
@@ -46,7 +44,7 @@ class Merge:
         return block.layout.clear_padding(total)
 
     def _numbers(self, message: Message) -> tuple[float, float]:
-        """Steps and tokens of a contribution; none of one whose sender is not believed."""
+        """The (steps, tokens) of a contribution; zeros if they are invalid and the guard is on."""
         try:
             steps, tokens = (
                 Message(message.source, message.tag, dense(*message.body.tensors[-1:])).one(NUMBERS).tolist()
@@ -65,7 +63,7 @@ class Merge:
 
 
 def weighted_mean(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """In a tensor of its own. Equal weights change no bit of a plain mean; weights that are all zero give zero."""
+    """The mean as a new tensor. Equal weights give the plain mean bit for bit; all-zero weights give zero."""
     top = max(weights)
     total = torch.zeros_like(vectors[0])
     if top == 0.0:
@@ -76,7 +74,7 @@ def weighted_mean(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor
 
 
 def rda(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """The mean of directions, as long as the vectors are in the mean; zero where they cancel each other."""
+    """Radial-directional averaging: the mean direction, scaled to the mean norm; zero if the directions cancel."""
     lengths = [float(torch.linalg.vector_norm(vector)) for vector in vectors]
     units = [vector / length if length else vector for vector, length in zip(vectors, lengths, strict=True)]
     way = weighted_mean(units, weights)

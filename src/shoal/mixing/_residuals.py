@@ -1,8 +1,7 @@
-"""What codecs have left out of a block, to be sent later; an exchange that comes to nothing changes none of it.
+"""Error-feedback residuals that a failed exchange leaves unchanged.
 
-Where workers may be lost in mid-step, nobody knows of an exchange that has begun whether it will count. If it does not,
-all of it is done again, and what was left out of it must not be sent beside that. So a new memory waits next to the old
-one, and takes its place when the next exchange begins: by then it is known.
+In an elastic run an exchange may fail and be repeated in full, in which case its residual must not be sent as well. A
+new residual is therefore kept pending next to the old one, and is committed when the next exchange begins.
 """
 
 from __future__ import annotations
@@ -16,31 +15,31 @@ from shoal.core.state import Block
 from shoal.core.world import World
 
 WAITS, NUMBER = "waits.", "waits-of"
-"""A memory's name with this before it is that of the one which waits; and the number of the exchange it comes from."""
+"""State keys: the prefix of a pending residual, and the number of the exchange that produced it."""
 
 
 def step_number(block: Block, t: int) -> int:
-    """For what is exchanged in every step: who does step t once more had no result of it."""
+    """Numbers exchanges that happen at every step: a repeated step means that its exchange failed."""
     return t
 
 
 def rounds_met(block: Block, t: int) -> int:
-    """For rounds that are counted by `Block.met`: it is the same as long as no result was taken over."""
+    """Numbers exchanges by `Block.met`, which changes only when a result is applied."""
     return block.met
 
 
 class Memories:
-    """Vectors [numel] in `Block.mixing_state`, by name; zero at first. In a closed run, which a loss ends, none waits.
+    """Named residuals [numel] in `Block.mixing_state`, initially zero. With fixed membership they commit at once.
 
     Args:
-        number: of an exchange, from its block and step; one that takes the place of another that failed has the same.
+        number: numbers an exchange from its bucket and step; a retry gets the same number.
     """
 
     def __init__(self, world: World, number: Callable[[Block, int], int]) -> None:
         self._world, self._number = world, number
 
     def begin(self, block: Block, t: int) -> None:
-        """An exchange begins. Has the last one counted?"""
+        """Start an exchange: commit the pending residuals, or discard them if this is a retry."""
         state, number = block.mixing_state, self._number(block, t)
         last = state.pop(NUMBER, None)
         for name in [name for name in state if name.startswith(WAITS)]:
@@ -51,11 +50,11 @@ class Memories:
             state[NUMBER] = torch.tensor(number)
 
     def of(self, block: Block, name: str) -> Tensor:
-        """What was left out before this exchange; may be written before anything is sent."""
+        """The residual from before this exchange; it may be modified until something is sent."""
         return block.mixing_state.setdefault(name, torch.zeros_like(block.g))
 
     def keep(self, block: Block, name: str, left: Tensor, cut: slice = slice(None)) -> Tensor:
-        """`left` is what this exchange leaves out of the elements `cut`. Returns the whole new memory."""
+        """Record `left` as this exchange's residual for the elements `cut`; return the whole new residual."""
         memory = self.of(block, name)
         if self._world.open:
             memory = block.mixing_state[WAITS + name] = memory.clone()

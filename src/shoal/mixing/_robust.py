@@ -1,4 +1,4 @@
-"""Means that a few liars cannot move far: of vectors with weights, as pure functions.
+"""Byzantine-robust weighted means of vectors.
 
 Sources: Karimireddy, He and Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021 (centred
 clipping); Yin, Chen, Ramchandran and Bartlett, "Byzantine-Robust Distributed Learning: Towards Optimal Statistical
@@ -16,18 +16,18 @@ from torch import Tensor
 
 
 def length(x: Tensor) -> float:
-    """Of all elements, in float32 at least; not finite if one of them is not, or if squares leave float32's range."""
+    """The L2 norm, in at least float32; non-finite if an element is, or if the squares overflow."""
     return float(torch.linalg.vector_norm(x, dtype=torch.promote_types(x.dtype, torch.float32)))
 
 
 def centred_clipping(
     xs: Sequence[Tensor], weights: Sequence[float], centre: Tensor, radius: float | None = None
 ) -> Tensor:
-    """``c + sum_j w_j (x_j - c) min(1, radius / |x_j - c|)``, with weights brought to a sum of 1.
+    """``c + sum_j w_j (x_j - c) min(1, radius / |x_j - c|)``, with the weights normalised.
 
     Args:
-        centre: what is known to be near: the mean of the round before, or one's own parameters.
-        radius: by how much each may move the mean; the median of the distances by default.
+        centre: a trusted nearby point, such as the previous mean or the worker's own parameters.
+        radius: the clipping distance; by default the median distance.
     """
     away = [x.to(centre.dtype) - centre for x in xs]
     distances = [length(d) for d in away]
@@ -39,8 +39,8 @@ def centred_clipping(
 
 
 def trimmed_mean(xs: Sequence[Tensor], weights: Sequence[float], share: float) -> Tensor:
-    """Element by element the mean of what is left without the ``b = ceil(share n)`` largest and the b smallest values,
-    or without all but the middle one or two."""
+    """The elementwise mean without the ``b = ceil(share n)`` largest and b smallest values; the middle one or two
+    always remain."""
     values, order = torch.stack(tuple(xs)).sort(dim=0, stable=True)
     b = min(math.ceil(share * len(xs) - 1e-9), (len(xs) - 1) // 2)
     kept = slice(b, len(xs) - b)

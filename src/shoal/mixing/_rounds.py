@@ -1,11 +1,11 @@
-"""When whoever is there has agreed: rounds of a block that close without those who are late.
+"""Quorum rounds for decoupled DiLoCo: a bucket's round closes without waiting for late workers.
 
-Everybody tells the block's *syncer* what it has learnt. A round closes as soon as a quorum has, and after a *grace*
-that costs nobody anything, since its result is taken over only some steps later. Who comes too late counts in the next
-round. The syncer decides who counts, and keeps nothing that the others do not have. So it may be any worker, blocks
-have different ones, and one may be lost.
+Each worker sends its delta to the bucket's *syncer*. A round closes after a quorum has contributed and a grace period
+has passed; the grace is free, because the result is applied only some steps later. A late contribution counts in the
+next round. The syncer only decides which contributions count and has no unique state, so it can be any worker, differ
+between buckets, and fail.
 
-Source: "Decoupled DiLoCo for Resilient Distributed Pre-training", 2026, whose syncer is a machine of its own.
+Source: "Decoupled DiLoCo for Resilient Distributed Pre-training", 2026, whose syncer is a dedicated machine.
 """
 
 from __future__ import annotations
@@ -23,33 +23,32 @@ from shoal.errors import BadMessage, Late
 
 LEARNT, ROUND = "learnt", "round"
 DEADLINE_S = 600.0
-"""How long a replay waits for what has counted in the recorded run."""
+"""How long a replay waits for a contribution that counted in the recorded run."""
 HIDDEN = 0.9
-"""Share of the time that is hidden for which a round may be kept open."""
+"""Share of the overlapped time for which a round may stay open."""
 
 
 def grace(*, hidden_s: float, quorum_s: float, travel_s: float) -> float:
-    """How long a round may be kept open once the quorum is there.
+    """How long a round may stay open after it has a quorum.
 
     Args:
-        hidden_s: how long the first who has spoken trains on before it looks for the result.
-        quorum_s: how long ago it was heard.
-        travel_s: what its words took to get here, and what the result takes to get back.
+        hidden_s: how long the first contributor keeps training before it needs the result.
+        quorum_s: time since its contribution arrived.
+        travel_s: transfer time of the contribution and of the result.
     """
     return max(0.0, HIDDEN * (hidden_s - quorum_s - travel_s))
 
 
 class Syncer:
-    """Where the rounds of one block are closed.
+    """Closes the rounds of one bucket.
 
-    What a worker says is tagged with the steps that it has done, and with the last round that it knew if it asks for
-    the next one, or -1 if it only wants to be counted. A round closes when one has asked who knew all earlier ones.
+    A contribution is tagged with the worker's step count, and with its last known round if it requests the next one, or
+    -1 if it only wants to be counted. A round closes only on the request of a worker that knows all earlier rounds.
 
     Args:
-        quorum: how many have to speak before a round closes.
-        wait_s: from the seconds since the first who asked was heard to those for which the round stays open yet.
-        tell: of the round's number, the steps that who asked for it has done, and what those who count have said, in
-            the order of peers.
+        quorum: contributions needed to close a round.
+        wait_s: maps the seconds since the first request to the remaining grace period.
+        tell: called with the round's number, the requester's step count and the counted contributions in peer order.
     """
 
     def __init__(
@@ -64,14 +63,14 @@ class Syncer:
         self._world, self._block, self._peers = world, block, block.owners.peers
         self._quorum, self._wait_s, self._tell = min(quorum, len(self._peers)), wait_s, tell
         self._said: dict[Peer, Message] = {}
-        self._heard = dict.fromkeys(self._peers, 0)  # how often each has spoken
+        self._heard = dict.fromkeys(self._peers, 0)  # contributions received per peer
         self._asked_at = 0.0
         self._closing: Task[None] | None = None
         self._moved = asyncio.Event()
-        self.round = block.met  # the last one that has closed
+        self.round = block.met  # the last closed round
 
     async def serve(self) -> None:
-        """Listen to the others, without end."""
+        """Receive contributions until cancelled."""
         while True:
             self.hear(await patiently(lambda: self._world.recv_any(f"{LEARNT} {self._block.spec.name}")))
 
@@ -83,13 +82,13 @@ class Syncer:
         self._look()
 
     async def quiet(self, said: Mapping[Peer, int]) -> None:
-        """Returns when each peer has been heard as often as it has spoken, and no round is about to close."""
+        """Wait until `said[peer]` contributions have arrived from each peer and no round is closing."""
         await self._until(lambda: all(self._heard[peer] >= count for peer, count in said.items()))
         while self._closing is not None:
             await self._closing
 
     def _asked(self) -> list[int]:
-        """The steps that those have done who ask for the next round."""
+        """The step counts of the workers that request the next round."""
         return [m.tag.step for m in self._said.values() if m.tag.part[0] == self.round]
 
     def _look(self) -> None:
@@ -116,11 +115,10 @@ class Syncer:
 
 
 async def until(moved: asyncio.Event, true: Callable[[], bool], me: Peer, what: str) -> None:
-    """Returns when it is `true`, which is looked at whenever `moved` is set. Live that is at once, or soon; in a replay
-    when that has come as far as the recorded run had.
+    """Wait until `true()`, checking whenever `moved` is set. A replay waits here to catch up with the recorded run.
 
     Raises:
-        Late: it never is.
+        Late: the deadline passed.
     """
     try:
         async with asyncio.timeout(DEADLINE_S):
@@ -132,8 +130,7 @@ async def until(moved: asyncio.Event, true: Callable[[], bool], me: Peer, what: 
 
 
 def read(message: Message) -> tuple[str, int, Sequence[int]]:
-    """Of a round: its block's name, the steps that who asked for it had done, and the places of those who count. In an
-    open run the steps follow that each of those had done; see `counted`."""
+    """Parse a round's result: the bucket name, the requester's step count and the indices of the counted workers."""
     match message.tag.part:
         case (str(name), int(steps), tuple(who), *_) if all(isinstance(k, int) for k in who):
             return name, steps, cast(tuple[int, ...], who)
@@ -142,7 +139,7 @@ def read(message: Message) -> tuple[str, int, Sequence[int]]:
 
 
 def counted(message: Message) -> Sequence[int]:
-    """Of a round of an open run: up to which step it has what each of those has learnt who count."""
+    """Parse the step count of each counted worker from a round's result. Only elastic runs send these."""
     match message.tag.part:
         case (_, _, tuple(who), tuple(steps)) if len(who) == len(steps) and all(isinstance(t, int) for t in steps):
             return cast(tuple[int, ...], steps)
@@ -151,14 +148,14 @@ def counted(message: Message) -> Sequence[int]:
 
 
 class Front:
-    """How far the fastest are, as far as one hears, and how fast over the last `reach` steps of theirs."""
+    """Tracks the fastest workers' step count, and their pace over the last `reach` steps."""
 
     def __init__(self, reach: int) -> None:
         self._reach, self._heard = reach, list[tuple[int, float]]()
         self.steps = 0
 
     def hear(self, steps: int, now: float) -> None:
-        """Somebody had done so many steps, a little while ago."""
+        """Record that some worker has completed `steps` steps."""
         if steps > self.steps:
             self.steps = steps
             self._heard.append((steps, now))
@@ -166,12 +163,12 @@ class Front:
             del self._heard[0]
 
     def pause(self) -> None:
-        """What was heard last says nothing of their pace."""
+        """Forget the pace measured so far."""
         self._heard.clear()
 
     @property
     def step_s(self) -> float | None:
-        """Seconds per step of theirs."""
+        """The fastest workers' seconds per step, if known."""
         if len(self._heard) < 2:
             return None
         (first, began), (last, ended) = self._heard[0], self._heard[-1]
@@ -180,7 +177,7 @@ class Front:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """Where I was when I spoke, and what the codec has left out; None if it loses nothing."""
+    """The parameters when a contribution was sent, and its compression residual (None if lossless)."""
 
     x: Tensor
     left: Tensor | None
@@ -188,15 +185,15 @@ class Told:
 
 @dataclass(slots=True)
 class Own:
-    """Where a worker stands with one block. `said`, `counted`: (steps, tokens) of mine, up to what I have said last and
-    up to what has counted."""
+    """A worker's progress on one bucket. `said` and `counted` are its (steps, tokens) up to its last sent and last
+    counted contribution."""
 
     saying: Task[Told] | None = None
-    """What I have said and has not counted yet."""
-    at: int = 0  # the step after which I said it
+    """The contribution that has been sent but not yet counted."""
+    at: int = 0  # the step after which it was sent
     said: tuple[int, float] = (0, 0.0)
     counted: tuple[int, float] = (0, 0.0)
-    times: int = 0  # that I have spoken
-    missed: bool = False  # a round has closed without me since
-    until: int = 0  # steps up to which rounds have been asked for, as far as I have heard
-    rounds: dict[int, Message] = field(default_factory=dict[int, Message])  # that have arrived and wait
+    times: int = 0  # contributions sent
+    missed: bool = False  # a round has since closed without this worker
+    until: int = 0  # the highest step count at which a round is known to have been requested
+    rounds: dict[int, Message] = field(default_factory=dict[int, Message])  # received but not yet applied

@@ -17,15 +17,12 @@ BACKLOG_BYTES, SHORTEST, LONGEST = 128 << 20, 2, 64
 
 
 def window_of(step_bytes: float) -> int:
-    """Steps that a spare may be behind, if it receives so many bytes in each."""
+    """How many steps a spare may lag if it receives `step_bytes` per step."""
     return max(SHORTEST, min(LONGEST, int(BACKLOG_BYTES // max(1.0, step_bytes))))
 
 
 class Spares:
-    """Args:
-    peers: the spares.
-    window: steps that they may be behind.
-    """
+    """Keeps the spares `peers` up to date, allowing them to lag by `window` steps."""
 
     def __init__(self, world: World, peers: Sequence[Peer], *, window: int) -> None:
         self._world, self.peers, self._window = world, tuple(peers), window
@@ -37,13 +34,13 @@ class Spares:
         return tuple(peer for peer in block.owners.peers if peer not in self.peers)
 
     def forward(self, block: Block, tag: Tag, body: Payload) -> None:
-        """Send `body` to the spares that hold `block`, in the background. Nobody may write to it afterwards."""
+        """Send `body` in the background to the spares that hold `block`. It must not be modified afterwards."""
         for peer in self.peers:
             if peer in block.owners.peers:
                 self._send(peer, tag, body)
 
     async def end(self, t: int) -> None:
-        """Step `t` is done here."""
+        """Acknowledge step `t` on a spare; on the first contributor, wait for spares that lag too far."""
         if not self.peers:
             return
         world = self._world
@@ -55,7 +52,7 @@ class Spares:
             await self._wait(self._window)
 
     async def leave(self) -> None:
-        """Returns when nothing is in flight to or from a spare."""
+        """Wait until nothing is in flight to or from a spare."""
         await self._wait(0)
         for send in self._sends:
             await send

@@ -1,18 +1,14 @@
-"""A sum over peers in two hops: to the owners of chunks, and back from them.
+"""All-reduce in two hops: a direct reduce-scatter followed by a direct all-gather.
 
-The vector is cut into a chunk per peer. Everybody sends each chunk to its owner, who adds what comes in the order of
-peers and sends the sum to everybody. So each sends 2 (n - 1)/n of the vector, as in a ring, but waits for two latencies
-instead of 2 (n - 1). An element's bits depend neither on where it lies in the vector nor on what else is in it, as they
-do in a ring, and all end with the same.
+The vector is split into one chunk per peer. Each peer sends every chunk to its owner, which adds them in peer order and
+broadcasts the sum. A peer sends 2 (n - 1)/n of the vector, as in a ring, but waits for two latencies instead of
+2 (n - 1). Unlike in a ring, an element's rounding does not depend on its position or on the vector's length.
 
-A large sum in a codec goes in pieces: the first comes back while the last is still on its way to the owners.
+With a codec, each element is encoded twice whatever the number of peers, and a large sum is pipelined in pieces. Error
+feedback adds each encoding's error to the same peer's next message, so results plus residuals sum to the inputs.
 
-In a codec an element is encoded twice, however many peers there are. With error feedback, what each of the two
-encodings loses is added to what the same peer encodes next time: the sum of all results, and of all memories, is the
-sum of all that was to be summed.
-
-Source: Tang, Yu, Lian, Zhang and Liu, "DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-pass
-Error-Compensated Compression", ICML 2019; in this form, of owners of chunks: Tang et al., "1-bit Adam", ICML 2021.
+Sources: Tang, Yu, Lian, Zhang and Liu, "DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-pass
+Error-Compensated Compression", ICML 2019; for the chunked form, Tang et al., "1-bit Adam", ICML 2021.
 """
 
 from __future__ import annotations
@@ -33,16 +29,16 @@ from shoal.mixing._spares import Spares
 from shoal.utils.finite import finite
 
 WORKER, SERVER = "error.worker", "error.server"
-"""Error memories [numel]: of what I send to owners, and, in my own chunk, of what I send as its owner."""
+"""State keys of the residuals [numel] of the first hop and, within this peer's own chunk, of the second."""
 
 Turns = dict[tuple[str, Peer], Task[None]]
-"""Way and peer → the last message to it."""
+"""(hop, peer) → the latest send to that peer."""
 
 PIECES, LEAST = 4, 1 << 14
-"""A sum goes in so many pieces at most, and each has so many elements of a chunk at least."""
+"""The most pieces per sum, and the fewest elements of a chunk per piece."""
 
 Clean = Callable[[Block, Tensor], object]
-"""Sets the elements of a vector [numel] to zero that no codec may fill."""
+"""Zeroes the elements of a vector [numel] that a codec must not fill, such as padding."""
 
 
 async def two_hops(
@@ -53,12 +49,12 @@ async def two_hops(
     add: Callable[[Sequence[Message]], Awaitable[Payload]],
     turns: Turns,
 ) -> Sequence[Message]:
-    """The sums of all chunks, in the order of `peers` (me included).
+    """The sum of each chunk, in the order of `peers`, which include this worker.
 
     Args:
-        mine: my part of every chunk.
-        add: from everybody's parts of my own chunk, in the order of `peers`, to their sum.
-        turns: what is still being sent; what is sent to a peer on the same way waits for its turn.
+        mine: this worker's contribution to each chunk.
+        add: sums the contributions to this worker's own chunk, given in the order of `peers`.
+        turns: pending sends; sends to one peer on the same hop go in sequence.
 
     Raises:
         PeerLost, Late: as `World.send` and `World.recv`.
@@ -82,8 +78,9 @@ async def two_hops(
 
 
 async def ordered_sum(world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, *, guard: Guard | None = None) -> None:
-    """Replace `x`, a vector, by its exact sum over `peers` (me included, sorted), in place. It is borrowed until then.
-    A `guard` that is on has the owner of a chunk leave out what cannot be added.
+    """Replace the vector `x` in place by its exact sum over the sorted `peers`, which include this worker.
+
+    `x` must not be written meanwhile. With an active `guard`, chunk owners exclude unusable contributions.
 
     In timing mode `x` may be a meta tensor.
 
@@ -129,11 +126,13 @@ def clear_padding(block: Block, vector: Tensor) -> None:
 
 
 class CodedSum:
-    """Args:
-    feedback: keep error memories, in the block's `mixing_state`; not for lossless codecs, which lose nothing.
-    clean: applied to memories and results, since some codecs fill zeros.
-    number: of a sum, see `Memories`.
-    spares: owners that contribute nothing and are sent the result.
+    """A two-hop sum in a codec.
+
+    Args:
+        feedback: keep error-feedback residuals in the bucket's `mixing_state`; ignored for lossless codecs.
+        clean: applied to residuals and results, because some codecs turn zeros into other values.
+        number: numbers each sum; see `Memories`.
+        spares: owners that contribute nothing and are sent the result.
     """
 
     def __init__(
@@ -153,13 +152,13 @@ class CodedSum:
         self._moved: set[Key] = set()
 
     async def __call__(self, block: Block, vector: Tensor, t: int, *, kind: str, tail: Tensor | None = None) -> None:
-        """Replace `vector` [numel], in the dtype of `block.g`, by its sum over the block's owners, in place.
+        """Replace `vector` [numel], in the dtype of `block.g`, by its sum over the bucket's owners, in place.
 
-        Elements that are not finite stay visible in the sum, and leave the memories as they were.
+        Non-finite elements stay visible in the sum and leave the residuals unchanged.
 
         Args:
-            kind: of the messages.
-            tail: a few numbers that are summed beside it, exactly.
+            kind: the messages' tag kind.
+            tail: a few extra values that are summed without compression.
         """
         if len(block.owners.peers) > 1:
             await self._sum(block, vector, t, kind, vector.new_zeros(0) if tail is None else tail)
@@ -211,8 +210,8 @@ class CodedSum:
         await world.run(write, _work(kind, block, 2))
 
     def _cuts(self, numel: int, n: int) -> Sequence[Sequence[slice]]:
-        """The pieces in which a sum travels, each with its part of every owner's chunk. Encoded by itself, a piece is
-        what it would be within the whole."""
+        """The pieces of a sum, each with a slice of every owner's chunk. Cuts are at multiples of the codec's `grain`,
+        so they do not change the encoding."""
         owned, grain = chunks(numel, n), getattr(self._coded.codec, "grain", 0)
         size = owned[0].stop
         count = max(1, min(PIECES, size // LEAST)) if grain else 1
@@ -229,7 +228,7 @@ class CodedSum:
     def _encode(
         self, block: Block, vector: Tensor, tails: Sequence[Tensor], t: int, cuts: Sequence[Sequence[slice]]
     ) -> list[list[Payload]]:
-        """What goes to each owner, piece by piece; my memory takes what is lost."""
+        """Encode this worker's contributions, by piece and owner, and update its residual."""
         self._memories.begin(block, t)
         if SERVER in block.mixing_state and block.key not in self._moved:
             peers = self._spares.contributors(block)
@@ -246,7 +245,7 @@ class CodedSum:
         return [[_with_tail(body, tail.clone()) for body in piece] for piece, tail in zip(bodies, tails, strict=True)]
 
     def _add(self, block: Block, tail: Tensor, t: int, cut: slice, parts: Sequence[Message]) -> Payload:
-        """The sum of my chunk, encoded. The tails' sum is written at once: every owner has all of them."""
+        """The encoded sum of this worker's chunk. Also writes the sum of the tails, which every owner receives."""
         like = block.g[cut]
         total = self._memories.of(block, SERVER)[cut].clone() if self._feedback else torch.zeros_like(like)
         self._accumulate(total, tail, parts)
@@ -274,8 +273,8 @@ class CodedSum:
         self._clean(block, vector)
 
     def _move(self, block: Block, mine: slice) -> None:
-        """When peers change, chunks do: what I left out as the owner of elements that are another's now, I owe as one
-        of those who send to him."""
+        """After a membership change, move the second-hop residual of elements that now have another owner into the
+        first-hop residual."""
         owed = self._memories.of(block, SERVER).clone()
         owed[mine] = 0.0
         if owed.any():
@@ -288,7 +287,7 @@ class CodedSum:
 
 
 class OneHopSum(CodedSum):
-    """Every contributor sends its whole vector to all owners, and each adds them up in the order of peers.
+    """Every contributor sends its whole vector to all owners, and each adds them in peer order.
 
     This costs one latency instead of two, and n/2 times the bytes. An element is encoded once.
     """
@@ -315,10 +314,10 @@ class OneHopSum(CodedSum):
 
 
 def _with_tail(body: Payload, tail: Tensor) -> Payload:
-    """`body` with one more tensor behind its own, as it is."""
+    """`body` with the uncompressed `tail` appended."""
     return Payload((*body.tensors, tail), body.nbytes + tail.numel() * tail.element_size(), body.codec)
 
 
 def _work(kind: str, block: Block, vectors: float) -> Work:
-    """A computation that reads or writes so many vectors like the block's gradient."""
+    """The cost of a computation that reads or writes `vectors` gradient-sized vectors."""
     return Work(kind, touched_bytes=vectors * block.numel * float(block.g.element_size()), lane="update")

@@ -1,20 +1,16 @@
-"""Asynchronous decentralised SGD: two workers average whenever one of them asks, and nobody waits long (AD-PSGD).
+"""AD-PSGD: asynchronous pairwise averaging, in which a slow worker does not hold up the others.
 
     worker i:    g = gradient at x_i;  meanwhile x_i, x_j <- (x_i + x_j) / 2, atomically;  x_i <- x_i + step(g)
 
-Workers are *active* and *passive* in turns of the order of peers. In every step an active one sends its parameters to a
-passive one while it computes, and goes on from the mean that comes back. A passive one answers at any time, also while
-it computes: its passes read their own copy, and its step goes on from what the averages made of it meanwhile. Since
-only active ones ask and only passive ones answer, no circle of workers can wait for one another.
+Workers at even positions in peer order are active, the others passive. In every step an active worker sends its
+parameters to a passive one while it computes, and continues from the mean that comes back. A passive worker answers at
+any time, using an extra copy of its model. Only active workers make requests, so there is no deadlock.
 
-    order = "fixed"    the neighbours on a ring, one after the other
-    order = "random"   any passive worker, drawn in every step
-
-An active worker's gradient is one average old when it is applied; a passive one's is as many old as it has answered
-meanwhile. A pair's sum is what it was before its average. Every block averages by itself, all with the same partner.
-
-What order averages and steps had at a passive worker is in the event log, so a run can be replayed. The third form of
-the source, "delay by one", is `gossip` over the complete graph.
+An active worker's gradient is stale by one average, a passive worker's by as many as it answered during its step.
+Evaluations and checkpoints see a passive worker as of its own last step, so a resumed run loses the later averages.
+There is no codec, and at the end all workers wait for the slowest. The event log records the order of averages and
+steps for replay; after a kill, the last steps of a replay may differ. The "delay by one" variant of the second paper
+is `gossip` over the `complete` topology.
 
 Sources: Lian, Zhang, Zhang and Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML 2018; Zhang
 et al., "Asynchronous Decentralized Distributed Training of Acoustic Models", TASLP 2021.
@@ -43,33 +39,32 @@ from shoal.utils.finite import finite
 
 ASK, MEAN, DONE, CLOSED = "ad-ask", "ad-mean", "ad-done", "ad-closed"
 DEADLINE_S = 600.0
-"""How long a replay waits for a turn."""
+"""How long a replay waits for the recorded order of events."""
 
 
 class Options(registry.Options):
     order: Literal["fixed", "random"] = Field(
         default="fixed",
-        description='Whom a worker averages with: "fixed": its neighbours on a ring in turns; "random": anybody that'
-        " answers. Random mixes faster, over more links.",
+        description='Choice of partner: "fixed" alternates between the two ring neighbours; "random" draws any passive'
+        " worker, which mixes faster but uses more links.",
     )
     staleness: int | None = Field(
         default=None,
         ge=1,
-        description="How many averages a passive worker answers during a step of its own at most (default: no bound)."
-        " Set it if a slow one's late gradients hurt the loss; raise it if others wait for it.",
+        description="Most averages that a passive worker answers during one of its own steps (default: unbounded)."
+        " Set it if a slow worker's stale gradients hurt the loss; raise it if others wait for that worker.",
     )
 
     @property
     def not_in_a_loop(self) -> dict[str, str]:
-        """Option → why a training loop of one's own cannot have its value."""
-        why = "a loop's next step begins with the end of the last one, so an average could wait for all that is between"
+        """Option → why the wrapper cannot support its value."""
+        why = "a loop's next step begins when the last one ends, so an average could wait for all the code in between"
         return {} if self.staleness is None else {"staleness": why}
 
 
 class AdPsgd(Averaging):
-    """Nothing of an active worker is in flight between steps. A passive one's parameters are those of its own last
-    step: what averages make of them meanwhile it takes over when its next step begins, and in the end. That is what is
-    evaluated and saved; a run that goes on from a checkpoint has forgotten the averages in between.
+    """An active worker has nothing in flight between steps. A passive one applies the averages that it has answered
+    when its next step begins, and at the end. Buckets are averaged separately, all with the same partner.
     """
 
     traits = Traits(lends=True, asynchronous=True, vectors=1)
@@ -103,11 +98,11 @@ class AdPsgd(Averaging):
         await self.step(block, scale=scale, base=None if flight is None else await flight)
 
     async def leave(self) -> None:
-        """Answer until nobody asks any more, and stay until nobody listens any more: he would take that for a loss."""
+        """Answer until all requests end, then wait until all peers stop listening, or they would see a failure."""
         if not self._begun:
             return
         for block in self.blocks:
-            if block.key in self._asked:  # of a step that was begun, and is not to come
+            if block.key in self._asked:  # from a step that was begun but will not run
                 await self.place(block, await self._asked.pop(block.key))
         await self._all(DONE)
         for serving in self._serving:
@@ -118,20 +113,20 @@ class AdPsgd(Averaging):
         await self._all(CLOSED)
 
     async def _all(self, kind: str) -> None:
-        """Returns when all peers have called it."""
+        """A barrier over all peers."""
         await settle(self.world, self._peers, Tag(kind), torch.zeros(1), lambda said: said[0], patient=True)
 
     # ------------------------------------------------------------------------------------------- active workers
 
     async def _average(self, block: Block, t: int) -> Tensor:
-        """What `block` is after step t's average, in a tensor of its own."""
+        """The parameters of `block` after step t's average, as a new tensor."""
         partner = self._partner(block.owners, t)
         await self.world.send(partner, Tag(f"{ASK} {block.spec.name}", t), dense(block.x))
         message = await self.world.recv(Tag(MEAN, t, block.key), source=partner)
         return await self.compute("mix", partial(self._answer, block, message), block.nbytes, timing=block.x)
 
     def _answer(self, block: Block, message: Message) -> Tensor:
-        """The mean that came back; my own parameters, if it is none."""
+        """The mean that came back, or this worker's parameters if the guard rejects it."""
         if not self.guard.on:
             return message.one(block.x)
         return self._usable(block.x, message).get(message.source, block.x.clone())
@@ -148,7 +143,7 @@ class AdPsgd(Averaging):
         return able[int(draw)]
 
     def _counterparts_of(self, owners: Owners) -> Sequence[Peer]:
-        """Whom I may ask; on the ring the right one comes first."""
+        """The possible partners; on the ring, the right-hand neighbour first."""
         peers, n = owners.peers, len(owners.peers)
         mine = peers.index(self.world.me)
         able = [k for k in range(n) if (k - mine) % 2]
@@ -162,7 +157,7 @@ class AdPsgd(Averaging):
     # ------------------------------------------------------------------------------------------ passive workers
 
     def mean(self, block: Block, mine: Tensor, message: Message) -> Tensor:
-        """Of my parameters and another's. Only a mean that is not finite has its parts looked at."""
+        """The mean of `mine` and a peer's parameters. The terms are checked only if the mean is not finite."""
         if self.guard.on and not self._usable(mine, message):
             return mine.clone()
         theirs = message.one(block.x, finite=False)
@@ -174,19 +169,19 @@ class AdPsgd(Averaging):
 
 
 class _Desk:
-    """Where a passive worker answers for one of its blocks.
+    """Answers averaging requests for one bucket of a passive worker.
 
-    Averages, and what the worker itself does to the block, are *turns*, one after the other in the order in which they
-    are decided on. Both kinds note how many of the other came before, which fixes the order in a replay.
+    Averages and the worker's own accesses to the bucket are serialised. Each records how many of the other kind came
+    before it, which fixes their order in a replay.
     """
 
     def __init__(self, owner: AdPsgd, block: Block) -> None:
         self._owner, self._world, self._block = owner, owner.world, block
-        self._ahead: Tensor | None = None  # the block, where averages have made it another than its parameters
-        self._answered = self._own = 0  # turns
-        self._since: int | None = None  # averages since the passes read their copy; None: they do not now
+        self._ahead: Tensor | None = None  # the averaged parameters, while they differ from `block.x`
+        self._answered = self._own = 0  # counts of averages and of own accesses
+        self._since: int | None = None  # averages since the current step began; None between steps
         self._moved = asyncio.Event()
-        self._free = asyncio.Lock()  # given in the order in which it is asked for
+        self._free = asyncio.Lock()  # first come, first served
         self._replies: list[Task[None]] = []
 
     async def serve(self) -> None:
@@ -206,7 +201,7 @@ class _Desk:
             self._replies.append(world.spawn(reply, MEAN))
 
     async def pull(self) -> None:
-        """The parameters become what averages have made of them, for the passes of a step."""
+        """Apply the averages so far to the parameters, before a step's forward pass."""
         await self._own_turn()
         self._since = 0
         await self.catch_up()
@@ -223,14 +218,14 @@ class _Desk:
             await self._owner.compute("place", lambda: ahead is None or self._block.step(ahead, 0.0), touched)
 
     async def close(self) -> None:
-        """All replies have left."""
+        """Wait until all replies are sent."""
         for reply in self._replies:
             await reply
 
     async def _fresh_enough(self) -> None:
-        """Returns when one more average does not make my gradient older than it may be.
+        """Wait until another average would not exceed the staleness bound.
 
-        What I wait for is my own step, which waits for no average; so nobody can wait for ever.
+        This waits only for the worker's own step, which waits for no average, so it cannot deadlock.
         """
         limit = self._owner.staleness
         while limit is not None and self._since is not None and self._since >= limit:
@@ -243,10 +238,10 @@ class _Desk:
         self._moved.set()
 
     async def _turn(self, what: str, now: int, count: Callable[[], int]) -> None:
-        """Live it is my turn at once; in a replay when `count` is what it was.
+        """Return at once in a live run; in a replay, wait until `count` reaches its recorded value.
 
         Raises:
-            Late: it never is, because the log is not of this run.
+            Late: it never does, because the log is from another run.
         """
         due = self._world.decide(f"{what} {self._block.spec.name}", now)
         if now >= due:

@@ -1,17 +1,16 @@
-"""The default of `shoal host`: the most exact synchronisation that the measured links keep up with.
+"""The default of `shoal host`: the most exact synchronisation that the measured links can keep up with.
 
-An elastic run chooses this mixing's options whenever its members or their speeds change
-(`shoal.runtime.worker.tuning`), or
-replaces it by local steps. Options that nobody has chosen mean exact gradients, summed in two hops.
+Whenever its members or their speeds change, an elastic run chooses this algorithm's options or switches to local steps
+(`decoupled-diloco`). An option that the job sets is fixed, and rules out local steps. Members without samples are not
+waited for. With fixed membership the defaults apply: exact gradients, summed in two hops.
 
-With `late`, the sum of step t travels while step t + 1 is computed:
+With `late`, the sum of step t is sent while step t + 1 is computed, as in `delayed-gradient-averaging`:
 
     y(t+1)   = y(t) + local step with the mean gradient of step t       equal on all members
-    x_i(t+1) = y(t) + local step with member i's own gradient of t      what its next pass reads
+    x_i(t+1) = y(t) + local step with member i's own gradient of t      used by its next pass
 
-That is the rule of `delayed-gradient-averaging`. Here `settle` applies the sum in flight, and after a failure `rewind`
-returns to y and repeats the step. So evaluations, checkpoints and membership changes see equal replicas, and every
-sample counts once.
+Evaluations, checkpoints and membership changes wait for the sum in flight, and a failure returns to y and repeats the
+step. They therefore see equal replicas, and every sample counts once.
 """
 
 from __future__ import annotations
@@ -38,18 +37,18 @@ from shoal.utils.finite import finite
 class Options(FeedbackOptions):
     codec: CodecName = Field(
         default="none",
-        description='The codec of gradients, with error feedback. Left out: "none", "int8" or "int4", as the links'
-        " require.",
+        description='Codec for gradients, with error feedback. If unset, an elastic run chooses "none", "int8" or'
+        ' "int4".',
     )
     hops: Literal[1, 2] = Field(
         default=2,
         description="1: every member sends its whole gradient to all others. 2: each sums one chunk, which takes fewer"
-        " bytes and one more latency. Left out: the faster one.",
+        " bytes and one more latency. If unset, an elastic run chooses the faster.",
     )
     late: bool = Field(
         default=False,
-        description="Apply the mean gradient one step late, so that it travels during the next step. Left out: only if"
-        " steps would otherwise wait for the network.",
+        description="Apply the mean gradient one step late, overlapping its transfer with the next step. If unset, an"
+        " elastic run does so when steps would otherwise wait for the network.",
     )
 
 
@@ -69,11 +68,11 @@ class Adaptive(Base):
             self.world, codec, feedback=True, spares=self._spares
         )
         self._agreed: dict[Key, Tensor] = {}
-        """y, while the block holds a step ahead of it."""
+        """y, while the bucket's parameters are one step ahead of it."""
         self._rate: dict[Key, float] = {}
         """The learning rate of the step whose sum is not applied yet."""
         self._arrived: dict[Key, int] = {}
-        """Blocks whose gradient is that sum → its step."""
+        """Bucket → the step whose sum is now in its gradient buffer."""
         self._first: int | None = None
         self._last = 0
         self._scale = 0.0
@@ -135,7 +134,7 @@ class Adaptive(Base):
         await self.compute("update", partial(self._apply, block, self._scale), block.update_bytes)
 
     def _swap(self, block: Block, total: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Two copies of my gradient, to be summed and to step ahead with. The previous sum takes its place."""
+        """Two copies of the local gradient, to sum and to step ahead with. The previous sum takes its place."""
         mine = block.wire.clone()
         if total is not None:
             self._put(block, total, self._last - 1)
@@ -146,7 +145,7 @@ class Adaptive(Base):
         self._arrived[block.key] = t
 
     def _apply(self, block: Block, scale: float) -> None:
-        """From y(t) to y(t + 1), with the sum that is the block's gradient."""
+        """Step from y(t) to y(t + 1) with the sum in the gradient buffer."""
         del self._arrived[block.key]
         rate, block.lr = block.lr, self._rate.pop(block.key)
         block.step(self._agreed.pop(block.key), scale)

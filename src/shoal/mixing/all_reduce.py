@@ -1,7 +1,12 @@
-"""All workers step with the mean gradient over all samples: synchronous data parallelism.
+"""Synchronous data parallelism: all workers step with the mean gradient over all samples.
 
-Gradients are summed together with the weights of their samples, so unequal shares, masked tokens and workers without
-any sample are weighted by what they really hold, and the result is that of one process on the joined batch.
+Gradients are weighted by their samples, so the result equals that of one process on the combined batch, even with
+unequal shares, masked tokens or idle workers. Replicas stay bit-identical. The sum uses a ring, in which each worker
+sends 2(n-1)/n of the gradient and waits for 2(n-1) latencies; two workers swap their gradients in one. With a codec it
+takes the two hops of `direct-all-reduce` instead, so that each element is encoded only twice.
+
+Sources: Patarasuk and Yuan, 2009 (the ring); with a codec and error feedback, Tang, Yu, Lian, Zhang and Liu,
+"DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-pass Error-Compensated Compression", ICML 2019.
 """
 
 from __future__ import annotations
@@ -26,16 +31,16 @@ from shoal.mixing._two_hops import CodedSum
 class Options(FeedbackOptions):
     feedback: bool = Field(
         default=True,
-        description="Send later what a lossy codec leaves out now (two more vectors of memory). Without it, small"
-        " gradients may never arrive.",
+        description="Error feedback for a lossy codec, which sign and top-k codecs need. It takes two more vectors of"
+        " memory, or four in an elastic run.",
     )
 
 
 class AllReduce(Base):
     """x(t+1) = x(t) + local step with ``sum_i g_i / sum_i w_i``, the same on all workers to the bit.
 
-    The sum travels as soon as the block is complete, during the rest of the backward pass: by a ring, or, in a codec,
-    through the owners of chunks (`shoal.mixing._two_hops`); weights and use counts are exact in both.
+    A bucket's sum starts as soon as its gradient is complete, and overlaps the rest of the backward pass. Sample
+    weights and use counts are never compressed.
     """
 
     traits = Traits(replicas_equal=True, gradients=True, lends=True, hides=True, reforms=True, factors=True)
@@ -56,13 +61,13 @@ class AllReduce(Base):
         await self.step(block, scale=await self.gate.scale(block, t))
 
     def _leave_out(self, block: Block, t: int) -> None:
-        """If my gradient is not finite: as if I had no samples in this step."""
+        """Replace a non-finite local gradient by that of a worker without samples."""
         if not block.own_gradient_finite():
             block.wire.zero_()
             self.guard.refuse(self.world.me, t, "its gradient is not finite")
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
-        """Replace `wire`, laid out as the block's, by its sum over workers."""
+        """Replace `wire`, which is laid out like `block.wire`, by its sum over workers."""
         peers = block.owners.peers
         if self._sum is not None:
             await self._sum(block, wire[: block.numel], t, kind="reduce", tail=wire[block.numel :])

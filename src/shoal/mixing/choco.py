@@ -1,16 +1,18 @@
-"""CHOCO-SGD: gossip with any codec, on estimates of neighbours that are updated by compressed differences.
+"""CHOCO-SGD: gossip with strong compression, on estimates of the neighbours that are updated by differences.
 
-    x_i(t+1) = x_i(t) + gamma sum_j W_ij(t) (h_j - h_i) + d_i(t)         h_j: everybody's estimate of x_j(t)
+    x_i(t+1) = x_i(t) + gamma sum_j W_ij(t) (h_j - h_i) + d_i(t)         h_j: the shared estimate of x_j(t)
     q_i      = C(x_i(t+1) - h_i),   h_i <- h_i + q_i at i and at all its neighbours
 
-d_i(t) is the local optimizer's step for the gradient at x_i(t). The workers' mean follows the mean of their steps
-exactly, whatever the codec loses, since both sides of a pair add the same with opposite signs. It converges for every
-codec that shrinks a vector's error, if gamma is small enough for codec and topology. With gamma = 1 and codec "none"
-it is `gossip`.
+d_i(t) is the local optimizer's step for the gradient at x_i(t). Compression never changes the workers' mean. It
+converges with any codec that shrinks the error (so not unbiased `random-k`) if gamma is small enough; with gamma = 1
+and no codec it is `gossip`. Messages overlap the next step.
 
-Source: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
+A worker keeps an estimate of itself and of each peer that is its neighbour at any step of the period, and sends to all
+of these at every step: two on `ring`, log2 n on `one-peer-exponential`. With a constant W their sum is kept instead.
+
+Sources: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
 Communication", ICML 2019; Koloskova, Lin, Stich and Jaggi, "Decentralized Deep Learning with Arbitrary Communication
-Compression", ICLR 2020 (algorithm 1, where the message travels during the next gradient).
+Compression", ICLR 2020 (algorithm 1).
 """
 
 from __future__ import annotations
@@ -34,9 +36,8 @@ class Options(FeedbackOptions):
         gt=0,
         le=1,
         examples=[0.1],
-        description="How far a step goes from a worker's own parameters to its neighbours' (default: what the codec"
-        " keeps of a vector, at least 0.05). Raise it if the workers drift apart; lower it if the consensus distance"
-        " grows without end.",
+        description="Consensus step size (default: the codec's worst-case contraction, at least 0.05, which is cautious"
+        " for sparse and sign codecs). Raise it if workers drift apart; lower it if the consensus distance diverges.",
     )
 
     def step_size(self) -> float:
@@ -44,7 +45,7 @@ class Options(FeedbackOptions):
 
 
 class Choco(Estimates):
-    """Estimates begin at zero, as in the papers. See `shoal.mixing._estimates` for how a step goes."""
+    """Estimates start at zero, as in the papers."""
 
     label = "choco"
     exact_start = False

@@ -1,11 +1,12 @@
-"""DCD-PSGD: gossip in which workers move only by what they can tell, so that copies of neighbours are exact.
+"""DCD-PSGD: compressed gossip in which workers apply only the compressed change, so neighbours' copies stay exact.
 
     z_i      = sum_j W_ij(t) x_j(t) + d_i(t) - x_i(t)
     x_i(t+1) = x_i(t) + C(z_i), at i and in the copies that all its neighbours hold
 
-d_i(t) is the local optimizer's step for the gradient at x_i(t). With codec "none" it is `gossip`. What the codec loses
-is lost (it changes the workers' mean, though not in expectation if the codec is unbiased), and the loss must be small
-beside the spectral gap: 8 and 16 bits do, 4 bits on a ring of eight did not. CHOCO has no such limit.
+d_i(t) is the local optimizer's step for the gradient at x_i(t). Without a codec it is `gossip`. The compression error
+is never recovered: it shifts the workers' mean (not in expectation, if the codec is unbiased), and must be small
+relative to the spectral gap. 8 and 16 bits work; 4 bits failed on a ring of eight. `choco` has no such limit, and the
+same memory and traffic pattern.
 
 Source: Tang, Gan, Zhang, Zhang and Liu, "Communication Compression for Decentralized Training", NeurIPS 2018
 (difference compression, algorithm 1).
@@ -25,7 +26,7 @@ Options = CodecOptions
 
 
 class DCD(Estimates):
-    """The estimate of x_i *is* x_i, with its owner and with all others. See `shoal.mixing._estimates`."""
+    """The estimate of x_i equals x_i exactly, on its owner and on all neighbours."""
 
     traits = replace(Estimates.traits, hides=False)
     label = "dcd"

@@ -1,27 +1,23 @@
-"""DiLoCo without waiting: an outer step takes whoever is there, and comes while all train on (Decoupled DiLoCo).
+"""Decoupled DiLoCo: outer steps merge a quorum of workers in the background, so stragglers hold up no one.
 
-Of every fragment, every H steps:
+Use it for workers that are slow, freeze, join or leave. For each fragment, every H steps:
 
-    d_i     = C(theta - x_i + e_i)                   what worker i has learnt, and what codec C has left out before
-    w_i     = tokens_i · tokens_i / steps_i          how much that is, and how fast
-    merged  = sum_i w_i d_i / sum_i w_i              over those who are there; or its direction, in their length (RDA)
+    d_i     = C(theta - x_i + e_i)                   worker i's delta, with error feedback e_i
+    w_i     = tokens_i · tokens_i / steps_i          its weight
+    merged  = sum_i w_i d_i / sum_i w_i              over the workers that reported in time
     theta  <- the outer optimizer's step with `merged`
-    x_i    <- a x_i + (1 - a) theta                  some steps later, without waiting
+    x_i    <- keep x_i + (1 - keep) theta            `overlap` steps later, without waiting
 
-A round closes when a quorum has spoken and the time that is hidden anyway has passed (`shoal.mixing._rounds`). Who is
-late is counted in the next one, with all that it has learnt since, and who was away takes over all rounds that it has
-missed; so nobody ever waits for another, and nothing learnt is lost. A worker that is more than a step behind the
-fastest leaves out steps, so that all are done at about the same time.
+A round closes once a quorum has reported and the overlapped time is used up. A late worker counts in the next round
+with all its progress, and applies any rounds that it missed. Every worker holds identical copies of theta and the outer
+optimizer's state, and receives all contributions, or their merge if that is smaller. Radial-directional averaging (RDA)
+replaces the mean, per tensor, by ``(sum w |d| / sum w) · unit(sum w unit(d))``; a robust `mean` turns it off.
 
-Everybody holds theta and the outer optimizer's state, and follows the same rounds with the same bits.
+Evaluations, checkpoints and the end of the run wait for all workers. Pipelines need ``catch_up = false``. With
+``overlap = 0``, a full quorum and ``merge = "mean"`` it is `diloco`.
 
-RDA keeps the mean length of what is merged, per tensor, where a plain mean of directions that differ is shorter:
-``(sum w |d| / sum w) · unit(sum w unit(d))``. Embeddings, whose rows few workers use, take the plain mean.
-
-With `overlap` 0, all as quorum and the plain mean it is `diloco`.
-
-Source: "Decoupled DiLoCo for Resilient Distributed Pre-training", 2026. There machines that never train hold theta and
-close the rounds; here workers do, each for some of the blocks.
+Source: "Decoupled DiLoCo for Resilient Distributed Pre-training", 2026. There, dedicated machines hold theta and close
+the rounds; here each worker does so for some of the buckets.
 """
 
 from __future__ import annotations
@@ -50,75 +46,71 @@ from shoal.mixing.diloco import ANCHOR
 
 MEMORY = "decoupled-diloco.memory"
 MERGED = "merged"
-"""Codec of a round whose contributions would be larger than their sum, so that the syncer sends this."""
+"""The codec name of a round's result that is sent merged, because the contributions together would be larger."""
 
 
 class Options(diloco.Options):
     period: int = Field(
         default=24,
         ge=1,
-        description="Inner steps between two outer steps of a fragment. Raise it if workers wait for the network; lower"
-        " it if the loss suffers.",
+        description="H, the inner steps between a fragment's outer steps. Raise it if workers wait for the network;"
+        " lower it if the loss suffers.",
     )
     outer_momentum: float = Field(
         default=0.5,
         ge=0,
         lt=1,
-        description="Its momentum. Lower it if the loss jumps after outer steps; raise it in long runs.",
+        description="Outer momentum. Lower it if the loss jumps after outer steps; raise it in long runs.",
     )
     fragments: int | None = Field(
         default=None,
         ge=1,
-        description="Parts of the model that take their outer steps in turns (default: as many as there are blocks, one"
-        " a step at most).",
+        description="Parts of the model whose outer steps are staggered (default: one per bucket, at most `period`).",
     )
     pattern: Literal["strided", "sequential", "even"] = Field(
-        default="even", description="Which blocks make a fragment: those that make all about as large, or as in diloco."
+        default="even", description="How buckets are assigned to fragments; see `diloco`."
     )
     overlap: int = Field(
         default=2,
         ge=0,
-        description="Further steps after which a round's result is taken over, if it is there. Raise it if workers are"
-        " often late for a round; 0: all wait for the result.",
+        description="Steps after which a round's result is applied, if it has arrived. Raise it if workers often miss"
+        " rounds; with 0, all wait for the result.",
     )
     codec: CodecName = Field(
         default="int4",
-        description='The codec of what workers tell: "int4"; "top-signs/128" for the slowest links.',
+        description='Codec for the deltas, with error feedback. Use "top-signs/128" on the slowest links.',
     )
     quorum: int | None = Field(
         default=None,
         ge=1,
-        description="Workers who must have spoken before a round closes (default: more than half). Lower it if rounds"
-        " are rare because many are slow or away.",
+        description="Workers that must report before a round closes (default: more than half). Lower it if rounds are"
+        " rare because many workers are slow or absent.",
     )
     merge: Literal["rda", "mean"] = Field(
         default="rda",
-        description='How contributions are merged: "rda" keeps their length where their directions differ; "mean": the'
-        " plain mean. Write that if the loss jumps after outer steps.",
+        description='"rda" preserves the norm of deltas that point in different directions; "mean" is the plain mean.'
+        ' Use "mean" if the loss jumps after outer steps.',
     )
     plain: tuple[str, ...] = Field(
         default=("*emb*", "*wte*", "*wpe*"),
-        description="Parameters whose plain mean is taken in any case, by name; * stands for any part of it.",
+        description="Name patterns (* matches anything) of parameters that always use the plain mean. Embeddings do,"
+        " because few workers use each row.",
     )
     catch_up: bool = Field(
         default=True,
-        description="Whether a worker leaves out steps when it is behind the fastest. Without that all do every step,"
-        " and wait for the slowest in the end.",
+        description="Let a worker that is two or more steps behind the fastest skip those steps. Otherwise all run"
+        " every step, and wait for the slowest at the end.",
     )
 
     @property
     def not_in_a_loop(self) -> dict[str, str]:
-        """Option → why a training loop of one's own cannot have its value."""
+        """Option → why the wrapper cannot support its value."""
         asked = self.catch_up and "catch_up" in self.model_fields_set
-        return {"catch_up": "a loop computes in every step"} if asked else {}
+        return {"catch_up": "a training loop cannot skip steps"} if asked else {}
 
 
 class DecoupledDiLoCo(diloco.DiLoCo):
-    """State per block: theta and the outer momentum, which all hold alike; and what the codec has left out.
-
-    An evaluation, a checkpoint and the end wait until all are there, and until the last rounds have closed. What they
-    have come to is taken over at once then.
-    """
+    """State per bucket: theta and the outer momentum, equal on all workers, and the error-feedback residual."""
 
     traits = Traits(
         rests=True,
@@ -139,29 +131,29 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         self._said = Coded(self.world, parse(self.options.codec))
         self._merge = Merge(self._said, self.guard, rda=self._rounds.merge == "rda", plain=self._rounds.plain)
         self._own = {block.key: Own() for block in self.blocks}
-        self._owed = set[Key]()  # blocks of which a round was due, and did not come about since somebody was lost
+        self._owed = set[Key]()  # buckets whose due round did not happen because of a failure
         self._by_name = {block.spec.name: block for block in self.blocks}
         self._syncers = {
             block.key: self._syncer(block) for block in self.blocks if self._closes(block) == self.world.me
         }
         self._serving: list[Task[None]] = []
         self._closed = {key: list[Message]() for key in self._syncers}
-        """Rounds that I have closed, and not looked at yet."""
+        """Rounds that this worker has closed but not yet processed."""
         self._news = asyncio.Event()
         self._telling: list[Task[None]] = []
         self._front = Front(2 * self.options.period)
         self._rests = self.options.catch_up and context.local_step is None
         self._goes_on_at = 0
         self._done, self._tokens, self._weighed = 0, 0.0, -1
-        self._step_s = 0.0  # my own
+        self._step_s = 0.0  # this worker's last step
         self._began = 0.0
         self._settled = 0
 
     def coded_sum(self, name: str) -> None:
-        """Nothing is summed on its way."""
+        """Deltas are never summed in transit."""
 
     def _closes(self, block: Block) -> Peer:
-        """Who closes the rounds of `block`: fragments have theirs in turns."""
+        """The syncer of `block`; fragments are assigned to peers round-robin."""
         peers = block.owners.peers
         return peers[self._fragment[block.key] % len(peers)]
 
@@ -181,7 +173,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         return Syncer(self.world, block, quorum=chosen, wait_s=wait_s, tell=tell)
 
     def _travel_s(self, block: Block) -> float:
-        """For what a worker says to come here, and for a round's result to get to all."""
+        """Seconds for a contribution to reach this syncer and for the result to reach all workers."""
         links = [self.world.link(peer) for peer in block.owners.peers if peer != self.world.me]
         said, n = self._size(block).nbytes, len(links) + 1
         result = min(n * said, block.numel * block.g.element_size())
@@ -190,7 +182,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         )
 
     def _size(self, block: Block) -> Payload:
-        """What a contribution costs."""
+        """A payload of a contribution's size, without values."""
         body = self._said.size(block.numel, block.g.dtype)
         return only_bytes(body.nbytes + NUMBERS.nbytes, body.codec)
 
@@ -214,7 +206,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         return t
 
     def _skip(self, t: int, to: int) -> None:
-        """Leave out the steps from `t` to the one before `to`, but not the rounds in which they would have ended."""
+        """Skip steps `t` to `to` - 1, but still contribute to rounds that fall due in them."""
         self.world.event("skip", step=t, steps=to - t)
         for block in self.blocks:
             due = max((each for each in range(t, to) if self._due(block, each)), default=None)
@@ -249,14 +241,14 @@ class DecoupledDiLoCo(diloco.DiLoCo):
                 await self._follow(block)
 
     def _asks(self, block: Block, t: int) -> bool:
-        """Is it time for another round of `block`, and has nobody asked for that who is further?"""
+        """Whether a round of `block` is due, and no worker further ahead has requested it."""
         return self._is_time(block, t) and self._own[block.key].until <= t
 
     def _is_time(self, block: Block, t: int) -> bool:
         return self._due(block, t) or block.key in self._owed
 
     def _say(self, block: Block, t: int) -> None:
-        """Tell the syncer what I have learnt by step `t`."""
+        """Start sending the delta up to step `t` to the syncer."""
         own = self._own[block.key]
         own.at, own.said, own.missed, own.times = t, (self._done, self._tokens), False, own.times + 1
         numbers = torch.tensor([b - a for a, b in zip(own.counted, own.said, strict=True)], dtype=NUMBERS.dtype)
@@ -290,7 +282,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     # ------------------------------------------------------------------------------------------------ rounds
 
     async def _spread(self, block: Block, number: int, steps: int, said: Sequence[Message]) -> None:
-        """Tell all of a round that I have closed."""
+        """Broadcast the result of a round that this worker has closed."""
         peers, me = block.owners.peers, self.world.me
         who = tuple(peers.index(message.source) for message in said)
         body = Payload(
@@ -313,13 +305,13 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             await send
 
     async def _look(self) -> None:
-        """Which rounds have closed by now?"""
+        """Collect the rounds that have closed so far."""
         for _ in range(self.world.decide("rounds heard of", len(self.world.inbox(ROUND)))):
             self._note(await self.world.recv_any(ROUND))
         for key, closed in self._closed.items():
             await self._take_closed(key, self.world.decide(f"closed {key[0]}", len(closed)))
         if any(len(own.rounds) > 1 for own in self._own.values()):
-            self._front.pause()  # I was away: what I hear now is old
+            self._front.pause()  # a backlog: arrival times do not reflect the others' pace
 
     async def _take_closed(self, key: Key, count: int) -> None:
         closed = self._closed[key]
@@ -330,7 +322,9 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     def _note(self, message: Message) -> None:
         name, steps, _ = read(message)
         if name not in self._by_name:
-            raise BadMessage(message.source, message.tag.step, f"{ROUND}: of {name!r}, which I do not hold")
+            raise BadMessage(
+                message.source, message.tag.step, f"{ROUND}: for {name!r}, which this worker does not hold"
+            )
         if message.source not in self._by_name[name].owners.peers:  # closed by a former member, among other peers
             return
         own = self._own[self._by_name[name].key]
@@ -338,7 +332,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         self._front.hear(steps, self.world.now())
 
     async def _wait_for(self, block: Block, number: int) -> None:
-        """Returns when I have heard of this round of `block`."""
+        """Wait for the result of round `number` of `block`."""
         while block.met < number and number not in self._own[block.key].rounds:
             if block.key in self._syncers:
                 await self._take_closed(block.key, 1)
@@ -346,11 +340,11 @@ class DecoupledDiLoCo(diloco.DiLoCo):
                 self._note(await patiently(lambda: self.world.recv_any(ROUND)))
 
     def merged(self, done: int, peer: Peer) -> int:
-        """Up to the last round of each block in which it counts."""
+        """Up to the last round that counted `peer`, taking the minimum over buckets."""
         return min((block.merged.get(peer, 0) for block in self.blocks), default=0)
 
     async def _follow(self, block: Block) -> None:
-        """Take over the rounds of `block` that I have heard of."""
+        """Apply the received rounds of `block`, in order."""
         own = self._own[block.key]
         while (message := own.rounds.pop(block.met + 1, None)) is not None:
             told = None if own.saying is None else await own.saying
@@ -369,7 +363,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             own.missed = own.saying is None and not counts
 
     def _take_over(self, block: Block, message: Message, told: Told | None, *, counts: bool, late: bool) -> None:
-        """The outer step. What I have learnt and does not count yet stays mine."""
+        """Take the outer step, keeping the local progress that has not been counted yet."""
         state = block.mixing_state
         x, before = block.x.to(block.g.dtype), state[ANCHOR]
         mine = x - (told.x if told is not None and counts else before)
@@ -383,7 +377,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         block.step(mine.add_(anchor) if late or not counts else torch.lerp(anchor, x, self._rounds.kept), 0.0)
 
     def _result(self, block: Block, message: Message) -> Tensor:
-        """What a round has come to."""
+        """The merged delta of a round."""
         body, peers, who = message.body, block.owners.peers, read(message)[2]
         if body.codec == MERGED:
             return message.one(block.g).clone()
@@ -405,7 +399,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         await self._pause(last=True)
 
     async def _pause(self, *, last: bool) -> None:
-        """All are there, and have taken over the last round."""
+        """Wait for all workers, and apply the remaining rounds."""
         self._settled += 1
         for own in self._own.values():
             if own.saying is not None:
@@ -450,7 +444,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
 
 
 def traits(options: Options | None) -> Traits:
-    """Only who leaves out steps rests, and who does not wait for a round's result is on its own."""
+    """Workers skip steps only with `catch_up`, and never wait for each other only with `overlap`."""
     if options is None:
         return DecoupledDiLoCo.traits
     return replace(DecoupledDiLoCo.traits, rests=options.catch_up, alone=options.overlap > 0)

@@ -1,14 +1,14 @@
-"""DeepSqueeze: workers step, then average what they tell of their parameters; what is not told is told later.
+"""DeepSqueeze: a local step, then gossip of compressed parameters with error feedback.
 
     v_i = x_i(t) + d_i(t) + e_i,   c_i = C(v_i),   e_i <- v_i - c_i
     x_i(t+1) = x_i(t) + d_i(t) + eta sum_j W_ij(t) (c_j - c_i)
 
-d_i(t) is the local optimizer's step for the gradient at x_i(t), and e_i the error memory. Neighbours may change from
-step to step, since nobody keeps a copy of anybody. The workers' mean follows the mean of their steps exactly, whatever
-the codec loses. With eta = 1 and codec "none" it is D-PSGD in the order adapt, then combine: x(t+1) = W (x(t) + d(t)).
+d_i(t) is the local optimizer's step for the gradient at x_i(t), and e_i the residual, the only extra vector of memory.
+Compression never changes the workers' mean, and neighbours may change freely. With eta = 1 and no codec it is
+adapt-then-combine gossip, x(t+1) = W (x(t) + d(t)).
 
-The messages are made of the stepped parameters and awaited before the next forward pass, so they hide behind the rest
-of the backward pass only.
+Messages hold the parameters themselves, so quantising codecs suit it. They are needed before the next forward pass, and
+overlap only the rest of the backward pass.
 
 Source: Tang, Lian, Qiu, Yuan, Zhang, Zhang and Liu, "DeepSqueeze: Decentralization Meets Error-Compensated
 Compression", 2019.
@@ -37,13 +37,12 @@ class Options(FeedbackOptions):
         default=1.0,
         gt=0,
         le=1,
-        description="How far a step goes from a worker's own parameters to its neighbours'. Lower it for coarse codecs,"
-        " if the loss or the consensus distance jumps.",
+        description="Consensus step size. Lower it for coarse codecs, if the loss or the consensus distance jumps.",
     )
 
 
 class DeepSqueeze(Base):
-    """Adapt, then combine. A worker that mixes with nobody in a step keeps its memory as it is."""
+    """A worker without neighbours in a step leaves its residual unchanged."""
 
     traits = Traits(topology=True, directed_ok=True, lends=True, vectors=1, reforms=True, forgets=True)
 
@@ -70,7 +69,7 @@ class DeepSqueeze(Base):
             await send
 
     def _tell(self, block: Block, t: int) -> Payload:
-        """Where the step has led to, encoded, with what was left out before."""
+        """Encode the updated parameters plus the residual."""
         memory = block.mixing_state.setdefault(MEMORY, torch.zeros_like(block.g))
         memory.add_(block.x)
         body = self.coded.pack(block, memory, t)
@@ -80,7 +79,7 @@ class DeepSqueeze(Base):
     def _combine(
         self, block: Block, takes: Mapping[Peer, float], messages: Mapping[Peer, Message], body: Payload
     ) -> None:
-        """In the order of peers; 16-bit parameters are summed in float32."""
+        """Apply the consensus step, summing in peer order; 16-bit parameters are summed in float32."""
         own, moved = self.coded.unpack(body, block.g), torch.zeros_like(block.g)
         for peer, message in messages.items():
             moved.add_(self.coded.unpack_from(message, block.g).sub_(own), alpha=self.eta * takes[peer])

@@ -1,24 +1,19 @@
-"""All-reduce that nobody waits for: a step ahead with one's own gradient, put right when the mean has arrived.
+"""All-reduce overlapped with the next step: workers step ahead on their own gradient, and correct it afterwards.
 
-    y(t+1)   = y(t) + local step with the mean gradient of step t       agreed on, the same for all workers
-    x_i(t+1) = y(t) + local step with worker i's own gradient of t      what its next pass reads
+    y(t+1)   = y(t) + local step with the mean gradient of step t       equal on all workers
+    x_i(t+1) = y(t) + local step with worker i's own gradient of t      used by its next pass
 
-The sum of step t travels while step t + 1 is computed, at x_i(t+1); then y(t+1) is known and x_i(t+1) forgotten. So a
-gradient is taken about where all-reduce would take it, and not at parameters that are a step old as in `pipe-sgd`,
-which does not bear the usual learning rates. What is left of the delay is the noise of one's own gradient.
+The sum of step t is sent, in two hops, while step t + 1 is computed at x_i(t+1). Gradients are thus taken near where
+all-reduce would take them, unlike in `pipe-sgd`, and the usual learning rate or half of it works; large rates hurt. The
+remaining error is the noise of a worker's own gradient, so give each worker many samples. With SGD this is the paper's
+rule, ``x_i <- x_i - lr (g_i(t) - g_i(t-1) + mean g(t-1))``; with other optimizers the step ahead leaves their state
+unchanged. It costs two optimizer steps per step and four vectors of memory. Clipping uses the delayed mean's norm.
 
-With SGD it is the paper's rule, ``x_i <- x_i - lr (g_i(t) - g_i(t-1) + mean g(t-1))``. With any other optimizer the
-step ahead leaves its state as it was. Workers with the same samples do what one process does.
-
-This can be had for a part of the model alone. What all-reduce waits for is the sums of those gradients that are there
-last, the first layers'. With ``late = 0.2`` this fifth of the parameters comes late; the rest is plain all-reduce, and
-arrives while the last fifth is computed. With ``late = "auto"`` the planner finds the share (`shoal.planners._late`).
-
-Sums go through the owners of chunks, in two hops, since a ring of far machines would outlast a step.
+With `late` below 1 only the first layers, whose gradients finish last, are delayed, and the rest use plain all-reduce.
+The links must then carry most sums during the backward pass: set a `codec`, and a `bucket` much smaller than the model.
 
 Source: Zhu, Lin, Lu, Lin and Han, "Delayed Gradient Averaging: Tolerate the Communication Latency for Federated
-Learning", NeurIPS 2021 (here with an average in every step, one step late; for optimizers other than SGD the rule is
-ours).
+Learning", NeurIPS 2021 (here averaging every step, one step late; the rule for optimizers other than SGD is Shoal's).
 """
 
 from __future__ import annotations
@@ -41,20 +36,20 @@ from shoal.mixing.pipe_sgd import PipeSGD
 from shoal.utils.finite import finite
 
 AGREED, RATE = "delayed.agreed", "delayed.rate"
-"""y [numel], and the learning rate of the step ahead, with which it is done again."""
+"""State keys: y [numel], and the learning rate of the step ahead, which is reused when that step is redone."""
 
 
 class Options(CodedOptions):
     late: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = Field(
         default=1.0,
-        description="The share of a device's parameters whose mean gradients may come a step late: the first layers',"
-        " in whole buckets. Lower it if the loss suffers; steps then wait for the sums of the others."
-        ' "auto": as much as the links of the cluster file ask for.',
+        description="Share of a device's parameters, from the first layer on and in whole buckets, whose mean gradients"
+        " are applied one step late. Lower it if the loss suffers; steps then wait for the other sums."
+        ' "auto" chooses as `far-all-reduce` does.',
     )
 
 
 class DelayedGradientAveraging(PipeSGD):
-    """State per late block: y, and the mean gradient that has arrived but was not used yet."""
+    """State per delayed bucket: y, and the mean gradient that has arrived but has not been applied."""
 
     traits = Traits(gradients=True, vectors=4)
 
@@ -62,10 +57,10 @@ class DelayedGradientAveraging(PipeSGD):
         super().__init__(context)
         late = chosen(context, Options).late
         late = 1.0 if late == "auto" else late  # there was no plan
-        self._all_late = late == 1.0  # on every device of a pipeline, too, whose gate decides for all of them
+        self._all_late = late == 1.0  # the same on all stages of a pipeline, which share one gate
         self._late: set[Key] = set()
         wanted = late * sum(block.numel for block in self.blocks)
-        for block in reversed(self.blocks):  # they are in the order in which their gradients are there
+        for block in reversed(self.blocks):  # buckets are in the order in which their gradients complete
             if wanted > 0:
                 self._late.add(block.key)
             wanted -= block.numel
@@ -81,7 +76,7 @@ class DelayedGradientAveraging(PipeSGD):
         if self._all_late:
             self._flight[block.key] = self.world.spawn(self._agree(block, mine, t), "reduce")
         scale = await self.gate.scale(block, t)
-        if not self._all_late:  # the links were left to those who are waited for
+        if not self._all_late:  # sent only now, so that the undelayed sums had the links to themselves
             self._flight[block.key] = self.world.spawn(self._agree(block, mine, t), "reduce")
         await self.compute("update", partial(_move, block, own, scale), 2.0 * block.update_bytes + 8.0 * block.nbytes)
 
@@ -92,8 +87,9 @@ class DelayedGradientAveraging(PipeSGD):
             await super().reduce(block, wire, t)
 
     def _take(self, block: Block) -> tuple[Tensor, Tensor]:
-        """My gradient and what is summed beside it, to be summed and to step ahead with. The last mean is in its place,
-        for the gate. Before there is one, my own gradient is, unless the gate decides about blocks that all step alike.
+        """Two copies of the local `wire`, to sum and to step ahead with. The last mean takes its place for the gate.
+
+        Before the first mean the local gradient does, unless undelayed buckets need the gate to agree on all workers.
         """
         mine = self._turn(block)
         own = mine.clone()
@@ -104,7 +100,7 @@ class DelayedGradientAveraging(PipeSGD):
 
 
 def _move(block: Block, own: Tensor, scale: float) -> None:
-    """From x(t) to y(t), and a step ahead."""
+    """Redo the last step with the mean gradient to get y(t), then step ahead with `own`."""
     state, rate = block.mixing_state, block.lr
     with torch.no_grad():
         if AGREED in state:

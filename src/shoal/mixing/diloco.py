@@ -1,24 +1,18 @@
-"""Workers train alone for long; what they moved together is the gradient of an outer optimizer (DiLoCo).
+"""DiLoCo: many local steps, then an outer optimizer step that treats the mean parameter delta as a gradient.
 
     every H steps   delta = mean_i (theta - x_i);  m <- mu m + delta
-                    theta <- theta - eta (delta + mu m);  x_i <- theta
+                    theta <- theta - eta (delta + mu m);  x_i <- keep x_i + (1 - keep) theta
 
-theta are the parameters that all agreed on last. The inner optimizer is the job's own (AdamW in the papers), its state
-stays with each worker; the outer one is SGD with Nesterov momentum, computed by every worker from the same bits.
+theta is the shared model, bit-identical on all workers. The inner optimizer is the job's (AdamW in the papers), and its
+state stays local; the outer one is SGD with Nesterov momentum. With eta = 1 and mu = 0 it is `local-sgd`.
 
-Streaming: the blocks fall into fragments, each with an outer step every H steps, in turns, so that never more than a
-fragment travels at once. Overlap: the mean of a fragment may travel for `overlap` further steps; what the worker has
-learnt meanwhile is kept by a share, x_i <- a x_i + (1 - a) theta.
+Streaming DiLoCo staggers the outer steps of `fragments`, overlaps their transfer with `overlap` further steps, and uses
+the ``"int4"`` codec; codecs get error feedback in both directions. Fragments consist of buckets, so there must be at
+least as many buckets, and all pipeline replicas must be split alike.
 
-In a codec C each worker sends C(theta - x_i + e_i), where e_i is what the codec left out before; so does the sum on its
-way back (`shoal.mixing._two_hops`). theta stays the same everywhere, to the bit.
-
-With a topology there is no theta that all share. Each worker has its own, and its gradient leads to where those are
-whom it meets in round r: delta_i = theta_i - sum_j W_ij(r) x_j. So nobody waits for more than a partner (NoLoCo). The
-mean of all theta follows the outer optimizer as before. Too much momentum drives workers apart, however, even if none
-learns anything, for who meets others in every round overshoots each time (`shoal.mixing.fit` refuses it).
-
-With H = 1, eta = 1 and mu = 0 it is `all-reduce` for plain SGD; with eta = 1 and mu = 0 `local-sgd`.
+With a topology each worker has its own theta and waits only for its partners in round r:
+delta_i = theta_i - sum_j W_ij(r) x_j. Over `random-matching` this is NoLoCo. Codecs are then not supported, and the
+outer momentum must be lower, or workers diverge even without gradients; such settings are refused.
 
 Sources: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models", 2023 (algorithm 1);
 Douillard et al., "Streaming DiLoCo with overlapping communication", 2025 (algorithm 2); "NoLoCo: No-all-reduce Low
@@ -48,35 +42,39 @@ from shoal.utils.units import WrongValueError
 
 ANCHOR, MOMENTUM, MEAN = "diloco.anchor", "diloco.momentum", "diloco.mean"
 KEPT_UNDER_WAY = 0.5
-"""Share of its own parameters that a worker keeps where the mean comes late (the paper's alpha)."""
+"""The default of `keep` with overlap (the paper's alpha)."""
 
 
 class Options(GuardOptions, FeedbackOptions):
     period: int = Field(
         default=100,
         ge=1,
-        description="Inner steps between two outer steps of a fragment. Raise it if workers wait for the network; lower"
-        " it if the loss suffers.",
+        description="H, the inner steps between a fragment's outer steps. Raise it if workers wait for the network;"
+        " lower it if the loss suffers.",
     )
     outer_lr: float = Field(default=0.7, gt=0, description="Learning rate of the outer optimizer.")
     outer_momentum: float = Field(
-        default=0.9, ge=0, lt=1, description="Its momentum. Lower it if the loss jumps after outer steps."
+        default=0.9,
+        ge=0,
+        lt=1,
+        description="Momentum of the outer optimizer. Lower it if the loss jumps after outer steps.",
     )
-    nesterov: bool = Field(default=True, description="Whether that momentum is Nesterov's.")
+    nesterov: bool = Field(default=True, description="Use Nesterov momentum in the outer optimizer.")
     fragments: int | None = Field(
         default=1,
         ge=1,
-        description="Parts of the model that take their outer steps in turns. Raise it if the network is idle most of"
-        " the time and then too slow.",
+        description="Parts of the model whose outer steps are staggered. Raise it if the network is mostly idle but too"
+        " slow at outer steps.",
     )
     pattern: Literal["strided", "sequential", "even"] = Field(
         default="strided",
-        description="Which blocks make a fragment: every so many, neighbours, or those that make all about as large.",
+        description='How buckets are assigned to fragments: "strided" round-robin, "sequential" in contiguous runs,'
+        ' "even" so that fragments have similar sizes.',
     )
     overlap: int = Field(
         default=0,
         ge=0,
-        description="Further steps for which a fragment's mean may travel. Raise it if workers wait for it.",
+        description="Inner steps that overlap the transfer of a fragment's mean. Raise it if workers wait for it.",
     )
     keep: float | None = Field(
         default=None,
@@ -95,7 +93,7 @@ class Options(GuardOptions, FeedbackOptions):
             )
         if self.fragments is not None and self.fragments > self.period:
             raise WrongValueError(
-                f"{self.fragments} fragments cannot take turns in {self.period} steps",
+                f"{self.fragments} fragments cannot be staggered over {self.period} steps",
                 "write at most mixing.period",
                 key="fragments",
             )
@@ -107,8 +105,8 @@ class Options(GuardOptions, FeedbackOptions):
 
 
 class DiLoCo(Averaging):
-    """State per block: theta, the outer momentum, what a codec has left out, and a mean that has arrived before its
-    outer step. It could not be asked for again: by then the codec's error memories have gone on.
+    """State per bucket: theta, the outer momentum, the codec's residuals, and any mean that arrived before its outer
+    step. That mean cannot be recomputed after a resume, because the residuals have already advanced.
     """
 
     traits = Traits(
@@ -127,25 +125,25 @@ class DiLoCo(Averaging):
         self._fragment = self._fragments()
         count = max(self._fragment.values(), default=0) + 1
         self._offset = {key: p * self.options.period // count for key, p in self._fragment.items()}
-        """Block → how many steps after those of fragment 0 its outer steps come."""
+        """Bucket → steps by which its outer steps follow those of fragment 0."""
         self._coded = self.coded_sum(self.options.codec)
         self._opened = False
 
     def _fragments(self) -> dict[Key, int]:
-        """Block → the number of its fragment.
+        """Bucket → fragment number.
 
         Raises:
-            UserError: there are fewer blocks than fragments, or not all workers see the same blocks in the same order.
+            UserError: there are fewer buckets than fragments, or the workers' buckets differ.
         """
         options, n = self.options, len(self.blocks)
         wanted = min(options.period, n) if options.fragments is None else options.fragments
         if wanted == 1 or n == 0:
             return {block.key: 0 for block in self.blocks}
         if n < wanted:
-            problem = f"{n} blocks cannot make so many fragments"
+            problem = f"{n} buckets are too few for this many fragments"
             raise UserError(problem, key="mixing.fragments", value=wanted, hint="lower mixing.bucket")
         if len({block.owners.peers for block in self.blocks}) > 1:
-            problem = "the routes are cut differently, so workers would not agree on what a fragment is"
+            problem = "the pipeline replicas are split differently, so workers would not agree on the fragments"
             raise UserError(problem, key="mixing.fragments", value=wanted, hint="write 1")
         if options.pattern == "even":
             return _packed({block.key: block.nbytes for block in self.blocks}, wanted)
@@ -153,7 +151,7 @@ class DiLoCo(Averaging):
         return {b.key: k % wanted if strided else k * wanted // n for k, b in enumerate(self.blocks)}
 
     def _due(self, block: Block, t: int) -> bool:
-        """An outer step of `block` belongs to what was learnt up to step `t`."""
+        """Whether a round of `block` ends with step `t`."""
         return t >= 0 and (t + 1 - self._offset[block.key]) % self.options.period == 0
 
     async def begin(self, t: int) -> int | None:
@@ -162,7 +160,7 @@ class DiLoCo(Averaging):
         return t
 
     async def _open(self) -> None:
-        """A run begins: all agree on what they begin with. After a resume theta is there already."""
+        """Initialise theta and the outer momentum, unless they were restored from a checkpoint."""
         self._opened = True
         for block in self.blocks:
             if ANCHOR not in block.mixing_state:
@@ -176,8 +174,7 @@ class DiLoCo(Averaging):
             await self._arrive(block)
 
     async def _moved(self, block: Block, t: int) -> Coroutine[Any, Any, Tensor]:
-        """What travels of `block` is taken from it when this returns; then it may learn on. It becomes the
-        pseudo-gradient of the round that ends with step `t`."""
+        """Snapshot `block`; return a coroutine that computes the pseudo-gradient of the round ending at step `t`."""
         tag = Tag("outer", t, block.key)
         if self.topology is None:
             delta = await self.compute("outer", partial(_delta, block), 3.0 * block.nbytes, timing=block.x)
@@ -188,7 +185,7 @@ class DiLoCo(Averaging):
         return self._meet(block, tag, self.row(block.owners, t // self.options.period), here)
 
     def last_mean(self, block: Block) -> Tensor:
-        """Of what all had moved, in the rounds before, the last one most: where a robust mean looks for the next."""
+        """A moving average of past pseudo-gradients, used as the centre of a robust mean."""
         return block.mixing_state[MOMENTUM] * (1.0 - self.options.outer_momentum)
 
     async def _meet(self, block: Block, tag: Tag, row: Row, here: Tensor) -> Tensor:
@@ -196,7 +193,7 @@ class DiLoCo(Averaging):
         return await self.compute("outer", lambda: block.mixing_state[ANCHOR] - there, 3.0 * block.nbytes, timing=there)
 
     async def _arrive(self, block: Block) -> None:
-        """The outer step of `block`, if a mean is on its way: in the first steps of a run none is."""
+        """Take the outer step of `block` if a mean is pending; in a run's first steps none is."""
         known = block.mixing_state.pop(MEAN, None)
         if block.key in self._flight:
             known = await self._flight.pop(block.key)
@@ -210,7 +207,7 @@ class DiLoCo(Averaging):
         block.step(torch.lerp(anchor, block.x.to(anchor.dtype), kept) if kept else anchor, 0.0)
 
     def advance(self, block: Block, mean: Tensor) -> Tensor:
-        """Where all agree on being after the outer step with `mean`, which is written; `block.x` stays as it is."""
+        """Update and return theta for the pseudo-gradient `mean`, which is overwritten; `block.x` is unchanged."""
         options, state = self.options, block.mixing_state
         anchor, momentum = state[ANCHOR], state[MOMENTUM]
         momentum.mul_(options.outer_momentum).add_(mean)
@@ -227,14 +224,14 @@ class DiLoCo(Averaging):
         return min((t + (at - t - 1) % self.options.period for at in self._offset.values()), default=t)
 
     async def settle(self) -> None:
-        """All means have arrived. They are kept for the outer steps that they belong to."""
+        """Wait for all means, and store them for their outer steps."""
         for block in self.blocks:
             if block.key in self._flight:
                 block.mixing_state[MEAN] = await self._flight[block.key]
 
 
 def _packed(sizes: Mapping[Key, int], count: int) -> dict[Key, int]:
-    """The largest first, each into the fragment that has the fewest bytes so far."""
+    """Assign buckets, largest first, each to the fragment with the fewest bytes so far."""
     filled, found = [0] * count, dict[Key, int]()
     for key, size in sorted(sizes.items(), key=lambda each: -each[1]):
         found[key] = min(range(count), key=lambda p: (filled[p], p))
@@ -248,7 +245,7 @@ def _open(block: Block) -> None:
 
 
 def _delta(block: Block) -> Tensor:
-    """The pseudo-gradient: where all were, minus where I am."""
+    """This worker's pseudo-gradient, theta - x."""
     return block.mixing_state[ANCHOR] - block.x
 
 

@@ -1,9 +1,10 @@
-"""All-reduce in two hops instead of around a ring: the quicker one where machines are far apart.
+"""All-reduce in two hops instead of a ring: faster between distant machines.
 
-Each worker owns a chunk of every gradient, sums what all others send it, and sends the sum back. A worker sends
-2(n-1)/n of the vector, as in a ring, but waits for two latencies instead of 2(n-1). What is computed is that of
-``all-reduce``, added in the order of workers. The price: everybody talks to everybody at once, so a line that many
-pairs of workers share carries more than the two crossings of a ring.
+Each worker owns a chunk of every gradient, sums the contributions to it in worker order and broadcasts the sum. A
+worker sends 2(n-1)/n of the gradient, as in a ring, but waits for two latencies instead of 2(n-1). It needs n(n-1)/2
+connections, and a link shared by two sites carries n/2 gradients per step instead of a ring's two. In an elastic run,
+chunk owners exclude malformed or non-finite contributions. For compression use `all-reduce` with a codec, which takes
+the same two hops.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from shoal.utils import registry
 
 
 class Options(registry.Options):
-    """None. In a codec ``all-reduce`` takes this way itself."""
+    """No options."""
 
 
 class DirectAllReduce(AllReduce):
-    """`AllReduce` whose sums go through the owners of chunks."""
+    """`AllReduce` with a two-hop sum."""
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
         tag = Tag("reduce", t, block.key)

@@ -1,15 +1,14 @@
-"""Gossip with heavy-ball momentum that neighbours share by a chosen part (DMSGD).
+"""DMSGD: gossip with heavy-ball momentum that is partly averaged between neighbours.
 
     x_i(t+1) = sum_j W_ij x_j(t) + d_i(t) + beta [ omega sum_j W_ij v_j(t) + (1 - omega) v_i(t) ]
     v_i(t)   = x_i(t) - x_i(t-1)
 
-d_i(t) = -lr g_i(t), the gradient at x_i(t): the optimizer is SGD without a momentum of its own. omega = 0 keeps the
-momentum local, omega = 1 averages it with the parameters. As W is the same for both, a worker sends the one vector
-x + beta omega v, so shared momentum costs no traffic. It travels while the gradient is computed, as in `gossip`, which
-it is with beta = 0. The workers' mean follows SGD with heavy-ball momentum, whatever omega.
+d_i(t) = -lr g_i(t), so the job's optimizer must be `sgd` without momentum. A worker sends the single vector
+x + beta omega v while it computes its gradient, so shared momentum costs no traffic. The workers' mean follows
+heavy-ball SGD for any omega; with beta = 0 it is `gossip`. The paper's Nesterov variant is not implemented.
 
-W must not change from step to step. What a changing W moves is taken for momentum, and distances may then grow without
-end: on the one-peer exponential graph of 8, with beta = 0.9 and omega = 1, by 1.2 a step without any gradient.
+Time-varying topologies are refused, because their changes act as momentum and can diverge: on `one-peer-exponential`
+with 8 workers and the default options, distances grow 1.2 times per step without any gradient.
 
 Source: Balu, Jiang, Tan, Hegde, Lee and Sarkar, "Decentralized Deep Learning using Momentum-Accelerated Consensus",
 ICASSP 2021.
@@ -36,19 +35,19 @@ class Options(registry.Options):
         default=0.9,
         ge=0,
         lt=1,
-        description="beta: how much of the last step is done again. Lower it if the loss jumps.",
+        description="beta, the momentum factor. Lower it if the loss jumps.",
     )
     shared: float = Field(
         default=1.0,
         ge=0,
         le=1,
-        description="omega: the share of the momentum that is averaged with neighbours. Lower it if links lose much and"
-        " neighbours are far from each other.",
+        description="omega, the share of the momentum that is averaged with neighbours; 0 keeps it local. Lower it if"
+        " links are lossy and neighbours are far apart.",
     )
 
 
 class DMSGD(Averaging):
-    """State per block: the parameters before the last step."""
+    """State per bucket: the parameters before the last step."""
 
     traits = Traits(
         topology=True, directed_ok=True, constant_weights=True, plain_sgd=True, lends=True, hides=True, vectors=1
@@ -71,7 +70,7 @@ class DMSGD(Averaging):
         await self._launch(block, t + 1)
 
     async def _launch(self, block: Block, t: int) -> None:
-        """The mix of what step `t` begins with."""
+        """Start the exchange for step `t`."""
         told = await self.compute("mix", partial(self._told, block), 4.0 * block.nbytes, timing=block.x)
         self._flight[block.key] = self.world.spawn(self.mix(block, t, self.row(block.owners, t), told), "mix")
 

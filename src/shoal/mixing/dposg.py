@@ -1,18 +1,18 @@
-"""Optimistic steps for games between two players, with several rounds of gossip per step (DPOSG).
+"""DPOSG: optimistic steps with several gossip rounds each, for two-player games such as GANs.
 
     Z(k) = X(k-1) W^r + D(k-1),    X(k) = X(k-1) W^r + D(k)
 
-D(k) is the local optimizer's step for the gradient at Z(k): -lr G(Z(k)) for SGD. The parameters, which passes read, are
-Z: the last step once more in advance, which is what keeps players who chase each other from spiralling outwards. Every
-step computes one gradient, and
+D(k) is the local optimizer's step for the gradient at Z(k): -lr G(Z(k)) for SGD. The model holds Z, which repeats the
+last step in advance; this keeps the players from spiralling outwards. Each step computes one gradient, and
 
     X(k) = (Z(k) - D(k-1)) + D(k),    Z(k+1) = X(k) W^r + D(k)
 
-so all that is kept of a block is D. Alone, a worker does Z + 2 D(k) - D(k-1), which with Adam is optimistic Adam. W^r
-are r rounds of a topology, one after the other: distances shrink by its factor to the power of r per step, at r times
-the traffic, which nothing hides.
+so D is the only extra state. A single worker computes Z + 2 D(k) - D(k-1), which with Adam is optimistic Adam. The r
+rounds of W^r take r times the traffic, and do not overlap computation.
 
-Both players' losses come from one forward pass: see `shoal.models.games`.
+A job has one loss, so the players' losses are added, each with the other's parameters frozen. For a model with a
+``generator`` and a ``critic``, set ``model.loss = "shoal.models.games:adversarial"``; for other games, use
+`shoal.models.games.frozen`. It has been tested only on a small GAN and a bilinear game.
 
 Sources: Liu et al., "A Decentralized Parallel Algorithm for Training Generative Adversarial Nets", NeurIPS 2020;
 Daskalakis, Ilyas, Syrgkanis and Zeng, "Training GANs with Optimism", ICLR 2018.
@@ -40,13 +40,13 @@ class Options(registry.Options):
     rounds: int = Field(
         default=1,
         ge=1,
-        description="Rounds of gossip in every step. Raise it if workers drift apart; each costs a step's traffic.",
+        description="r, the gossip rounds per step. Raise it if workers drift apart; each round sends the whole model.",
     )
 
 
 class DPOSG(Averaging):
-    """State per block: the local step that the parameters are in advance. No optimizer could keep it: it must be taken
-    back before the average, and added after it."""
+    """State per bucket: the step D taken in advance. It cannot be the optimizer's state, because it is removed before
+    averaging and added back afterwards."""
 
     traits = Traits(topology=True, directed_ok=True, lends=True, vectors=1)
 
@@ -65,18 +65,18 @@ class DPOSG(Averaging):
         await self.compute("place", partial(self._advance, block, mixed), 4.0 * block.nbytes)
 
     def _before(self, block: Block) -> Tensor:
-        """Z without the advance; it is in the advance's place until the step is done."""
+        """Z - D, stored in D's buffer until the step is done."""
         advance = block.mixing_state.setdefault(ADVANCE, torch.zeros_like(block.x))
         return torch.sub(block.x, advance, out=advance)
 
     def _moved(self, block: Block) -> Tensor:
-        """The parameters are X now, which is returned in what rounds travel in: float32 where they have 16 bits."""
+        """Store the new D and return X, in float32 for 16-bit parameters."""
         advance = block.mixing_state[ADVANCE]
         torch.sub(block.x, advance, out=advance)
         return block.x.to(block.g.dtype)
 
     def _advance(self, block: Block, mixed: Tensor) -> None:
-        """They become Z."""
+        """Set the parameters to Z = `mixed` + D."""
         block.step(mixed + block.mixing_state[ADVANCE], 0.0)
 
 

@@ -1,7 +1,10 @@
-"""All-reduce for machines that are far apart: in four bits, and what a step would wait for comes a step late.
+"""All-reduce for distant machines: 4-bit gradients, with the sums that would stall a step applied one step late.
 
-It is `delayed-gradient-averaging` for as small a part of the model as the links allow, and `all-reduce` for the rest.
-So a step takes little longer than computing alone, and learns almost what a step of all-reduce does.
+It is `delayed-gradient-averaging` for the first layers, as few as the links allow, and `all-reduce` for the rest. If
+the codec is fast enough, a step takes little longer than its computation and learns almost as much as with all-reduce.
+
+Whole buckets are delayed, so set a `bucket` much smaller than the model, such as ``"256 KiB"``. Link speeds come only
+from the cluster file; without one, nothing is delayed. It is not for pipelines or `shoal host`.
 """
 
 from __future__ import annotations
@@ -18,18 +21,17 @@ from shoal.mixing._protocol import Context
 
 
 class Options(delayed.Options):
-    codec: CodecName = Field(
-        default="int4", description="The codec of what workers send each other: one of `shoal list compress`."
-    )
+    codec: CodecName = Field(default="int4", description="Codec for gradients: one of `shoal list compress`.")
     late: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = Field(
         default="auto",
-        description='The share of the parameters whose mean gradients come a step late. "auto": as much as the links of'
-        " the cluster file ask for. Lower it if the loss suffers.",
+        description='Share of the parameters whose mean gradients are applied one step late. "auto" takes the smallest'
+        " share that keeps steps within 6 % of their compute time, or all if none does; `shoal plan --json` shows it."
+        " Lower it if the loss suffers.",
     )
 
 
 class FarAllReduce(delayed.DelayedGradientAveraging):
-    """With other defaults."""
+    """`DelayedGradientAveraging` with other defaults."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(replace(context, options=chosen(context, Options)))

@@ -1,8 +1,8 @@
-"""Which mixing goes with what: asked by planners, by loops of one's own and by mixings of mixings.
+"""Compatibility rules for synchronisation algorithms, used by planners, the wrapper and composite algorithms.
 
     for reason in unfit("dmsgd", traits_of("dmsgd", options), Setting(optimizers=[("adamw", {})])): ...
 
-A rule stands here once, so that all of them refuse the same choices in the same words.
+Each rule is stated once, so that all callers refuse the same choices with the same message.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ from shoal.utils import registry
 
 
 def traits_of(name: str, options: BaseModel | None) -> Traits:
-    """What the mixing `name` needs and allows with these options."""
+    """The traits of the algorithm `name` with these options."""
     find = getattr(registry.load("mixing", name), "traits", None)
     return registry.strategy("mixing", name).traits if find is None else find(options)
 
 
 ROUNDS = 128
-"""Looked at to see whether workers come to agree; the first quarter is not counted."""
+"""Rounds simulated by `spread`; the first quarter is discarded."""
 TINY = 1e-12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """What a mixing is to go with. What is left out is not looked at.
+    """The circumstances in which an algorithm is to run. Omitted fields are not checked.
 
     Args:
-        topology: is one named?
-        period: steps after which the topology's weights repeat themselves.
+        topology: whether a topology is given.
+        period: the topology's period, in steps.
         weights: step → the topology's W, [n, n].
-        optimizers: what takes the local steps: name as a job writes it, and the options that differ from the usual.
-        times: the job's key that has the workers' times compared.
-        stages: devices hold parts of a model.
-        pools: a micro-batch may take any of the devices that hold a part.
-        grouped: other blocks of the model have another mixing.
-        islands: the workers are the islands of another mixing.
-        loop: the steps are those of a training loop of one's own.
-        open: workers may come, leave and be lost at any moment.
-        averaged_inside: and torch averages gradients inside an island before.
+        optimizers: each local optimizer's name, as in a job, and its non-default options.
+        times: the job key, if any, that compares the workers' step times.
+        stages: devices hold pipeline stages.
+        pools: a micro-batch may use any replica of a stage.
+        grouped: other buckets of the model use another algorithm.
+        islands: the algorithm runs between the islands of `hierarchical`.
+        loop: it runs in the wrapper, around the user's training loop.
+        open: the run is elastic.
+        averaged_inside: in the wrapper, torch first averages gradients within each island.
     """
 
     topology: bool | None = None
@@ -65,7 +65,7 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """Why a mixing does not go with a setting: the job's key that is wrong, the problem, and what to write instead."""
+    """An incompatibility: the offending job key, the problem, and a hint (`mend`)."""
 
     key: str
     why: str
@@ -73,31 +73,31 @@ class Reason:
 
 
 def unfit(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
-    """Every reason why the mixing `name`, which has these traits, does not go with it."""
+    """Every reason why the algorithm `name`, with these traits, cannot run in the setting `to`."""
     if to.loop:
         yield from _in_a_loop(traits, to)
     if to.stages:
         yield from _of_stages(traits)
     if to.pools and not (traits.replicas_equal and traits.gradients):
-        why = "micro-batches go through any peer of a pool, so all of them must hold the same weights"
+        why = "micro-batches may use any replica of a stage, so all replicas must hold the same weights"
         yield Reason("mixing.name", why, 'write "all-reduce"')
     if to.grouped and traits.rests:
-        hint = "write one of these for the whole model, or another mixing"
-        yield Reason("mixing.name", "in it workers rest in some steps, which they cannot for some blocks alone", hint)
+        hint = "use this algorithm for the whole model, or choose another"
+        yield Reason("mixing.name", "it lets workers skip steps, which is impossible for only some buckets", hint)
     if to.islands:
         yield from _of_islands(traits)
     if to.open and not traits.reforms:
-        why = f"workers may be lost in mid-step, after which {name} cannot be built anew around the others"
+        why = f"workers may fail in mid-step, after which {name} cannot be rebuilt among the survivors"
         yield Reason("mixing.name", why, f'write "{_open_kin(traits)}"')
     yield from _with_optimizers(name, traits, to)
     yield from _with_topology(name, traits, to)
     if to.times and traits.rests:
-        why = f"under {name} workers rest in some steps, and have no times to compare"
-        yield Reason(to.times, why, "leave it out, or choose another mixing")
+        why = f"{name} lets workers skip steps, so their step times cannot be compared"
+        yield Reason(to.times, why, "leave it out, or choose another algorithm")
 
 
 def _open_kin(traits: Traits) -> str:
-    """The mixing nearest to one with these traits that can."""
+    """The most similar algorithm that supports elastic runs."""
     if traits.gradients or traits.replicas_equal:
         return "all-reduce"
     return "gossip" if traits.topology else "diloco"
@@ -110,16 +110,15 @@ def _with_topology(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
     if to.topology and not traits.topology and not traits.topology_optional:
         yield Reason(key, f"{name} has no topology", "leave it out")
     if traits.constant_weights and to.period > 1:
-        why = f"it changes from step to step, and {name} is sound only with one that does not"
-        yield Reason(key, why, 'write one that does not, such as "complete"')
+        why = f"it changes from step to step, and {name} requires a constant topology"
+        yield Reason(key, why, 'write a constant one, such as "complete"')
     if traits.outer and to.weights and spread(traits.outer, to.weights, to.period) > 1.0:
-        why = "with so much momentum workers would run apart on this topology, even if none learnt anything"
-        yield Reason("mixing.outer_momentum", why, "write less, or a smaller outer_lr")
+        why = "with this much momentum workers would diverge on this topology, even without gradients"
+        yield Reason("mixing.outer_momentum", why, "lower it or outer_lr")
 
 
 def spread(outer: Outer, weights: Callable[[int], NDArray[np.float64]], period: int) -> float:
-    """By which factor workers that learn nothing come to differ more in each round, in the long run; below 1 they
-    agree."""
+    """The asymptotic growth per round of the workers' disagreement without gradients; below 1 they converge."""
     w = weights(0)
     anchor = np.random.default_rng(0).normal(size=(len(w), 4))
     momentum, growth = np.zeros_like(anchor), []
@@ -128,7 +127,7 @@ def spread(outer: Outer, weights: Callable[[int], NDArray[np.float64]], period: 
         anchor, momentum = anchor - anchor.mean(0), momentum - momentum.mean(0)
         size = float(np.hypot(np.linalg.norm(anchor), np.linalg.norm(momentum)))
         if size < TINY:
-            return 0.0  # all agree at once
+            return 0.0  # exact consensus
         growth.append(size)
         anchor, momentum = anchor / size, momentum / size
         delta = anchor - w @ anchor
@@ -153,24 +152,24 @@ def _with_optimizers(name: str, traits: Traits, to: Setting) -> Iterator[Reason]
             if kind != "adamw":
                 write = "give torch.optim.AdamW" if to.loop else 'write optimizer.name = "adamw"'
                 hint = f"{write}: lr, weight_decay, betas and eps are taken from it"
-                yield Reason(key, f"{name} is an Adam of its own", hint)
+                yield Reason(key, f"{name} implements AdamW itself", hint)
             for option in sorted(set(options) - {"betas", "eps"}):
-                yield Reason(f"optimizer.{option}", f"{name} knows no such option", "leave it out")
+                yield Reason(f"optimizer.{option}", f"{name} has no such option", "leave it out")
 
 
 def _of_stages(traits: Traits) -> Iterator[Reason]:
-    """A device that holds a part of the model computes in every step, and no island sums some of a model's gradients
-    and averages the rest: its devices would clip by different norms."""
-    hint = 'write plan.name = "data-parallel", or another mixing'
+    """A pipeline stage must compute in every step. An island cannot sum the gradients of some stages and average the
+    rest, because its devices would clip by different norms."""
+    hint = 'write plan.name = "data-parallel", or choose another algorithm'
     if traits.rests:
-        yield Reason("mixing.name", "in it devices rest in some steps, which stages of a pipeline cannot", hint)
+        yield Reason("mixing.name", "it lets workers skip steps, which the stages of a pipeline cannot do", hint)
     if traits.islands:
-        yield Reason("mixing.name", "in it an island's devices hold equal models, not stages of one", hint)
+        yield Reason("mixing.name", "it needs an island's devices to hold whole models, not pipeline stages", hint)
 
 
 def _of_islands(traits: Traits) -> Iterator[Reason]:
     reasons = {
-        "gradients travel in it, not parameters": traits.gradients or traits.replicas_equal,
+        "it exchanges gradients, not parameters": traits.gradients or traits.replicas_equal,
         "its workers never agree": not traits.agrees,
         "it is an optimizer itself": traits.owns_optimizer,
         "its workers do not take every step together": traits.asynchronous or traits.servers or traits.rests,
@@ -183,18 +182,18 @@ def _of_islands(traits: Traits) -> Iterator[Reason]:
 def _in_a_loop(traits: Traits, to: Setting) -> Iterator[Reason]:
     key = "mixing.name"
     if not traits.lends:
-        why = "this mixing lets workers rest, and a loop computes in every step"
+        why = "this algorithm lets workers skip steps, which a training loop cannot do"
         if traits.gradients:
             why = "mean gradients come a step late, and a loop's optimizer steps with those of its own backward pass"
         if traits.shards:
-            why = "each worker steps some parameters for all, and a loop's optimizer steps all of them"
+            why = "each worker updates only some parameters, but a loop's optimizer steps all of them"
         if traits.islands:
             inside = "DistributedDataParallel or fully_shard inside, and a mesh of two dimensions"
-            why = f"islands of a loop are torch's: {inside}"
+            why = f"in a training loop, torch provides the islands: {inside}"
         yield Reason(key, why, "use it in a job")
     if to.averaged_inside and (traits.gradients or traits.owns_optimizer):
         hint = "give DistributedDataParallel all processes, or fully_shard a mesh of two dimensions"
-        yield Reason(key, "this mixing averages gradients, and inside an island torch does", hint)
+        yield Reason(key, "this algorithm averages gradients, which torch already does inside an island", hint)
     if to.averaged_inside and traits.asynchronous:
-        hint = "give islands a mixing in which nobody is ahead"
+        hint = "choose a synchronous algorithm between islands"
         yield Reason(key, "an island's processes would average at different times", hint)

@@ -1,14 +1,16 @@
-"""Workers average their parameters with a few neighbours, by default while they compute (adapt-while-combine).
+"""Decentralised SGD: workers average their parameters with a few neighbours, by default while they compute.
 
     adapt-while-combine   x_i(t+1) = sum_j W_ij(t) x_j(t) + d_i(x_i(t))
     adapt-then-combine    x_i(t+1) = sum_j W_ij(t) (x_j(t) + d_j(x_j(t)))
     combine-then-adapt    x_i(t+1) = y_i(t) + d_i(y_i(t)),  y_i(t) = sum_j W_ij(t) x_j(t)
 
-d_i(x) is the local optimizer's step for the gradient at x. In the first order the gradient is taken at the *unmixed*
-parameters, so the mix of x(t) travels while the gradient of step t is computed, and a transfer costs nothing as long as
-it is shorter than an iteration. In the other two the worker waits for it. In all three the workers' mean follows the
-mean of their steps exactly, since every W(t) is doubly stochastic; so it does in a lossy codec C, since the mix is then
-``x_i + sum_j W_ij (C(x_j) - C(x_i))``: what one adds for it, the other takes away.
+d_i(x) is the local optimizer's step for the gradient at x; optimizer state stays local. The first order takes the
+gradient at the unmixed parameters, so a step lasts max(compute, transfer). The other two wait for the network, and with
+plain SGD on the `complete` topology they equal all-reduce. The workers' mean follows the mean of their steps exactly.
+
+That also holds with a codec C, for which the mix is ``x_i + sum_j W_ij (C(x_j) - C(x_i))``. Messages hold the
+parameters themselves, so sparse and sign codecs are refused; see `choco`. A group of more than two equally weighted
+workers averages by ring all-reduce, or all-to-all with a codec. A worker with more samples takes longer steps.
 
 Sources: Wang, Zhang, Wu and Johansson, "From Promise to Practice: Realizing High-performance Decentralized Training",
 ICLR 2025 (their "communicate while adapt"); Lian et al., "Can Decentralized Algorithms Outperform Centralized
@@ -37,23 +39,23 @@ from shoal.mixing._guard import GuardOptions
 from shoal.mixing._protocol import Context, Traits
 
 KEEPS = 0.4
-"""What a codec must keep of a vector's square."""
+"""The smallest accepted `Codec.contraction`."""
 
 
 class Options(GuardOptions, CodecOptions):
     order: Literal["adapt-while-combine", "adapt-then-combine", "combine-then-adapt"] = Field(
         default="adapt-while-combine",
-        description="When parameters are averaged: during the computation of a step, after its update, or before its"
-        " computation. Write one of the latter two if the loss suffers from gradients at unmixed parameters; steps then"
-        " wait for the network.",
+        description="When parameters are averaged: during a step's computation, after its update, or before its"
+        " computation. Choose one of the last two if gradients at unmixed parameters hurt the loss; steps then wait"
+        " for the network.",
     )
 
     @property
     def not_in_a_loop(self) -> dict[str, str]:
-        """Option → why a training loop of one's own cannot have its value."""
+        """Option → why the wrapper cannot support its value."""
         if self.order != "combine-then-adapt":
             return {}
-        return {"order": "it averages before the forward pass, of which a loop tells nobody"}
+        return {"order": "it averages before the forward pass, which the wrapper cannot intercept"}
 
     @model_validator(mode="after")
     def _fits(self) -> Options:
@@ -63,11 +65,9 @@ class Options(GuardOptions, CodecOptions):
 
 
 class Gossip(Averaging):
-    """Adapt-while-combine: the mix of step t is launched right after the block's update of step t - 1, from the very
-    parameters that step t starts with, and awaited by the update of step t: it has a full iteration to arrive.
-
-    `begin` launches what is not in flight: at the start of a run and after a resume, with that step's own weights. The
-    other orders never have anything in flight between steps.
+    """In adapt-while-combine, a bucket's exchange for step t starts right after update t - 1 and is awaited by
+    update t, so it has a full iteration to arrive. `begin` starts it at the start of a run and after a resume. The
+    other orders have nothing in flight between steps.
     """
 
     traits = Traits(topology=True, directed_ok=True, lends=True, hides=True, reforms=True)
@@ -96,7 +96,7 @@ class Gossip(Averaging):
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
         if self.order == "adapt-while-combine":
-            mix = self._flight.pop(block.key, None)  # None: nobody to mix with
+            mix = self._flight.pop(block.key, None)  # None: no neighbours in this step
             await self.step(block, scale=scale, base=None if mix is None else await mix)
             self._launch(block, t + 1)
             return
@@ -107,7 +107,7 @@ class Gossip(Averaging):
                 await self.place(block, await self.mix(block, t, row))
 
     def merged(self, done: int, peer: Peer) -> int:
-        """In the default order the others hear of a step while they do the next one."""
+        """In the default order, neighbours receive a step's result during the next step."""
         return max(0, done - 1) if self.order == "adapt-while-combine" else done
 
     def _launch(self, block: Block, t: int) -> None:
@@ -122,7 +122,7 @@ class Gossip(Averaging):
         return await super().mix(block, t, row, source)
 
     async def _mix_coded(self, block: Block, row: Row, tag: Tag) -> Tensor:
-        """As `mix`, in a lossy codec; groups exchange all to all."""
+        """`mix` with a lossy codec; groups exchange all-to-all."""
         pack, size = partial(self._coded.pack, block, block.x, tag.step), self._coded.size(block.numel, block.x.dtype)
         body = await self.compute("mix", pack, 2.0 * block.nbytes, timing=size)
         messages, sends = await self.swap(tag, row, body)
@@ -159,7 +159,7 @@ def _itself(x: Tensor) -> Tensor:
 
 
 def traits(options: Options | None) -> Traits:
-    """Only the default order lets the next pass begin before the mix has come."""
+    """Only the default order lets the next pass begin before the exchange ends."""
     return replace(Gossip.traits, hides=options is None or options.order == "adapt-while-combine")
 
 

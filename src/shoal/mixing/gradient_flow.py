@@ -1,14 +1,13 @@
-"""GradientFlow: one all-reduce for several blocks, of only those chunks of the gradient that have most to say.
+"""GradientFlow: fuses several buckets into one all-reduce, optionally of only the largest chunks of the gradient.
 
-*Lazy all-reduce*: blocks that are ready wait until `theta` bytes are together, and are summed as one vector; what is
-left at the end of the backward pass is summed then. So the number of all-reduces follows from the bytes, not from the
-blocks.
+Lazy all-reduce: finished buckets wait until `theta` bytes have accumulated, or the backward pass ends, and are summed
+as one vector. This saves latencies and changes no result.
 
-*Coarse-grained sparse communication* (`keep` below 1): gradients are cut into chunks of `chunk` elements. Each worker
-adds its gradient to what it has not yet sent, its history. At the beginning of a step the L1 norms of all histories'
-chunks are summed over workers, and everywhere the same share of largest chunks is chosen; of this step's histories
-those chunks travel, dense, and are zero afterwards. The optimizer steps with their mean where they are; all other
-elements keep their value, momentum and moments.
+Coarse-grained sparse communication (`keep` below 1): each worker accumulates its unsent gradients in a history, one
+more vector of memory. In each step the L1 norms of the histories' chunks are summed over workers, at 4 bytes per chunk;
+the largest chunks are all-reduced and then cleared. All other elements keep their value and optimizer state, so any
+elementwise optimizer works. The share is constant, whereas the paper's varies over the run. A timing-only simulation
+chooses chunks round-robin.
 
 Source: Sun, Feng, Han, Yan and Wen, "Optimizing Network Performance for Distributed DNN Training on GPU Clusters:
 ImageNet/AlexNet Training in 1.5 Minutes", 2019.
@@ -35,45 +34,43 @@ from shoal.utils.units import ByteCount, Share
 
 HISTORY = "gradient-flow.history"
 Chosen = Mapping[Key, Sequence[int]]
-"""Block → the chunks of it that travel, ascending."""
+"""Bucket → the ascending indices of its selected chunks."""
 
 
 class Options(registry.Options):
     theta: ByteCount = Field(
         default=1024**2,
         ge=1,
-        description="Bytes that are summed in one all-reduce, at least. Raise it if latency dominates; lower it if sums"
-        " start too late to hide behind the backward pass.",
+        description="Minimum bytes per all-reduce. Raise it if latency dominates; lower it if sums start too late to"
+        " overlap the backward pass.",
     )
     keep: Share = Field(
-        default=1.0, gt=0, description="Share of the chunks that travel in a step. Lower it if links are slow."
+        default=1.0, gt=0, description="Share of the chunks that are sent per step. Lower it if links are slow."
     )
     chunk: int = Field(
-        default=32768, ge=1, description="Elements of a chunk. Lower it if large parameters hide small ones' gradients."
+        default=32768, ge=1, description="Elements per chunk. Lower it if large parameters hide small ones' gradients."
     )
     dense: int = Field(
-        default=0, ge=0, description="Steps before the first sparse one. Raise it if the first sparse steps do harm."
+        default=0, ge=0, description="Dense warm-up steps. Raise it if the first sparse steps hurt the loss."
     )
 
     @property
     def not_in_a_loop(self) -> dict[str, str]:
-        """Option → why a training loop of one's own cannot have its value."""
+        """Option → why the wrapper cannot support its value."""
         return {"keep": "a loop's optimizer steps whole parameters, not chunks of them"} if self.keep < 1 else {}
 
 
 @dataclass(slots=True)
 class _Pool:
-    """Parts of blocks that are summed together, until all are there; then their sums."""
+    """Collects the parts of one fused all-reduce, and then holds their sums."""
 
     parts: dict[Key, Tensor] = field(default_factory=dict)
     summed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class GradientFlow(Base):
-    """Sums are in the order of peers, so neither `theta` nor the bucket size changes a bit of a dense step.
-
-    Blocks are fused, and their chunks compared, among those with the same owners. In timing mode, where histories have
-    no values, chunks travel in turn.
+    """Sums are in peer order, so a dense step is bit-identical for any `theta` and bucket size. Only buckets with the
+    same owners are fused, or have their chunks compared.
     """
 
     traits = Traits(replicas_equal=True, gradients=True, lends=True, hides=True, vectors=1)
@@ -116,9 +113,9 @@ class GradientFlow(Base):
     # ---------------------------------------------------------------- lazy all-reduce
 
     async def _sum(self, block: Block, part: Tensor, t: int) -> Tensor:
-        """The sum over workers of `part`, together with those of the block's group.
+        """The sum of `part` over workers, fused with the parts of the bucket's group.
 
-        The block that comes last does the work for all; the others wait for nothing but my own backward pass and that.
+        The group's last bucket runs the all-reduce, and the others wait for it.
         """
         group = self._group[block.key]
         where = (t, group[0].key)
@@ -141,7 +138,7 @@ class GradientFlow(Base):
     # ---------------------------------------------------------------- coarse-grained sparse communication
 
     async def _choose(self, blocks: Sequence[Block], t: int) -> Chosen:
-        """The chunks with the largest histories, all workers' together; the same on all of them."""
+        """The chunks whose histories are largest, summed over workers; the same on all of them."""
         total = sum(self._chunks[block.key] for block in blocks)
         nothing = torch.empty(total, dtype=torch.float32, device="meta")
         touched = sum(block.nbytes for block in blocks)
@@ -151,7 +148,7 @@ class GradientFlow(Base):
         return await self.compute("choose", partial(self._largest, blocks, norms, t), 0.0, timing=in_turn)
 
     def _norms(self, blocks: Sequence[Block]) -> Tensor:
-        """L1 norms of my history's chunks, block by block, in float32."""
+        """The L1 norm of each chunk of the local histories, in float32."""
         found = []
         for block in blocks:
             history = block.mixing_state.get(HISTORY)
@@ -162,7 +159,7 @@ class GradientFlow(Base):
         return torch.cat([each.float() for each in found])
 
     def _largest(self, blocks: Sequence[Block], norms: Tensor, t: int) -> Chosen:
-        """Among equal norms it goes in turn, from step to step."""
+        """Select the chunks with the largest `norms`; ties rotate from step to step."""
         total, sizes = len(norms), norms.tolist()
         count = max(1, round(self.options.keep * total))
         order = sorted(range(total), key=lambda c: (-sizes[c], (c - t * count) % total))
@@ -183,17 +180,17 @@ class GradientFlow(Base):
         return [slice(c * size, min((c + 1) * size, block.numel)) for c in chosen]
 
     def _pack(self, block: Block, chosen: Sequence[int] | None) -> Tensor:
-        """What I send: all of the gradient, or the chosen chunks of it and of what is unsent; and the tail."""
+        """The vector to send: the whole gradient, or the chosen chunks of gradient plus history; then the tail."""
         if chosen is None:
             return block.wire.clone()
         history = block.mixing_state.setdefault(HISTORY, torch.zeros_like(block.g))
         parts = [block.g[place] + history[place] for place in self._places(block, chosen)]
-        if not block.own_gradient_finite():  # wherever it is: all must leave this step out
+        if not block.own_gradient_finite():  # even outside the chosen chunks: all workers must skip the step
             parts = [torch.full_like(part, torch.nan) for part in parts]
         return torch.cat([*parts, block.wire[block.numel :]])
 
     def _unpack(self, block: Block, chosen: Sequence[int] | None, part: Tensor) -> None:
-        """The sums into `block.wire`, zeros where nothing travelled; my own gradient there joins the history."""
+        """Write the sums into `block.wire`, with zeros elsewhere, and set the local gradient aside for the history."""
         if chosen is None:
             block.wire.copy_(part)
             return
@@ -220,8 +217,7 @@ class GradientFlow(Base):
 
 
 def groups_of(blocks: Sequence[Block], theta: int) -> list[tuple[Block, ...]]:
-    """Blocks in the order in which they become ready, cut where `theta` bytes are together. All of one group have one
-    dtype and the same owners."""
+    """Group buckets of the same dtype and owners, in the order in which they finish, until each has `theta` bytes."""
     groups: list[list[Block]] = []
     open_: dict[tuple[torch.dtype, tuple[Peer, ...]], list[Block]] = {}
     for block in blocks:

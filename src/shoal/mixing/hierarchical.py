@@ -1,12 +1,13 @@
-"""An island is one worker: its devices sum their gradients, and islands mix with each other as workers do.
+"""All-reduce inside each island, and gossip or another parameter-averaging algorithm between islands.
 
-Inside an island every device steps with the mean gradient over the island's samples, so its devices stay equal to the
-bit. Between islands it is any mixing that exchanges parameters, whose workers are the islands; by default gossip:
+An island's devices step with its mean gradient and stay bit-identical, so the island acts as one worker, named after
+its first device. `topology` connects the islands. With the default, gossip:
 
     X_I(t+1) = sum_J W_IJ(t) X_J(t) + d_I(X_I(t)),   d_I the local step for the mean gradient of island I
 
-An island of one device makes it that mixing, to the bit; one island makes it all-reduce. In the average islands count
-alike, whatever the number of devices. What crosses between islands leaves each of them once, see `_islands`.
+Each message leaves an island once, and its devices take turns sending, which uses all their uplinks. A step waits for
+the island's slowest device. Islands have equal weight in the average, though one with more samples takes longer steps;
+the evaluated model is the mean over devices. It is not for pipelines; the wrapper has its own support for islands.
 
 Sources: gossip between islands as in Wang et al., "From Promise to Practice", ICLR 2025; two levels, a fast sum inside
 and a slow average outside, as in Lin, Stich, Patel and Jaggi, "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020
@@ -35,15 +36,15 @@ from shoal.utils.units import WrongValueError
 class Options(registry.Options):
     between: Chosen = Field(
         default="gossip",
-        description='How islands mix: a mixing that exchanges parameters, with its options: { name = "diloco", period ='
-        " 50 }. Write one that exchanges rarely if the links between islands are slow.",
+        description='The algorithm between islands, with its options, such as { name = "diloco", period = 50 }. It must'
+        " exchange parameters. Choose one that does so rarely if those links are slow.",
     )
 
     @field_validator("between")
     @classmethod
     def _is_named(cls, between: Chosen) -> Chosen:
         if not isinstance(between, str) and not isinstance(between.get("name"), str):
-            raise WrongValueError("names no mixing", 'write between = { name = "diloco", period = 50 }')
+            raise WrongValueError("names no algorithm", 'write between = { name = "diloco", period = 50 }')
         return between
 
     @model_validator(mode="after")
@@ -66,12 +67,12 @@ class Options(registry.Options):
         return self
 
     def of_between(self) -> BaseModel:
-        """The options of the mixing between islands."""
+        """The options of the algorithm between islands."""
         return registry.options("mixing", self.between) or registry.NoOptions()
 
 
 class Hierarchical(Base):
-    """What is new is the sum before an update; all else does the mixing between islands, in a world of islands."""
+    """Sums gradients within the island, then delegates to the `between` algorithm, which runs in `Islands`."""
 
     traits = Traits(topology=True, directed_ok=True, islands=True)
 
@@ -110,7 +111,7 @@ class Hierarchical(Base):
 
 
 def traits(options: Any) -> Traits:
-    """Those of the mixing between islands, as far as they are not about a training loop of one's own."""
+    """The traits of the algorithm between islands, without support for the wrapper or elastic runs."""
     options = options if isinstance(options, Options) else Options()
     name, _ = registry.split(options.between)
     return replace(traits_of(name, options.of_between()), islands=True, lends=False, hides=False, reforms=False)

@@ -1,27 +1,26 @@
-"""Gossip among unequal workers: bounded staleness, backup workers, tokens that bound gaps, skipped steps (Hop).
+"""Hop: gossip for heterogeneous workers, with bounded staleness, backup workers, bounded gaps and skipped steps.
 
     x_i(k+1) = sum_j w_ij(k) u_j + d_i(x_i(k)),   u_j = x_j(k), or with staleness the newest x_j of step k - s or later
 
-d_i(x) is the local optimizer's step for the gradient at x. At the beginning of a step a worker sends its parameters to
-its out-neighbours. When it has its gradient, it takes what its in-neighbours have sent and waits for what it must.
+d_i(x) is the local optimizer's step for the gradient at x. A worker sends all its parameters in one message when a step
+begins, and mixes those of its in-neighbours when its gradient is ready. Without options this is `gossip`, bit for bit.
 
-    staleness = s   an update of step k - s or later will do; w_ij ~ W_ij (step of u_j - (k - s) + 1)
-    backup = b      it goes on without b of its in-neighbours; w_ij ~ W_ij over those that it has
-    max_gap = g     it begins step k when all its out-neighbours have begun step k - g: each gives it a token per step
-    skip = m        when all its out-neighbours are past the step that it is about to begin, it leaves out up to m
-                    steps, as far as the slowest of them is, and goes on from its mean with the newest updates it has
+    staleness = s   accept parameters of step k - s or later; w_ij ~ W_ij (step of u_j - (k - s) + 1)
+    backup = b      continue without b in-neighbours; w_ij ~ W_ij over those that have arrived
+    max_gap = g     begin step k only when all out-neighbours have begun step k - g, as shown by their tokens
+    skip = m        if all out-neighbours are ahead, skip up to m steps, but not past the slowest of them, and
+                    continue from the mean with the newest parameters received
 
-With none of them this is `gossip` in its default order, to the bit. Let len(a, b) count the edges of the shortest way
-from a to b. Then i is ahead of j by at most ``(s + 1) len(j, i)`` steps, unless there are backups or skips, and by at
-most ``g len(i, j)`` with tokens. Nobody ever waits for a step that was left out: all who take from the worker have
-begun a later one.
+The first three absorb occasional stragglers; only `skip` helps with a worker that is always slow. With len(a, b) the
+graph distance, i leads j by at most ``(s + 1) len(j, i)`` steps (without backups or skips), and by at most
+``g len(i, j)``. A worker keeps up to 1 + g models per neighbour, or only the newest with `staleness`. If a neighbour is
+not waited for, the columns of w do not sum to 1, so the workers' mean is only approximately preserved.
 
-An update is *one* message with all blocks. A worker's parameters are complete when its step begins, so nothing is lost
-by that, and the rules above, applied once per step, hold for all blocks alike: each step is one row of weights. What
-choices depend on, the order of arrival and what has arrived by now, is in the event log: a run can be replayed.
+The topology must be constant. It is not for pipelines, and a failed neighbour ends the run. Arrival order is logged, so
+runs can be replayed.
 
-Source: Luo, Lin, Zhuo and Qian, "Hop: Heterogeneity-aware Decentralized Training", ASPLOS 2019. That a worker skips no
-further than to its slowest out-neighbour, so that nobody can be waiting for it, is ours.
+Source: Luo, Lin, Zhuo and Qian, "Hop: Heterogeneity-aware Decentralized Training", ASPLOS 2019, without NOTIFY-ACK.
+Limiting a skip to the slowest out-neighbour, so that no worker waits for a skipped step, is Shoal's rule.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ from shoal.utils.units import WrongValueError
 
 UPDATE, TOKEN, GOODBYE = "hop-update", "hop-token", "hop-goodbye"
 EXTRA, JUMP = "hop-extra", "hop-jump"
-"""Choices in the log: how many updates beyond those waited for were taken; how many steps were left out."""
+"""Logged decisions: the number of updates taken beyond those required, and of steps skipped."""
 Weights = Mapping[Peer, float]
 Updates = Mapping[Peer, Message]
 
@@ -55,67 +54,64 @@ class Options(registry.Options):
         default=None,
         ge=1,
         examples=[5],
-        description="How many steps a worker may be ahead of those who take its parameters (default: no such bound)."
+        description="Most steps that a worker may be ahead of its out-neighbours (default: unbounded)."
         " Raise it if workers wait for slow ones; lower it if the loss suffers or memory is short.",
     )
     backup: int = Field(
         default=0,
         ge=0,
-        description="How many of its in-neighbours a worker goes on without; needs max_gap. Raise it if single workers"
-        " are slow now and then.",
+        description="In-neighbours that a worker need not wait for; requires max_gap. Raise it if individual workers"
+        " are occasionally slow.",
     )
     staleness: int = Field(
         default=0,
         ge=0,
-        description="How many steps old an in-neighbour's parameters may be. Raise it if workers wait for one another"
-        " in turns; lower it if the loss suffers.",
+        description="Most steps by which an in-neighbour's parameters may be out of date. Raise it if workers often"
+        " wait for one another; lower it if the loss suffers.",
     )
     skip: int = Field(
         default=0,
         ge=0,
-        description="How many steps a worker leaves out at most, at a time, when all its neighbours are past it. For a"
-        " worker that is always slower; needs max_gap, and backup or staleness.",
+        description="Most steps that a worker skips at a time when all its out-neighbours are ahead. For a worker that"
+        " is always slow; requires max_gap, and backup or staleness.",
     )
 
     @model_validator(mode="after")
     def _fits(self) -> Options:
         if self.backup and self.max_gap is None:
-            problem = "without tokens nothing bounds how far a worker leaves its backups behind"
-            raise WrongValueError(problem, "write mixing.max_gap, for example 5, too", key="backup")
+            problem = "without max_gap a worker could get arbitrarily far ahead of its backups"
+            raise WrongValueError(problem, "also write mixing.max_gap, for example 5", key="backup")
         if self.skip and self.max_gap is None:
-            problem = "without tokens a worker does not know that it is behind"
-            raise WrongValueError(problem, "write mixing.max_gap, for example 5, too", key="skip")
+            problem = "without max_gap a worker cannot tell that it is behind"
+            raise WrongValueError(problem, "also write mixing.max_gap, for example 5", key="skip")
         if self.skip and not self.backup and not self.staleness:
-            problem = "all wait for every worker's every step, so none can be left out"
-            raise WrongValueError(problem, "write mixing.backup = 1 or mixing.staleness, too", key="skip")
+            problem = "neighbours wait for every step of a worker, so none can be skipped"
+            raise WrongValueError(problem, "also write mixing.backup = 1 or mixing.staleness", key="skip")
         return self
 
     @property
     def not_in_a_loop(self) -> dict[str, str]:
-        """Option → why a training loop of one's own cannot have its value."""
-        return {"skip": "a loop computes in every step"} if self.skip else {}
+        """Option → why the wrapper cannot support its value."""
+        return {"skip": "a training loop cannot skip steps"} if self.skip else {}
 
 
 class UpdateQueue:
-    """What in-neighbours have sent, by the step whose parameters it is, and when that suffices.
+    """The in-neighbours' updates that are still usable, by step; older ones are dropped on arrival.
 
-    It holds the updates that can still be of use at one worker; older ones are dropped as they come.
-
-    Without staleness step k takes those of step k exactly. With it, it takes the newest of each in-neighbour, if that
-    is of step ``k - staleness`` or later (later than k, too), and nothing but the newest is kept.
+    Without staleness, step k uses exactly the updates of step k. With it, only each neighbour's newest update is kept,
+    and is used if it is from step ``k - staleness`` or later, even later than k.
 
     Args:
         sources: the in-neighbours.
-        backup: how many of them a step may do without.
+        backup: how many of them may be missing in a step.
     """
 
     def __init__(self, sources: Iterable[Peer], *, backup: int, staleness: int) -> None:
         self._kept: dict[Peer, dict[int, Message]] = {peer: {} for peer in sorted(sources)}
         self._needed, self._staleness = len(self._kept) - backup, staleness
-        self._oldest = 0  # of use
+        self._oldest = 0  # the oldest step that is still usable
 
     def __iter__(self) -> Iterator[Message]:
-        """What is kept now."""
         return (message for kept in self._kept.values() for message in kept.values())
 
     def put(self, message: Message) -> None:
@@ -129,11 +125,11 @@ class UpdateQueue:
         kept[step] = message
 
     def ready(self, k: int) -> bool:
-        """May step k be finished?"""
+        """Whether enough updates have arrived to finish step k."""
         return len(self.usable(k)) >= self._needed
 
     def usable(self, k: int) -> dict[Peer, Message]:
-        """What step k would take now, in the order of peers."""
+        """The updates that step k would use now, in peer order."""
         if self._staleness:
             return self.newest(k - self._staleness)
         return {peer: kept[k] for peer, kept in self._kept.items() if k in kept}
@@ -143,7 +139,7 @@ class UpdateQueue:
         return {peer: kept[max(kept)] for peer, kept in self._kept.items() if kept and max(kept) >= since}
 
     def forget(self, before: int) -> None:
-        """All steps before `before` are done."""
+        """Drop the updates that no step from `before` on can use."""
         self._oldest = max(self._oldest, before - self._staleness)
         for kept in self._kept.values():
             for step in [step for step in kept if step < self._oldest]:
@@ -151,14 +147,13 @@ class UpdateQueue:
 
 
 class Hop(Averaging):
-    """Who has nothing to wait for at the end of a run still waits until all its neighbours have done their last step,
-    since they send to it until then.
+    """At the end of a run a worker waits for its neighbours' last steps, because they send to it until then.
 
-    Nothing of a step is in flight after it, so a checkpoint needs nothing but the parameters; a run that goes on from
-    one begins with full token queues and empty update queues.
+    Nothing is in flight between steps, so a checkpoint needs only the parameters; a resumed run starts with full token
+    queues and empty update queues.
 
     Raises:
-        UserError: as `Averaging`, and if a worker has no more in-neighbours than backups.
+        UserError: as `Averaging`, or a worker has no more in-neighbours than backups.
     """
 
     traits = Traits(
@@ -174,13 +169,13 @@ class Hop(Averaging):
         self._gives = sorted(row.gives)
         self._neighbours = sorted({*self._takes, *self._gives})
         if options.backup and options.backup >= len(self._takes):
-            problem = f"{me!r} takes from {len(self._takes)} others and would wait for nobody"
+            problem = f"{me!r} would wait for none of its in-neighbours (it has {len(self._takes)})"
             raise UserError(problem, key="mixing.backup", value=options.backup, hint="write less, or add neighbours")
         self.queue = UpdateQueue(self._takes, backup=options.backup, staleness=options.staleness)
         self._sends: list[Task[None]] = []
-        self._reduced: Task[tuple[Weights, Updates]] | None = None  # what this step takes, for all blocks
-        self._resume_at = -1  # the step that ends a rest, or the last one that was not left out
-        self._first: int | None = None  # step of this run
+        self._reduced: Task[tuple[Weights, Updates]] | None = None  # this step's inputs, shared by all buckets
+        self._resume_at = -1  # the step that ends the current skip, or the last step that was not skipped
+        self._first: int | None = None  # the first step of this run
         self._farewells: list[Task[None]] = []
 
     async def begin(self, t: int) -> int | None:
@@ -212,7 +207,7 @@ class Hop(Averaging):
             self._reduced = self.world.spawn(self._reduce(row, t), UPDATE)
         weights, updates = await self._reduced
         mixed = await self._mixed(block, t, weights, updates)
-        for send in self._sends:  # of the parameters that are written now
+        for send in self._sends:  # they read the parameters that the step overwrites
             await send
         await self.step(block, scale=scale, base=mixed)
 
@@ -223,9 +218,9 @@ class Hop(Averaging):
         self._reduced = None
 
     async def leave(self) -> None:
-        if self._first is None:  # nothing was done, so nobody waits to hear of it
+        if self._first is None:  # no step was begun, so no neighbour is waiting
             return
-        early = bool(self._sends)  # a step has been begun that is not to come, by neighbours, too
+        early = bool(self._sends)  # a step was begun, here and by neighbours, that will not run
         await self.end(self._first)
         for peer in self._neighbours:
             await self.world.send(peer, Tag(GOODBYE), dense(torch.zeros(1)))
@@ -235,15 +230,15 @@ class Hop(Averaging):
             self.world.discard(kind, before_step=sys.maxsize)
 
     async def _farewell(self, peer: Peer) -> None:
-        """Ends when `peer` has done its last step; fails as soon as it is lost, whatever else I am waiting for."""
+        """Wait for the last step of `peer`. As a background task it also detects that peer's failure at once."""
         await patiently(lambda: self.world.recv(Tag(GOODBYE), source=peer))
 
     # ------------------------------------------------------------------------------------------------ tokens
 
     async def _exchange_tokens(self, t: int, *, begun: int, first: int) -> None:
-        """Take one token from each out-neighbour for the right to begin t; then give one to each in-neighbour.
+        """Take a token from each out-neighbour in order to begin step t, then give one to each in-neighbour.
 
-        A token names the step that its giver has `begun`. At the `first` step there are `max_gap` in each queue.
+        A token names the step that its sender has `begun`. At the `first` step each queue holds `max_gap` tokens.
         """
         if begun >= first:
             for peer in self._gives:
@@ -252,7 +247,7 @@ class Hop(Averaging):
             self._sends.append(self.world.spawn(self.world.send(peer, Tag(TOKEN, t), dense(torch.zeros(1))), TOKEN))
 
     def _behind(self, t: int) -> int:
-        """How many steps later than t all out-neighbours have begun, as far as is known from their tokens."""
+        """The lead of the slowest out-neighbour over step t, according to its tokens."""
         begun = dict.fromkeys(self._gives, t)
         for token in self.world.inbox(TOKEN):
             begun[token.source] = max(begun.get(token.source, t), token.tag.step)
@@ -261,7 +256,7 @@ class Hop(Averaging):
     # ----------------------------------------------------------------------------------------------- updates
 
     async def _reduce(self, row: Row, t: int) -> tuple[Weights, Updates]:
-        """Wait for what step t needs; the weights and updates of all of which it consists."""
+        """Wait for the updates that step t needs; return their weights and the updates."""
         while not self.queue.ready(t):
             self.queue.put(await self.world.recv_any(UPDATE))
         if self.options.backup or self.options.staleness:
@@ -275,7 +270,7 @@ class Hop(Averaging):
             self.queue.put(await self.world.recv_any(UPDATE))
 
     def _weights(self, row: Row, updates: Updates, t: int) -> Weights:
-        """W's, times the updates' relative freshness, brought back to a sum of 1 unless they are W's own."""
+        """This worker's row of W, scaled by each update's freshness and renormalised if any is stale or missing."""
         if len(updates) == len(self._takes) and all(m.tag.step == t for m in updates.values()):
             return row.takes
         full = self.options.staleness + 1.0
@@ -283,7 +278,7 @@ class Hop(Averaging):
         return _normalised({p: w * fresh.get(p, 1.0) for p, w in row.takes.items() if p in fresh or p == self.world.me})
 
     async def _refresh(self, t: int) -> None:
-        """Before steps are left out: x becomes the mean with the newest updates there are, none older than step t."""
+        """Before a skip, average with the newest updates from step t or later."""
         await self._take_arrived()
         updates = self.queue.newest(t)
         self.queue.forget(self._resume_at)

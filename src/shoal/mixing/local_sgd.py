@@ -1,21 +1,18 @@
-"""Workers train alone for a period of steps and then average their parameters (local SGD).
+"""Local SGD: workers take several steps independently and then average their parameters.
 
     t + 1 not a multiple of H    x_i(t+1) = x_i(t) + d_i(t)
     t + 1 = H (r + 1)            x_i(t+1) = sum_j W_ij(r) (x_j(t) + d_j(t))
 
-W(r) = J, the mean over all, unless there is a topology: then it is local decentralised SGD, and round r uses W(r). With
-H = 1 it is `gossip` in the order adapt-then-combine. Traffic is that of one averaging per H steps.
+W(r) is the global mean, unless there is a topology; with one and H = 1 this is adapt-then-combine `gossip`.
 
-Only parameters are averaged. What the local optimizer keeps (momentum, Adam's moments, step counts) stays with each
-worker, or begins anew after every averaging: it then holds nothing of parameters that nobody has any more, at the price
-of a warm-up in every round. Adam's moments need a period that is long beside 1 / (1 - beta2) for that.
+Optimizer state is never averaged. Resetting it at each average discards state that belongs to the old parameters, but
+costs a warm-up in every round; for Adam the period should then be much longer than 1 / (1 - beta2).
 
-In a codec C workers do not send parameters but what they moved since they met at theta, with what was left out before:
+With a codec C, workers send their change since the last average theta, with error feedback in both directions:
 
     x_i(t+1) = theta <- theta + mean_j C(x_j(t) + d_j(t) - theta + e_j)
 
-and the sum is encoded once more on its way back (`shoal.mixing._two_hops`). That takes a theta that all share, so it
-is for averages of all with all.
+This takes two more vectors of memory and needs a shared theta, so it cannot be combined with a topology.
 
 Sources: Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019; Koloskova et al., "A Unified Theory of
 Decentralized SGD with Changing Topology and Local Updates", ICML 2020; Wang et al., "SlowMo", ICLR 2020 (what to do
@@ -45,28 +42,27 @@ class Options(GuardOptions, FeedbackOptions):
     period: int = Field(
         default=8,
         ge=1,
-        description="Local steps between two averagings. Raise it if workers wait for the network; lower it if the"
+        description="H, the local steps between averages. Raise it if workers wait for the network; lower it if the"
         " consensus distance grows or the loss suffers.",
     )
     state: Literal["keep", "reset"] = Field(
         default="keep",
-        description='What becomes of the local optimizer\'s state at an averaging: "keep" leaves it with its worker,'
-        ' "reset" starts it anew. Write "reset" if the loss jumps after averagings.',
+        description='Whether to "keep" or "reset" the local optimizer\'s state at each average. Use "reset" if the loss'
+        " jumps after averages.",
     )
 
     @property
     def not_in_a_loop(self) -> dict[str, str]:
-        """Option → why a training loop of one's own cannot have its value."""
-        return {"state": "the optimizer's state is the loop's own"} if self.state == "reset" else {}
+        """Option → why the wrapper cannot support its value."""
+        return {"state": "the optimizer's state belongs to the training loop"} if self.state == "reset" else {}
 
 
 class LocalSGD(Averaging):
-    """The averaging of a block begins with its update in the last step of a round. Between rounds nothing travels.
-
-    State per block, in a codec only: theta, and what was left out.
+    """A bucket is averaged after its update in a round's last step. State per bucket, with a codec only: theta and the
+    residuals.
 
     Raises:
-        UserError: there are a topology and a codec.
+        UserError: a topology is combined with a codec.
     """
 
     traits = Traits(topology_optional=True, directed_ok=True, lends=True, reforms=True, common=(THETA,))
@@ -82,7 +78,7 @@ class LocalSGD(Averaging):
         if self._coded is not None and not self._opened:
             self._opened = True
             for block in self.blocks:
-                if THETA not in block.mixing_state:  # else the run goes on within a round
+                if THETA not in block.mixing_state:  # otherwise the run resumes within a round
                     await self.compute("copy", partial(_remember, block), 2.0 * block.nbytes)
         return t
 
@@ -101,7 +97,7 @@ class LocalSGD(Averaging):
         return t + (-t - 1) % self.period
 
     async def agree(self, block: Block, t: int) -> None:
-        """The averaging of the round whose last step is `t`."""
+        """Average `block` at the end of the round whose last step is `t`."""
         row = self.row(block.owners, t // self.period)
         if row.alone:
             return

@@ -1,4 +1,7 @@
-"""Every worker trains alone: the local optimizer and nothing else."""
+"""No synchronisation: every worker trains its own model, as a baseline.
+
+The mean of such models is meaningless, so `shoal export` asks which worker's model you want.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,6 @@ Options = NoOptions
 
 
 class Alone(Base):
-    """x(t+1) = x(t) + local step. The baseline that any exchange has to beat."""
-
     traits = Traits(lends=True, hides=True, agrees=False, reforms=True)
 
     async def update(self, block: Block, t: int) -> None:

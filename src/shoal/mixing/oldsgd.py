@@ -1,13 +1,11 @@
-"""Local steps while the mix of the round's start travels: nobody waits for the network (OLDSGD).
+"""OLDSGD: local steps that overlap the gossip exchange of the parameters from the round's start.
 
     within a round of H steps    x_i <- x_i + d_i
     at its end                   x_i <- sum_j W_ij(r) s_j + (x_i - s_i),   s_i: x_i at the round's start, r: the round
 
-At a round's start s_i is sent, H local steps go on while it travels, and then the neighbours' parameters, a round old,
-are combined with only the worker's *own* steps of the round. A round takes max(H computations, a transfer). The
-workers' mean follows the mean of their steps exactly at every step. With H = 1 it is `gossip`, to the bit.
-
-The last step of a round is done from the combined parameters, so weight decay acts on those, as in `gossip`.
+A worker sends s_i, takes H local steps meanwhile, and then adds its own progress to the mix of its neighbours' starting
+points. A round lasts max(H steps, one transfer). The workers' mean follows the mean of their steps exactly. A round's
+last step starts from the mixed parameters, so weight decay acts on those, and H = 1 is `gossip`, bit for bit.
 
 Source: Zhou and Pu, "Accelerating Decentralized Optimization via Overlapping Local Steps", 2026 (arXiv 2601.01493).
 """
@@ -33,13 +31,13 @@ class Options(registry.Options):
     period: int = Field(
         default=4,
         ge=1,
-        description="Steps in a round, during which one mix travels. Raise it if steps wait for the network; lower it"
-        " if the consensus distance grows.",
+        description="H, the steps per round, which overlap one exchange. Raise it if steps wait for the network; lower"
+        " it if the consensus distance grows.",
     )
 
 
 class OLDSGD(Averaging):
-    """State per block: its parameters at the round's start, from which the mix is launched again after a resume."""
+    """State per bucket: its parameters at the round's start, which are sent again after a resume."""
 
     traits = Traits(topology=True, directed_ok=True, lends=True, hides=True, vectors=1, reforms=True, forgets=True)
 
@@ -63,11 +61,11 @@ class OLDSGD(Averaging):
         await self._launch(block, (t + 1) // self.period, fresh=True)
 
     def merged(self, done: int, peer: Peer) -> int:
-        """What a round has learnt travels in the next one."""
+        """A round's progress is sent during the next round."""
         return max(0, done // self.period - 1) * self.period
 
     async def _launch(self, block: Block, r: int, *, fresh: bool) -> None:
-        """Send the parameters with which round `r` starts. `fresh`: it starts now."""
+        """Send the starting parameters of round `r`; if `fresh`, record them first."""
         touched = 2.0 * block.nbytes if fresh else 0.0
         start = await self.compute("copy", partial(_start, block, fresh), touched, timing=block.x)
         mix = self.mix(block, r * self.period, self.row(block.owners, r), start)

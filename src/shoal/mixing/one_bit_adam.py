@@ -1,11 +1,16 @@
-"""1-bit Adam: after a warm-up Adam's variance is frozen, and only momenta travel, as signs with error feedback.
+"""1-bit Adam: after a warm-up Adam's variance is frozen, and momenta are sent as signs with error feedback.
 
     t < freeze:   g = mean of all gradients;  m <- b1 m + (1 - b1) g;  v <- b2 v + (1 - b2) g²
-    t >= freeze:  m <- mean over workers of C(b1 m + (1 - b1) g_i + e_i), encoded once more on the way back
+    t >= freeze:  m <- mean over workers of C(b1 m + (1 - b1) g_i + e_i), compressed again on the second hop
     always:       x <- x - lr m / (sqrt(v) + eps) - lr · weight decay · x
 
-Adam's step is not linear in the gradient, so compressing gradients breaks it; with v frozen it is a preconditioned
-momentum method, and linear. Replicas are equal to the bit at every step. Without bias correction, as published.
+Adam's step is not linear in the gradient, so compressing gradients breaks it; with v frozen it is linear. Replicas stay
+bit-identical. The algorithm is itself an AdamW, without bias correction as published: ``optimizer.name`` must be
+``"adamw"``, whose `lr`, `weight_decay`, `clip`, `betas` and `eps` it uses. It keeps m, v and two residuals, and cannot
+be switched on in mid-run.
+
+After the freeze each worker clips by its own gradient's norm, and drops a non-finite gradient. An unused parameter
+counts as having a zero gradient, and an element without any gradient before the freeze is never updated by m.
 
 Source: Tang, Gan, Awan, Rajbhandari, Li, Lian, Liu, Zhang and He, "1-bit Adam: Communication Efficient Large-Scale
 Training with Adam's Convergence Speed", ICML 2021.
@@ -28,15 +33,14 @@ class Options(AdamOptions):
     freeze: int = Field(
         default=100,
         ge=1,
-        description="Steps of Adam with exact gradients before the variance is frozen: about a sixth of the run."
+        description="Steps of Adam with exact gradients before the variance is frozen; use about a sixth of the run."
         " Raise it if the loss jumps there.",
     )
 
 
 class OneBitAdam(OwnAdam):
-    traits = Traits(
-        owns_optimizer=True, lends=True, replicas_equal=True, vectors=2
-    )  # its moments stand for the optimizer's
+    # `vectors` excludes m and v, which replace the optimizer's own
+    traits = Traits(owns_optimizer=True, lends=True, replicas_equal=True, vectors=2)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -55,7 +59,7 @@ class OneBitAdam(OwnAdam):
             await self.world.run(partial(self._frozen, block, m), self.work(block))
 
     def _warm(self, block: Block, scale: float) -> None:
-        """A step with the sum of all gradients in `block.g`; it is left out by all if it is not finite."""
+        """A warm-up step with the summed gradient in `block.g`; all workers skip it if that is not finite."""
         if scale == 0.0:
             block.step(scale=0.0)
             return

@@ -1,16 +1,15 @@
-"""Local SGD in which slow workers do fewer steps of a round, so that all are done at once (semi-synchronous, Oscars).
+"""Semi-synchronous local SGD: slow workers take fewer steps per round, so that all finish together.
 
-    H_i = the steps that worker i does in the time in which the fastest does H, at least 1
+    H_i = the steps that worker i takes while the fastest takes H, at least 1
     x   <- x(start) + sum_i a_i (x_i - x(start)),   a_i = (mean of all H_j) / (n H_i)
 
-A round has H steps. A worker with H_i < H rests in the others: it computes nothing and leaves out its share of their
-samples. In the average every worker's way counts per step it took, so that fast workers do not pull the model towards
-their own data (FedNova). The first peer looks over all: after each round it learns how long a step took at everybody,
-and tells how many each does next. So the fastest never waits for longer than one step of the slowest. What it tells is
-in the event log, so a run can be replayed. With equal speeds this is `local-sgd`, to the bit.
+A worker skips the other steps of a round, and its samples in them are not trained on. Deltas are normalised by step
+count (FedNova), so fast workers do not pull the model towards their data. After each round the first peer collects the
+step times and assigns the next H_i, which are logged for replay; the fastest worker waits at most one step of the
+slowest. With equal speeds this is `local-sgd`, bit for bit. It is not for pipelines.
 
-Only the aim is taken from Huang, "Oscars: Adaptive Semi-Synchronous Parallel Model for Distributed Deep Learning with
-Global View", 2021 (arXiv 2102.08550), of which we know the abstract; the rule for H_i is ours. The weights are those of
+Inspired by Huang, "Oscars: Adaptive Semi-Synchronous Parallel Model for Distributed Deep Learning with Global View",
+2021 (arXiv 2102.08550), of which only the abstract was available; the rule for H_i is Shoal's. The weights are from
 Wang et al., "Tackling the Objective Inconsistency Problem in Heterogeneous Federated Optimization", NeurIPS 2020.
 """
 
@@ -34,29 +33,29 @@ from shoal.utils import registry
 
 START, MINE, MEAN = "oscars.start", "oscars.steps", "oscars.mean"
 STEPS = "oscars-steps"
-"""A choice in the log: how many steps of the next round a worker does. One for each, in the order of peers."""
+"""A logged decision, one per worker in peer order: its number of steps in the next round."""
 NEARLY = 0.1
-"""A step of which no more than this part would be left over is done, too: clocks are not exact."""
+"""Tolerance for timing noise: a step is taken if at most this fraction of it would not fit."""
 
 
 class Options(registry.Options):
     period: int = Field(
         default=8,
         ge=1,
-        description="Local steps of the fastest worker between two averagings. Raise it if workers wait for the network"
-        " or one is much slower than the others; lower it if the loss suffers.",
+        description="H, the fastest worker's steps between averages. Raise it if workers wait for the network or one"
+        " is much slower than the others; lower it if the loss suffers.",
     )
     speeds: dict[str, float] | None = Field(
         default=None,
         examples=[{"slow": 1.0, "fast": 3.0}],
-        description="Steps per second of each worker, or any multiple of them (default: measured in every round). With"
-        " them a run can be repeated to the bit.",
+        description="Relative speed of each worker, by name (default: measured in every round). Setting it makes runs"
+        " reproducible bit for bit.",
     )
 
 
 class Oscars(LocalSGD):
-    """State per block: the parameters at the round's start, how many steps of it I do and all do on average. Who leaves
-    during a round still counts in that average, which is the same for all who stay; the next round is shared out anew.
+    """State per bucket: the parameters at the round's start, H_i and the mean of all H_j. A worker that leaves during a
+    round still counts in that mean, which the remaining workers share; steps are reassigned for the next round.
     """
 
     traits = Traits(rests=True, vectors=1)
@@ -76,7 +75,7 @@ class Oscars(LocalSGD):
         return t if t % self.period < self._mine else None
 
     async def _open(self) -> None:
-        """The first round of a run, or of what is left of it."""
+        """Set up the first round, or restore the one that a checkpoint interrupted."""
         self._opened = True
         for block in self.blocks:
             if MINE in block.mixing_state:
@@ -125,7 +124,7 @@ class Oscars(LocalSGD):
             await self.compute("copy", partial(self._note, block, fresh=True), 2.0 * block.nbytes)
 
     async def _agree(self, block: Block, t: int) -> None:
-        if self._mean == self.period:  # all did the same
+        if self._mean == self.period:  # all took the same number of steps
             await self.agree(block, t)
             return
         way = await self.compute("mix", partial(self._way, block), 3.0 * block.nbytes, timing=block.x)
@@ -147,9 +146,9 @@ class Oscars(LocalSGD):
         self.world.event("local-steps", steps=dict(steps))
 
     async def _look(self, t: int) -> dict[Peer, int]:
-        """The next round's steps, decided from what a step took at each."""
+        """Each worker's steps in the next round, decided from the measured step times."""
         world, peers = self.world, self._peers
-        mine = self._seconds / self._worked if self._worked else 0.0  # not known after a resume into a rest
+        mine = self._seconds / self._worked if self._worked else 0.0  # unknown after resuming into skipped steps
 
         def decide(said: Sequence[Tensor]) -> Tensor:
             steps = steps_of(dict(zip(peers, map(float, said), strict=True)), self.period)

@@ -1,15 +1,16 @@
-"""Workers push gradients to servers and pull parameters from them: in step (BSP), nearly (SSP), or at will (ASP).
+"""Workers push gradients to parameter servers and pull parameters: synchronous (BSP), stale (SSP) or asynchronous.
 
-The first `servers` peers hold the parameters and the optimizer, each for its share of the blocks, and compute nothing
-else. Of every block a worker pushes its gradient in each step and waits for the parameters to begin the next with.
+This is the centralised baseline. The first `servers` peers get no samples; each holds the parameters and optimizer
+state of its share of the buckets. In every step a worker pushes its gradient and waits for new parameters.
 
-    staleness = 0            BSP: one optimizer step with the mean gradient over all samples, when all have pushed
-    staleness = s            SSP: a step per push, in order of arrival; who is s steps ahead of the slowest waits for it
-    staleness = "unbounded"  ASP: a step per push, and nobody waits for anybody
+    staleness = 0            BSP: one optimizer step with the mean gradient, once all have pushed; replicas are equal
+    staleness = s            SSP: one step per push, in arrival order; a worker s steps ahead of the slowest waits
+    staleness = "unbounded"  ASP: one step per push, and no worker waits for another
 
-A step for one of n pushes has the n-th part of the learning rate, so that a round of pushes moves as far as a step of
-BSP. Clipping is by the norm of each worker's own gradient. What arrives first is a matter of time: SSP and ASP can be
-replayed from the event log, but do not repeat themselves in processes.
+With n workers, a step per push uses 1/n of the learning rate. Each worker clips by its own gradient's norm, and a
+non-finite gradient is dropped. SSP and ASP depend on timing, so real runs are not reproducible but can be replayed from
+the event log; they evaluate the mean over all peers, including servers. A checkpoint waits until the servers have
+applied all earlier pushes. It is not for pipelines.
 
 Sources: Li et al., "Scaling Distributed Machine Learning with the Parameter Server", OSDI 2014; Ho et al., "More
 Effective Distributed ML via a Stale Synchronous Parallel Parameter Server", NeurIPS 2013.
@@ -35,15 +36,15 @@ from shoal.utils import registry
 
 PUSH, PULL, COPY, GO = "push", "pull", "copy", "settled"
 LR = torch.zeros((), dtype=torch.float64)
-"""How a learning rate travels."""
+"""Template of the learning rate that is sent with a push."""
 
 
 class Options(registry.Options):
     servers: int = Field(
         default=1,
         ge=1,
-        description="How many peers, the first ones, hold the parameters instead of computing. Raise it if their links"
-        " are what workers wait for.",
+        description="How many peers, taken from the first, are servers rather than workers. Raise it if their links are"
+        " the bottleneck.",
     )
     staleness: Annotated[int, Field(ge=0)] | Literal["unbounded"] = Field(
         default=0,
@@ -54,11 +55,11 @@ class Options(registry.Options):
 
 
 class ParameterServer(Base):
-    """A server does the pushes of one round in `begin` and rests; a worker is an ordinary one.
+    """A server handles one round of pushes in `begin` and skips the step itself.
 
-    In every step a server takes as many pushes of each of its blocks as there are workers, of whatever step they are,
-    so servers, too, have done all steps at the end. Other servers get a copy of each of its blocks, for evaluation.
-    When a server leaves, blocks get other servers, whose optimizers begin anew with the parameters that all have.
+    A round is as many pushes per bucket as there are workers, from whichever steps, so servers and workers end after
+    the same number of steps. Servers send each other copies of their buckets for evaluation. If a server leaves, the
+    buckets are reassigned, and their new servers start with fresh optimizer state.
     """
 
     traits = Traits(rests=True, servers=True)
@@ -68,7 +69,7 @@ class ParameterServer(Base):
         options = chosen(context, Options)
         peers = self.world.peers
         if len(peers) <= options.servers:
-            problem = f"{len(peers)} peers would leave nobody to compute"
+            problem = f"all {len(peers)} peers would be servers, leaving no worker"
             raise UserError(problem, key="mixing.servers", value=options.servers, hint="write fewer")
         self._servers, self.workers = peers[: options.servers], peers[options.servers :]
         self.others = [server for server in self._servers if server != self.world.me]
@@ -105,7 +106,7 @@ class ParameterServer(Base):
         await self.compute("place", lambda: block.step(message.one(block.x), 0.0), 2.0 * block.nbytes)
 
     async def settle(self) -> None:
-        """In SSP and ASP workers are at different steps: nobody goes on before the servers have done all pushes."""
+        """In SSP and ASP, where workers are at different steps, wait until the servers have applied all pushes."""
         if self.slack == 0:
             return
         tag, self._settled = Tag(GO, self._settled), self._settled + 1
@@ -118,15 +119,15 @@ class ParameterServer(Base):
 
 
 class _Desk:
-    """Where a server works on one of its blocks."""
+    """Serves one bucket on a parameter server."""
 
     def __init__(self, owner: ParameterServer, block: Block) -> None:
         self._owner, self._world, self._block = owner, owner.world, block
         self._done: dict[Peer, int] = {}  # steps that each worker has pushed
-        self._held: dict[Peer, int] = {}  # who waits for the slowest, and for the answer to which step
+        self._held: dict[Peer, int] = {}  # waiting worker → the step of its unanswered push
 
     async def round(self, t: int) -> None:
-        """As many pushes as there are workers, and the answers to those who may go on."""
+        """Apply as many pushes as there are workers, and answer the workers that may continue."""
         owner, block = self._owner, self._block
         if not self._done:
             self._done = dict.fromkeys(owner.workers, t)
@@ -147,7 +148,7 @@ class _Desk:
         await self._answer(workers)
 
     async def _one(self) -> None:
-        """The push that arrived first, of whoever."""
+        """Apply the earliest push from any worker."""
         owner = self._owner
         message = await self._world.recv_any(push_tag(self._block, 0).kind)
         await self._step([message], 1.0 / len(owner.workers))
@@ -160,7 +161,7 @@ class _Desk:
         return slack is None or self._done[worker] <= min(self._done.values()) + slack
 
     async def _answer(self, workers: Sequence[Peer]) -> None:
-        """Nobody may write the block until all of them have it."""
+        """Send the parameters to `workers`; the bucket must not be written until this returns."""
         key, body = self._block.key, dense(self._block.x)
         sends = [self._world.send(worker, Tag(PULL, self._held.pop(worker), key), body) for worker in workers]
         for task in [self._world.spawn(send, "pull") for send in sends]:
@@ -174,12 +175,12 @@ class _Desk:
 
 
 def push_tag(block: Block, t: int) -> Tag:
-    """Each block has a kind of its own, so that its order of arrival is logged, and replayed, by itself."""
+    """Each bucket has its own tag kind, so that its arrival order is logged and replayed separately."""
     return Tag(f"{PUSH} {block.spec.name}", t)
 
 
 def _push(block: Block, scale: float) -> Payload:
-    """The gradient with its weight and uses, and the learning rate of its step."""
+    """The gradient with its sample weight and use counts, and the learning rate of its step."""
     if scale == 0.0:
         block.wire.zero_()
     elif scale != 1.0:
@@ -200,7 +201,7 @@ def _parts(message: Message, like: Tensor) -> tuple[Tensor, float]:
     """(gradient, learning rate) of a push.
 
     Raises:
-        BadMessage: it is not one of this block, or not finite.
+        BadMessage: the push does not match the bucket, or is not finite.
     """
     tensors = message.body.tensors
     if len(tensors) != 2 or tensors[1].shape != LR.shape or tensors[1].dtype != LR.dtype:
@@ -210,7 +211,7 @@ def _parts(message: Message, like: Tensor) -> tuple[Tensor, float]:
 
 
 def traits(options: Options | None) -> Traits:
-    """Only in step all hold the same."""
+    """Replicas are equal only in BSP."""
     return replace(ParameterServer.traits, replicas_equal=options is None or options.staleness == 0)
 
 

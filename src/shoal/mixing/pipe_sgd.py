@@ -1,16 +1,14 @@
-"""All-reduce that has a whole step to arrive: every step is done with the mean gradient of the one before (Pipe-SGD).
+"""Pipe-SGD: all-reduce overlapped with the next step, so each update uses the previous step's mean gradient.
 
     x(t+1) = x(t) + local step with the mean gradient of step t - 1
 
-All workers hold the same parameters, as with `all-reduce`, but nobody waits for the network as long as a sum is shorter
-than a step. The price is a gradient that is one step old. Step 0 leaves the parameters as they are, and the gradient of
-the last step is not used.
+Replicas stay equal, and no worker waits as long as a sum is shorter than a step. Step 0 leaves the parameters
+unchanged, and the last step's gradient is unused. Clipping and the finiteness check happen in the step that uses a
+gradient. A checkpoint waits for the sum in flight and stores it. It takes two more vectors of memory.
 
-Momentum suffers from it: along a direction of curvature h, steps with an average of gradients are stable up to
-lr h = 2 (1 + b) / (1 - b), 38 for b = 0.9, but with gradients one step old up to lr h = 1, whatever b is. Adapt-while-
-combine gossip has no such limit, since its gradients are fresh and only the others' parameters are old.
-
-The sum may be in a codec, with error memories: then a sum that would take longer than a step fits into it.
+The stale gradient limits the learning rate. Along a direction of curvature h, momentum b is normally stable up to
+lr h = 2 (1 + b) / (1 - b), which is 38 for b = 0.9, but here only up to lr h = 1 for any b. Prefer
+`delayed-gradient-averaging` or `gossip`, whose gradients are fresh.
 
 Source: Li, Yu, Li, Avestimehr, Kim and Schwing, "Pipe-SGD: A Decentralized Pipelined SGD Framework for Distributed Deep
 Net Training", NeurIPS 2018 (pipeline width 2).
@@ -30,11 +28,11 @@ from shoal.utils.finite import finite
 __all__ = ["Options", "PipeSGD"]
 
 MEAN = "pipe-sgd.mean"
-"""The mean gradient that has arrived [numel]; NaN where nobody used a parameter."""
+"""State key of the mean gradient that has arrived [numel]; NaN where no worker used a parameter."""
 
 
 class PipeSGD(AllReduce):
-    """The sum of a block is awaited when the block's next gradient is complete, and that one is sent then."""
+    """A bucket's sum is awaited when its next gradient is complete, which is then sent in turn."""
 
     traits = Traits(replicas_equal=True, gradients=True, vectors=2)
 
@@ -54,7 +52,7 @@ class PipeSGD(AllReduce):
         await self.compute("mean", lambda: _keep(block, wire), 2.0 * block.wire_nbytes)
 
     def _turn(self, block: Block) -> Tensor:
-        """Take my gradient out of the block, with all that is summed beside it, and put the last mean in its place."""
+        """Return a copy of the local `wire`, and put the previous mean gradient in its place."""
         mine, mean = block.wire.clone(), block.mixing_state.get(MEAN)
         sums = self._own_sums
         block.own_sum, sums[block.key] = sums.get(block.key, torch.zeros_like(block.own_sum)), block.own_sum
@@ -70,7 +68,7 @@ class PipeSGD(AllReduce):
 
 
 def _keep(block: Block, wire: Tensor) -> None:
-    """The sum has arrived: `MEAN` of it. A mean that is not finite is infinite, so that the gate refuses it."""
+    """Store the mean of the sum `wire` under `MEAN`. A non-finite mean is stored as infinity, for the gate to skip."""
     weight, *uses = wire[block.numel :].tolist()
     mean = wire[: block.numel].mul_(1.0 / weight if weight else 0.0)
     if not finite(mean):

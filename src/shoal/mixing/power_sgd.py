@@ -1,14 +1,15 @@
-"""PowerSGD: all-reduce of two thin factors of each matrix's gradient, which start from those of the step before.
+"""PowerSGD: all-reduce of two low-rank factors of each gradient matrix, warm-started from the previous step.
 
     M_i = G_i + e_i                                     G_i: worker i's gradient of one parameter, [rows, columns]
-    P   = orthonormal(sum_i M_i Q)                      a sum over workers
-    Q   <- sum_i M_i' P                                 another one
-    e_i <- M_i - P Q' / n
+    P   = orthonormal(sum_i M_i Q)                      first all-reduce
+    Q   <- sum_i M_i' P                                 second all-reduce
+    e_i <- M_i - P Q' / n                               error feedback
 
-P Q' is the projection of the sum of all M_i on the subspace P, so summing factors is summing gradients: an all-reduce,
-not a gathering of everybody's message. One step of a power iteration is enough, since gradients change slowly and Q
-goes on where it was. What is left out is sent later. Vectors, and matrices whose factors would not be smaller, are
-summed as they are.
+P Q' is the projection of the summed M_i onto the subspace P, so the factors can be all-reduced rather than gathered:
+rank · (rows + columns) values instead of rows · columns. One power iteration per step suffices, because gradients
+change slowly. Parameters keep their own shapes, whatever the buckets; vectors, and matrices whose factors would not be
+smaller, are summed uncompressed. It takes two more vectors of memory. Replicas are bit-identical if all workers use the
+same kind of device.
 
 Source: Vogels, Karimireddy and Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization",
 NeurIPS 2019 (algorithms 1 and 2).
@@ -35,7 +36,7 @@ from shoal.utils import registry
 from shoal.utils.finite import finite
 
 ERROR, FACTOR = "power.error", "power.factor"
-"""What I left out [numel]; and Q, which lies at the beginning of its parameter's part of a vector [numel]."""
+"""State keys [numel]: the residual, and each parameter's Q, stored at the start of that parameter's slice."""
 
 
 class Options(registry.Options):
@@ -46,7 +47,7 @@ class Options(registry.Options):
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Where one parameter lies in its block. `rank` 0: it is summed as it is."""
+    """One parameter's position in its bucket. With `rank` 0 it is summed uncompressed."""
 
     start: int
     rows: int
@@ -81,11 +82,8 @@ def pieces_of(block: Block, rank: int) -> list[Piece]:
 
 
 class PowerSGD(Base):
-    """Two all-reduces per block: of the P and all that goes as it is, with weights and use counts; then of the Q.
-
-    Factors are so small that latencies decide, so they go directly instead of around a ring.
-
-    The basis of P is computed by everybody, so replicas are equal to the bit where all compute on one kind of device.
+    """Two all-reduces per bucket: first every P, the uncompressed parameters, sample weights and use counts; then
+    every Q. The factors are small enough for latency to dominate, so both take two hops rather than a ring.
     """
 
     traits = Traits(replicas_equal=True, gradients=True, lends=True, hides=True, vectors=2, reforms=True, forgets=True)
@@ -101,7 +99,7 @@ class PowerSGD(Base):
         await self.step(block, scale=await self.gate.scale(block, t))
 
     async def _sum(self, block: Block, t: int) -> None:
-        """Replace ``block.wire`` by its sum over workers, as far as factors say it."""
+        """Replace ``block.wire`` by the low-rank approximation of its sum over workers."""
         run, peers = self.world.run, block.owners.peers
         thin = [piece for piece in self._pieces[block.key] if piece.rank]
         whole = [piece for piece in self._pieces[block.key] if not piece.rank]
@@ -118,7 +116,7 @@ class PowerSGD(Base):
         await run(partial(self._last, block, thin, bases, second), work)
 
     def _first(self, block: Block, thin: Sequence[Piece], whole: Sequence[Piece]) -> Tensor:
-        """My part of every P, then what goes as it is; `block.g` takes up what was left out before."""
+        """Add the residual to `block.g`; return the local term of every P, followed by the uncompressed values."""
         if thin:
             self._begin(block, thin)
         parts = []
@@ -130,7 +128,7 @@ class PowerSGD(Base):
     def _second(
         self, block: Block, thin: Sequence[Piece], whole: Sequence[Piece], first: Tensor
     ) -> tuple[list[Tensor], Tensor]:
-        """Every P's basis, and my part of every Q; the sums of the others are in place."""
+        """Store the uncompressed sums; return the basis of every P and the local term of every Q."""
         sizes = [p.rows * p.rank for p in thin] + [p.rows * p.columns for p in whole]
         *parts, tail = first.split([*sizes, block.wire.numel() - block.numel])
         for piece, part in zip(whole, parts[len(thin) :], strict=True):
@@ -142,7 +140,7 @@ class PowerSGD(Base):
         return bases, torch.cat(mine) if mine else first[:0]
 
     def _last(self, block: Block, thin: Sequence[Piece], bases: Sequence[Tensor], second: Tensor) -> None:
-        """The sums of the matrices, and what I have left out of mine. What is not finite changes no memory."""
+        """Write the summed matrices and update the residual and Q. A non-finite sum leaves that state unchanged."""
         n = len(block.owners.peers)
         parts = second.split([piece.columns * piece.rank for piece in thin])
         for piece, p, part in zip(thin, bases, parts, strict=True):
@@ -164,7 +162,7 @@ class PowerSGD(Base):
 
 
 def _nothing(block: Block, numel: int) -> Tensor:
-    """What stands for a vector in timing mode."""
+    """A placeholder vector for timing-only simulation."""
     return torch.empty(numel, dtype=block.g.dtype, device="meta")
 
 

@@ -1,13 +1,13 @@
-"""Outer steps on the largest of what workers have learnt, in two bits each; the rest is remembered (SparseLoCo).
+"""SparseLoCo: DiLoCo for the slowest links, sending only the largest elements of each delta, in two bits each.
 
     every H steps   e_i <- b e_i + theta - x_i;  s_i = C(e_i);  e_i <- e_i - s_i
                     theta <- theta - eta mean_i s_i;  x_i <- theta
 
-C keeps the largest elements of every chunk. What it leaves out comes later, and is slowly forgotten: e_i does what the
-outer momentum does in `diloco`, and never travels. With C lossless, b = 0 and eta = 1 it is `local-sgd`.
+The residual e_i stays local, decays by b, and takes the place of DiLoCo's outer momentum. With a lossless C, b = 0 and
+eta = 1 this is `local-sgd`. Fragments and overlap work as in `diloco`; there is no topology and no trimmed mean.
 
-Everybody sends s_i to everybody, since a sum of them is no longer sparse. So traffic grows with the workers, which is
-less than a whole model for hundreds of them. The mean is over all workers, also where few have sent an element.
+A sum of sparse vectors is not sparse, so every worker sends s_i to every other: by default 0.23 bits per parameter and
+peer. In runs with few rounds, ``over = "senders"`` and ``keep = 0.5`` reached a lower loss.
 
 Source: "Communication Efficient LLM Pre-training with SparseLoCo", 2025.
 """
@@ -38,39 +38,41 @@ class Options(diloco.Options):
     period: int = Field(
         default=30,
         ge=1,
-        description="Inner steps between two outer steps of a fragment. Raise it if workers wait for the network; lower"
-        " it if the loss suffers.",
+        description="H, the inner steps between a fragment's outer steps. Raise it if workers wait for the network;"
+        " lower it if the loss suffers.",
     )
-    outer_lr: float = Field(default=1.0, gt=0, description="Learning rate of the outer steps.")
-    outer_momentum: float = Field(default=0.0, ge=0, lt=1, description="Their momentum; the memory acts as one.")
+    outer_lr: float = Field(default=1.0, gt=0, description="eta, the learning rate of the outer optimizer.")
+    outer_momentum: float = Field(
+        default=0.0, ge=0, lt=1, description="Outer momentum; the residual already acts as one."
+    )
     codec: CodecName = Field(
         default="top-signs/64",
-        description='The codec of what workers send each other: "top-signs/128" keeps twice as much of a chunk.',
+        description='Codec for the deltas. "top-signs/128" keeps twice as much; try it before lowering `period`.',
     )
     decay: float = Field(
         default=0.95,
         ge=0,
         le=1,
-        description="What is left of a worker's memory at its next outer step. Lower it if the loss jumps after outer"
+        description="b, the factor applied to the residual at each outer step. Lower it if the loss jumps after outer"
         " steps.",
     )
 
     over: Literal["workers", "senders"] = Field(
         default="workers",
-        description='Whose mean an element moves by: of all "workers", or of the "senders" that have kept it. That is'
-        " larger, the more so the fewer have.",
+        description='Average each element over all "workers", as in the paper, or over the "senders" that kept it, as'
+        " in its authors' code, which gives larger steps.",
     )
 
     @model_validator(mode="after")
     def _few_speak(self) -> Self:
         if self.mean.startswith("trimmed-mean"):
-            why = "of what few workers send of an element, trimming leaves nothing"
+            why = "few workers send each element, so trimming would leave nothing"
             raise WrongValueError(why, 'write "centred-clipping"', key="mean")
         return self
 
 
 class SparseLoCo(diloco.DiLoCo):
-    """State per block: what `diloco` has, and the memory."""
+    """State per bucket: that of `diloco`, and the residual."""
 
     traits = Traits(lends=True, vectors=4, reforms=True, common=diloco.DiLoCo.traits.common)
     kind = Options
@@ -82,7 +84,7 @@ class SparseLoCo(diloco.DiLoCo):
         self._over, self._said = self.options.over, Coded(self.world, parse(self.options.codec))
 
     def coded_sum(self, name: str) -> None:
-        """Nothing is summed on its way, but all that arrives."""
+        """Deltas are summed only on arrival, never in transit."""
 
     async def _moved(self, block: Block, t: int) -> Coroutine[Any, Any, Tensor]:
         size = self._said.size(block.numel, block.g.dtype)
@@ -90,7 +92,7 @@ class SparseLoCo(diloco.DiLoCo):
         return self._gather(block, Tag("outer", t, block.key), body)
 
     def _pack(self, block: Block, t: int) -> Payload:
-        """What I say of this round; the rest stays in my memory."""
+        """Encode this round's delta plus the decayed residual, and keep the new residual."""
         options, state = self.options, block.mixing_state
         assert isinstance(options, Options)
         self._memories.begin(block, t)
@@ -111,7 +113,7 @@ class SparseLoCo(diloco.DiLoCo):
         return found
 
     def _mean(self, block: Block, peers: Sequence[Peer], messages: Mapping[Peer, Message], body: Payload) -> Tensor:
-        """In the order of peers, so that all have the same bits."""
+        """The mean, summed in peer order so that all workers get the same bits."""
         like = block.g
         shares = (
             self._said.unpack_from(messages[peer], like) if peer in messages else self._said.unpack(body, like)
@@ -131,7 +133,7 @@ class SparseLoCo(diloco.DiLoCo):
     def _guarded(
         self, t: int, block: Block, peers: Sequence[Peer], messages: Mapping[Peer, Message], body: Payload
     ) -> Tensor:
-        """The same, of those whose shares can be used."""
+        """`_mean` over the contributions that the guard accepts."""
         like = block.g
         reads = {peer: partial(self._said.unpack_from, message, like) for peer, message in messages.items()}
         reads[self.world.me] = partial(self._said.unpack, body, like)

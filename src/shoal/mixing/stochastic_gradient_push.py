@@ -1,14 +1,14 @@
-"""Gossip on directed graphs: parameters and a weight travel alike, and their quotient is unbiased (SGP, push-sum).
+"""Stochastic gradient push: gossip on directed graphs, debiased by a push-sum weight.
 
     u_i      = x_i(t) + d_i(t)                 d_i: the local optimizer's step for the gradient at z_i(t)
     x_i(t+1) = sum_j P_ij(t) u_j,   w_i(t+1) = sum_j P_ij(t) w_j(t),   z_i(t+1) = x_i(t+1) / w_i(t+1)
 
-Only the columns of P(t) must sum to 1: each worker says how it divides what it has, and need not know what others
-receive. Then the sums over workers of x and of w are kept, and z tends to their mean, although P is not doubly
-stochastic. What passes read, and what is evaluated, is z. Where P is doubly stochastic every w stays 1, and this is
-`gossip` in the order adapt-then-combine, but for rounding.
+Only the columns of P(t) must sum to 1, so each worker chooses how to split what it sends; over a period, every worker
+needs a path to every other. The sums of x and of w over workers are preserved, and z converges to the mean. Gradients
+and evaluation use z; weight decay acts on x. With a doubly stochastic P every w stays 1, and this is adapt-then-combine
+`gossip` up to rounding. The paper's overlapped variant is not implemented.
 
-Source: Assran, Loizou, Ballas and Rabbat, "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019
+Sources: Assran, Loizou, Ballas and Rabbat, "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019
 (algorithm 1); Kempe, Dobra and Gehrke, "Gossip-based computation of aggregate information", FOCS 2003 (push-sum).
 """
 
@@ -29,8 +29,8 @@ WEIGHT = "sgp.weight"
 
 
 class StochasticGradientPush(Averaging):
-    """`block.x` holds z; x = w z is only there during an update. The weight travels behind the parameters, in one
-    message with them. State per block: its weight, 1 at the start.
+    """`block.x` holds z; x = w z exists only during an update. State per bucket: the weight w, initially 1, which is
+    sent after the parameters in the same message.
     """
 
     traits = Traits(topology=True, directed_ok=True, push_sum=True, lends=True)
@@ -57,13 +57,13 @@ def _weighted(block: Block) -> Tensor:
 
 
 def _pushed(block: Block) -> Tensor:
-    """What travels: u and w, [numel + 1]."""
+    """The message: u followed by w, [numel + 1]."""
     weight = block.mixing_state[WEIGHT]
     return torch.cat((block.x.to(weight.dtype), weight.reshape(1)))
 
 
 def _place(block: Block, mixed: Tensor) -> None:
-    """x and w as they arrived, [numel + 1]: the block holds their quotient."""
+    """Store w and z = x / w from the mixed message, [numel + 1]."""
     weight = block.mixing_state[WEIGHT] = mixed[-1].clone()
     block.step(mixed[:-1] / weight, 0.0)
 

@@ -1,8 +1,12 @@
-"""All-reduce in which each worker keeps the optimizer's state of its own blocks alone (ZeRO, stage 1).
+"""ZeRO stage 1: all-reduce with the optimizer state sharded over the workers.
 
-Every block has a keeper among its owners. The others send their gradients there; it steps with their sum, and sends the
-parameters back. As many bytes travel as in ``direct-all-reduce``, and the same bits come out. Blocks stay whole, so
-every optimizer will do, and a checkpoint names its state by parameter as any other does.
+One owner of each bucket keeps its optimizer state, receives its gradients, steps and broadcasts the parameters. With
+AdamW in float32, each of n workers holds about 8 + 8/n bytes per parameter instead of 16. Traffic and results are those
+of `direct-all-reduce`, but the broadcast, half of the traffic, does not overlap the backward pass.
+
+Buckets stay whole, so any optimizer works, including `muon`; an even split needs several buckets per worker (see
+``mixing.bucket``). Workers cannot join or leave. Its checkpoints can be resumed with other workers or another
+algorithm, if all shards are readable.
 
 Source: Rajbhandari, Rasley, Ruwase and He, "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models",
 SC 2020.
@@ -27,10 +31,10 @@ Options = NoOptions
 
 
 class Zero(Base):
-    """x(t+1) = x(t) + local step with ``sum_i g_i / sum_i w_i``, taken by one worker for all.
+    """x(t+1) = x(t) + local step with ``sum_i g_i / sum_i w_i``, taken by one owner per bucket.
 
     Raises:
-        UserError: it is built anew among other workers, and I would have to step a block that another one has.
+        UserError: after a membership change, this worker would need optimizer state that another one holds.
     """
 
     traits = Traits(replicas_equal=True, gradients=True, shards=True)
@@ -41,9 +45,9 @@ class Zero(Base):
         for block in self.blocks:
             mine = self._keeper[block.key] == self.world.me
             if mine and not block.stepped_here:
-                problem = "workers have changed, and each kept optimizer state that no other has"
+                problem = "the workers have changed, and each held optimizer state that no other has"
                 raise UserError(
-                    problem, key="mixing.name", value="zero", hint='go on with --resume, or write "all-reduce"'
+                    problem, key="mixing.name", value="zero", hint='continue with --resume, or write "all-reduce"'
                 )
             block.stepped_here = mine
 
@@ -78,7 +82,7 @@ class Zero(Base):
 
 
 def keepers(blocks: Sequence[Block]) -> dict[Key, Peer]:
-    """Who steps each. Of the same owners' blocks the largest comes first, and goes to whoever has least so far."""
+    """Bucket → the owner that steps it. Buckets go, largest first, to the owner with the fewest elements so far."""
     kept, found = Counter[tuple[tuple[Peer, ...], Peer]](), dict[Key, Peer]()
     for block in sorted(blocks, key=lambda block: (-block.numel, block.key)):
         peers = block.owners.peers
@@ -88,7 +92,7 @@ def keepers(blocks: Sequence[Block]) -> dict[Key, Peer]:
 
 
 def _add(block: Block, parts: Sequence[Message | None]) -> float:
-    """`wire` becomes the sum of `parts`, among which None is my own; returns `Block.square_norm` of that."""
+    """Set `block.wire` to the sum of `parts`, where None is the local term; return its `Block.square_norm`."""
     total = torch.zeros_like(block.wire)
     for part in parts:
         total.add_(block.wire if part is None else part.one(total, finite=False))

@@ -1,13 +1,16 @@
-"""0/1 Adam: Adam whose variance is updated ever more rarely, and whose workers meet ever more rarely, in signs.
+"""0/1 Adam: 1-bit Adam with increasingly rare variance updates and synchronisations.
 
     m <- b1 m + (1 - b1) g;   x <- x - lr m / (sqrt(v) + eps);   u <- u + lr m                              every step
     steps T_v:  v <- b2 v + (1 - b2) gbar²,  gbar the exact mean of all gradients, before the step
-    steps T_u:  U = mean over workers of C(u + e), encoded once more on the way back;
-                m <- U / sum of lr;   x <- x_0 - U / (sqrt(v) + eps);   u <- 0                since the last one, at x_0
+    steps T_u:  U = mean over workers of C(u + e), compressed again on the second hop;
+                m <- U / sum of lr;   x <- x_0 - U / (sqrt(v) + eps);   u <- 0                x_0: x at the last T_u
 
-T_v: the interval doubles after every `kappa` updates, and at step `freeze` they end. T_u: every step until then; after
-it the interval doubles every `double_every` steps, up to `longest`. Between two T_u workers differ, after one they are
-equal to the bit. With codec "none" and both at every step it is data-parallel AdamW without bias correction.
+The interval of T_v doubles after every `kappa` updates, and they end at step `freeze`. T_u is every step until then;
+afterwards its interval doubles every `double_every` steps, up to `longest`. Replicas are bit-identical after each T_u.
+Without a codec, and with both at every step, this is data-parallel AdamW without bias correction.
+
+The requirements and limits of `one-bit-adam` apply, and u and x_0 take two more vectors of memory. It can diverge in
+its first steps, where signs are divided by a variance near zero; ``optimizer.eps = 1e-4`` helps.
 
 Source: Lu, Li, Zhang, De Sa and He, "Maximizing Communication Efficiency for Large-scale Training via 0/1 Adam",
 ICLR 2023 (algorithm 1).
@@ -34,8 +37,8 @@ class Options(AdamOptions):
     freeze: int = Field(
         default=100,
         ge=1,
-        description="The step from which on the variance stays and workers meet more rarely: the end of the warm-up of"
-        " the learning rate. Raise it if the loss jumps there.",
+        description="The step from which the variance is frozen and synchronisations become rarer; use the end of the"
+        " learning-rate warm-up. Raise it if the loss jumps there.",
     )
     kappa: int = Field(
         default=16,
@@ -43,10 +46,10 @@ class Options(AdamOptions):
         description="Updates of the variance before their interval doubles. Raise it if the loss suffers.",
     )
     double_every: int = Field(
-        default=1000, ge=1, description="Steps after which workers meet half as often. Raise it if they drift apart."
+        default=1000, ge=1, description="Steps after which the sync interval doubles. Raise it if workers drift apart."
     )
     longest: int = Field(
-        default=16, ge=1, description="Steps between two meetings, at most. 1: they meet at every step."
+        default=16, ge=1, description="Most steps between synchronisations; 1 synchronises at every step."
     )
 
 
@@ -60,7 +63,7 @@ def variance_steps(kappa: int, freeze: int) -> Iterator[int]:
 
 
 def sync_steps(freeze: int, double_every: int, longest: int) -> Iterator[int]:
-    """T_u, without end."""
+    """T_u, an infinite sequence."""
     t = 0
     while True:
         yield t
@@ -68,7 +71,7 @@ def sync_steps(freeze: int, double_every: int, longest: int) -> Iterator[int]:
 
 
 class Steps:
-    """Is step t one of these? Asked for t that never fall."""
+    """A membership test on an ascending sequence of steps. Queries must not decrease."""
 
     def __init__(self, steps: Iterator[int]) -> None:
         self._steps, self._at = steps, -1
@@ -80,7 +83,7 @@ class Steps:
 
 
 class ZeroOneAdam(OwnAdam):
-    traits = Traits(owns_optimizer=True, lends=True, vectors=4)  # the optimizer's moments are its
+    traits = Traits(owns_optimizer=True, lends=True, vectors=4)  # excludes m and v, which replace the optimizer's own
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -107,7 +110,7 @@ class ZeroOneAdam(OwnAdam):
         self.see(block, total / len(block.owners.peers))
 
     def _gather(self, block: Block, scale: float) -> Tensor:
-        """This step's m joins u, of which a copy is returned."""
+        """Update m, add it to u, and return a copy of u."""
         state = block.mixing_state
         if START not in state:
             state[START] = block.x.to(block.g.dtype, copy=True)
@@ -122,7 +125,7 @@ class ZeroOneAdam(OwnAdam):
         block.step(base=self.step_by(block, start, self.moment(block, M), rate=block.lr, decay=block.lr), scale=0.0)
 
     def _meet(self, block: Block, total: Tensor) -> None:
-        """All step from where they met last by the mean of their u. The memory of what they did alone is gone."""
+        """Step from x_0 by the mean of all workers' u, replacing the local steps since then."""
         state, rates = block.mixing_state, float(block.mixing_state[RATES])
         mean = total.div_(len(block.owners.peers))
         moved = self.step_by(block, state[START], mean, rate=1.0, decay=rates)
@@ -135,7 +138,7 @@ class ZeroOneAdam(OwnAdam):
 
 
 def _own(block: Block, scale: float) -> Tensor:
-    """My gradient as it counts; zero if it must be left out."""
+    """The clipped local gradient; zero if it is skipped."""
     return torch.zeros_like(block.g) if scale == 0.0 else block.g * scale
 
 
