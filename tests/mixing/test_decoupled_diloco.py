@@ -145,9 +145,9 @@ def test_the_front_is_who_is_furthest_at_its_own_pace() -> None:
     front = Front(10)
     assert (front.steps, front.step_s) == (0, None)
     for steps, now in ((4, 1.0), (8, 3.0), (6, 3.1)):
-        front.hear(steps, now)
+        front.record(steps, now)
     assert (front.steps, front.step_s) == (8, 0.5)
-    front.hear(20, 4.2)
+    front.record(20, 4.2)
     assert front.step_s == pytest.approx(0.1)
     front.pause()
     assert (front.steps, front.step_s) == (20, None)

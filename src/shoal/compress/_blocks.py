@@ -74,7 +74,7 @@ class Blockwise(Lossy):
         scale = rows.abs().amax(1)
         usable = torch.where(scale > 0, scale, torch.inf)  # for a zero or NaN block, x/inf is 0 or NaN
         exact = rows.div(usable[:, None]).mul_(self.levels)
-        rounded = self._by_chance(exact, generator) if self.unbiased else exact.round_()
+        rounded = self._round_stochastically(exact, generator) if self.unbiased else exact.round_()
         return rounded.nan_to_num_(0.0).to(torch.int8).view(-1)[: x.numel()], scale
 
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
@@ -84,7 +84,7 @@ class Blockwise(Lossy):
         rows = self._rows(q.to(wide(dtype))).div_(self.levels)
         return rows.mul_(scale[:, None]).to(dtype).view(-1)[:numel]
 
-    def _by_chance(self, exact: Tensor, generator: Generator | None) -> Tensor:
+    def _round_stochastically(self, exact: Tensor, generator: Generator | None) -> Tensor:
         if generator is None:
             raise ValueError(f"{self.name} rounds stochastically and needs a generator")
         drawn, low = uniform(exact, generator), exact.floor()

@@ -31,7 +31,7 @@ def checked(x: Tensor, *faults: tuple[Tensor, str]) -> Tensor:
     return x
 
 
-def as_finite_as(x: Tensor, values: Tensor) -> Tensor:
+def propagate_nan(x: Tensor, values: Tensor) -> Tensor:
     """`values`, or all NaN if `x` is not finite."""
     if at_hand(x):
         return values if finite(x) else torch.full_like(values, torch.nan)

@@ -61,12 +61,12 @@ class Lossy(ABC):
         if x.dtype not in _FLOATS:
             raise ValueError(f"{self.name} encodes floating-point tensors of 16 to 64 bits, not {x.dtype}")
         flat = x.detach().reshape(-1)
-        return Packet(self.pack(flat, generator)) if self.codes(flat.numel(), flat.dtype) else as_it_is(flat)
+        return Packet(self.pack(flat, generator)) if self.codes(flat.numel(), flat.dtype) else encode_dense(flat)
 
     def decode(self, packet: Packet, like: Tensor) -> Tensor:
         numel, dtype = like.numel(), like.dtype
         if not self.codes(numel, dtype):
-            return from_as_it_is(packet, like)
+            return decode_dense(packet, like)
         parts = received(packet, self.layout(numel, dtype), like.device)
         return self.unpack(parts, numel, dtype).view(like.shape)
 
@@ -75,11 +75,11 @@ class Lossy(ABC):
         return _total(self.layout(numel, dtype)) < numel * dtype.itemsize
 
 
-def as_it_is(x: Tensor) -> Packet:
+def encode_dense(x: Tensor) -> Packet:
     return Packet((x.detach().reshape(-1).clone(memory_format=torch.contiguous_format),))
 
 
-def from_as_it_is(packet: Packet, like: Tensor) -> Tensor:
+def decode_dense(packet: Packet, like: Tensor) -> Tensor:
     """Raises: ValueError: it is not one part of `like`'s dtype and number of elements."""
     (part,) = received(packet, [(like.dtype, like.numel())], like.device)
     return part.view(like.shape).clone()
@@ -91,10 +91,10 @@ def received(packet: Packet, layout: Layout, device: torch.device) -> list[Tenso
     Raises:
         ValueError: they do not agree with `layout`.
     """
-    said = [(part.dtype, tuple(part.shape)) for part in packet.parts]
+    actual = [(part.dtype, tuple(part.shape)) for part in packet.parts]
     expected = [(dtype, (numel,)) for dtype, numel in layout]
-    if said != expected:
-        raise ValueError(f"a packet of {_listed(said)} instead of {_listed(expected)}")
+    if actual != expected:
+        raise ValueError(f"a packet of {_listed(actual)} instead of {_listed(expected)}")
     return [part.to(device) for part in packet.parts]
 
 

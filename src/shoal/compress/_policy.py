@@ -68,7 +68,9 @@ def by_slowness(
     Args:
         nbytes: link → bytes of its uncompressed messages; the largest is taken as typical.
     """
-    return adaptive_top_k(_slower_way(seconds), factor, numel=int(max(nbytes.values(), default=4)) // 4, values=values)
+    return adaptive_top_k(
+        _slower_direction(seconds), factor, numel=int(max(nbytes.values(), default=4)) // 4, values=values
+    )
 
 
 def adaptive_rotated(
@@ -81,10 +83,10 @@ def adaptive_rotated(
         bits = 8 if fewer <= 32 / 8 else 6 if fewer <= 32 / 6 else 4
         return rotated.Rotated(rotated.Options(bits=bits)) if fewer > 1 else Dense()
 
-    return {link: codec(fewer) for link, fewer in _ratios(_slower_way(seconds), factor).items()}
+    return {link: codec(fewer) for link, fewer in _ratios(_slower_direction(seconds), factor).items()}
 
 
-def _slower_way(seconds: Mapping[Link, float]) -> dict[Link, float]:
+def _slower_direction(seconds: Mapping[Link, float]) -> dict[Link, float]:
     return {(src, dst): max(s, seconds.get((dst, src), 0.0)) for (src, dst), s in seconds.items()}
 
 

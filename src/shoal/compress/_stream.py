@@ -61,7 +61,7 @@ class Stream:
         Raises:
             UserError: the codec has no contraction for tensors of this size.
         """
-        carried = self._carried(x)
+        carried = self._current_residual(x)
         wanted = x.detach().to(wide(x.dtype)) + carried
         packet = self.codec.encode(wanted.to(x.dtype), generator)
         missing = wanted - self.codec.decode(packet, x).to(wanted.dtype)
@@ -71,7 +71,7 @@ class Stream:
             self._residual = missing
         return packet
 
-    def _carried(self, x: Tensor) -> Tensor:
+    def _current_residual(self, x: Tensor) -> Tensor:
         """The residual for a tensor like `x`: zeros at first, and after a change of shape."""
         old = self._residual
         if old is not None and old.shape == x.shape:

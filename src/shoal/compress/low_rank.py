@@ -16,7 +16,7 @@ from pydantic import Field
 from torch import Generator, Tensor
 from torch.nn import functional as F
 
-from shoal.compress._device import as_finite_as, at_hand, sent
+from shoal.compress._device import at_hand, propagate_nan, sent
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
 from shoal.utils.finite import finite
 
@@ -63,7 +63,7 @@ class LowRank(Lossy):
         p = orthonormal(matrix @ orthonormal(matrix.T @ sent(start, x.device).to(matrix)))
         q, root = matrix.T @ p, largest.sqrt()
         made = [(factor * root).to(x.dtype).reshape(-1) for factor in (p, q)]
-        return tuple(made if at_hand(x) else (as_finite_as(x, factor) for factor in made))
+        return tuple(made if at_hand(x) else (propagate_nan(x, factor) for factor in made))
 
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
         rows, columns = nearly_square(numel)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Generator, Tensor
 
-from shoal.compress._lossy import as_it_is, from_as_it_is
+from shoal.compress._lossy import decode_dense, encode_dense
 from shoal.compress._protocol import Packet
 from shoal.utils.registry import NoOptions
 
@@ -27,10 +27,10 @@ class Dense:
         return numel * itemsize
 
     def encode(self, x: Tensor, generator: Generator | None = None) -> Packet:
-        return as_it_is(x)
+        return encode_dense(x)
 
     def decode(self, packet: Packet, like: Tensor) -> Tensor:
-        return from_as_it_is(packet, like)
+        return decode_dense(packet, like)
 
 
 strategy = Dense

@@ -17,7 +17,7 @@ import torch
 from pydantic import Field
 from torch import Generator, Tensor
 
-from shoal.compress._device import as_finite_as, at_hand, checked, seed_of
+from shoal.compress._device import at_hand, checked, propagate_nan, seed_of
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, kept
 from shoal.utils.units import Share
 
@@ -57,7 +57,7 @@ class RandomK(Lossy):
             raise ValueError(f"{self.name} draws its elements: it needs a generator")
         seed = torch.full((1,), seed_of(generator), device=x.device)
         values = x.index_select(0, draw(seed, x.numel(), kept(self.ratio, x.numel()), x.device))
-        return as_finite_as(x, values), seed
+        return propagate_nan(x, values), seed
 
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
         values, seed = parts

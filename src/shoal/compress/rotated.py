@@ -58,12 +58,12 @@ class Rotated(Lossy):
         return [(torch.uint8, -(-numel // 4) * self.bits // 2), (wide(dtype), numel // GROUP)]
 
     def encode(self, x: Tensor, generator: Generator | None = None) -> Packet:
-        if not self._by_token(x):
+        if not self._groups_by_token(x):
             return super().encode(x, generator)
         return Packet(self.pack(x.detach(), generator))
 
     def decode(self, packet: Packet, like: Tensor) -> Tensor:
-        if not self._by_token(like):
+        if not self._groups_by_token(like):
             return super().decode(packet, like)
         parts = received(packet, self.layout(like.numel(), like.dtype), like.device)
         return self._restore(parts, like.numel(), like.shape[-1], like.dtype).view(like.shape)
@@ -84,7 +84,7 @@ class Rotated(Lossy):
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
         return self._restore(parts, numel, numel, dtype).view(-1)
 
-    def _by_token(self, x: Tensor) -> bool:
+    def _groups_by_token(self, x: Tensor) -> bool:
         return x.is_floating_point() and x.dim() > 1 and x.shape[-1] >= GROUP and self.codes(x.numel(), x.dtype)
 
     def _restore(self, parts: Sequence[Tensor], numel: int, width: int, dtype: torch.dtype) -> Tensor:

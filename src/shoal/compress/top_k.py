@@ -27,7 +27,7 @@ from shoal.compress.none import Dense
 from shoal.utils.units import Share
 
 _STRIDE = 64  # sampling stride for estimating the top-k threshold
-_WORTH_GUESSING = 1 << 14
+_MIN_TO_SAMPLE = 1 << 14
 Values = Literal["same", "fp16", "int8"]
 
 _MANY = 1 << 20
@@ -65,13 +65,13 @@ class TopK(Lossy):
 
     def layout(self, numel: int, dtype: torch.dtype) -> Layout:
         k = kept(self.ratio, numel)
-        return [*_layout(self.values, k, dtype), *_places(numel, k)]
+        return [*_layout(self.values, k, dtype), *_position_layout(numel, k)]
 
     def pack(self, x: Tensor, generator: Generator | None) -> tuple[Tensor, ...]:
-        return self._carry(x, largest(x, kept(self.ratio, x.numel())))
+        return self._encode_kept(x, largest(x, kept(self.ratio, x.numel())))
 
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
-        return self._read(parts, numel, dtype)[0]
+        return self._decode_kept(parts, numel, dtype)[0]
 
     def encode_sparse(self, x: Tensor) -> tuple[Packet, Tensor | None]:
         """`encode`, also returning the ascending indices of the kept elements; None if all are kept."""
@@ -80,35 +80,35 @@ class TopK(Lossy):
         if k == flat.numel():
             return self.encode(x), None
         index = largest(flat, k)
-        return Packet(self._carry(flat, index)), index
+        return Packet(self._encode_kept(flat, index)), index
 
     def decode_sparse(self, packet: Packet, like: Tensor) -> tuple[Tensor, Tensor | None]:
         """`decode`, also returning the ascending indices of the kept elements; None if all are kept."""
         numel, dtype = like.numel(), like.dtype
         if self.sent(numel, dtype) == numel:
             return self.decode(packet, like), None
-        found, index = self._read(received(packet, self.layout(numel, dtype), like.device), numel, dtype)
+        found, index = self._decode_kept(received(packet, self.layout(numel, dtype), like.device), numel, dtype)
         return found.view(like.shape), index
 
-    def _carry(self, x: Tensor, index: Tensor) -> tuple[Tensor, ...]:
+    def _encode_kept(self, x: Tensor, index: Tensor) -> tuple[Tensor, ...]:
         """The packet parts for the elements at `index` and their positions."""
         numel, k = x.numel(), index.numel()
         values = self.values.encode(x.index_select(0, index)).parts
         if k == numel:
             return values
-        if _by_bits(numel, k):
+        if _uses_bitmap(numel, k):
             marked = torch.zeros(numel, dtype=torch.bool, device=x.device).index_fill_(0, index, True)
             return (*values, pack_bits(marked))
         return (*values, index.to(_index(numel)))
 
-    def _read(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor | None]:
+    def _decode_kept(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor | None]:
         """The decoded vector and the indices of its kept elements; None if all are kept."""
         k = kept(self.ratio, numel)
         values = parts[: len(_layout(self.values, k, dtype))]
         found = self.values.decode(Packet(tuple(values)), torch.empty(k, dtype=dtype, device=parts[0].device))
         if k == numel:
             return found, None
-        index, fault = _where(parts[-1], numel, k)
+        index, fault = _decode_positions(parts[-1], numel, k)
         found = checked(found, fault)
         return found.new_zeros(numel).index_copy_(0, index, found), index
 
@@ -127,20 +127,20 @@ def _layout(values: Dense | Lossy, k: int, dtype: torch.dtype) -> Layout:
     return values.layout(k, dtype) if isinstance(values, Lossy) and values.codes(k, dtype) else [(dtype, k)]
 
 
-def _by_bits(numel: int, k: int) -> bool:
+def _uses_bitmap(numel: int, k: int) -> bool:
     return (numel + 7) // 8 < k * _index(numel).itemsize
 
 
-def _places(numel: int, k: int) -> Layout:
+def _position_layout(numel: int, k: int) -> Layout:
     """The layout of the part that holds the positions."""
     if k == numel:
         return []
-    return [(torch.uint8, (numel + 7) // 8) if _by_bits(numel, k) else (_index(numel), k)]
+    return [(torch.uint8, (numel + 7) // 8) if _uses_bitmap(numel, k) else (_index(numel), k)]
 
 
-def _where(part: Tensor, numel: int, k: int) -> tuple[Tensor, tuple[Tensor, str]]:
+def _decode_positions(part: Tensor, numel: int, k: int) -> tuple[Tensor, tuple[Tensor, str]]:
     """Ascending indices, and the fault to pass to `checked`."""
-    if not _by_bits(numel, k):
+    if not _uses_bitmap(numel, k):
         index = part.to(torch.int64)
         wrong = (index[0] < 0) | (index[-1] >= numel) | (index[1:] <= index[:-1]).any()
         index = index if at_hand(index) else index.clamp(0, numel - 1)  # an out-of-range index is fatal on a GPU
@@ -177,7 +177,7 @@ def _candidates(magnitude: Tensor, k: int) -> Tensor:
     A sample gives a threshold that slightly more than k elements reach, so that only those need searching.
     """
     numel = magnitude.numel()
-    if numel >= _WORTH_GUESSING:
+    if numel >= _MIN_TO_SAMPLE:
         sample, share = magnitude[::_STRIDE], k / _STRIDE
         rank = min(sample.numel(), round(share + 4 * math.sqrt(share)) + 4)
         index = (magnitude >= sample.topk(rank).values[-1]).nonzero().view(-1)

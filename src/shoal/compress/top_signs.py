@@ -20,18 +20,21 @@ from shoal.compress._bits import pack_bits, unpack_bits
 from shoal.compress._device import checked
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
 
-MOST = 1 << 12
+MAX_CHUNK = 1 << 12
 """The largest chunk that a 12-bit index can address."""
 
 
 class Options(CodecOptions):
     keep: int = Field(
-        default=64, ge=1, le=MOST, description="Elements kept per chunk. Raise it if the loss suffers on slow links."
+        default=64,
+        ge=1,
+        le=MAX_CHUNK,
+        description="Elements kept per chunk. Raise it if the loss suffers on slow links.",
     )
     chunk: int = Field(
-        default=MOST,
+        default=MAX_CHUNK,
         ge=2,
-        le=MOST,
+        le=MAX_CHUNK,
         description="Elements per chunk. Lower it if one layer's large elements crowd out those of the next.",
     )
 
@@ -71,10 +74,10 @@ class TopSigns(Lossy):
         length = min(self.chunk, numel)
         places, bits, scales = parts
         place = _from_12_bits(places)[: chunks * kept].view(chunks, kept)
-        astray = (place[:, -1] >= length).any() | (place[:, 1:] <= place[:, :-1]).any()
+        invalid = (place[:, -1] >= length).any() | (place[:, 1:] <= place[:, :-1]).any()
         scales = checked(
             scales,
-            (astray, f"indices that are not ascending numbers below {length}"),
+            (invalid, f"indices that are not ascending numbers below {length}"),
             ((scales < 0).any(), "a negative scale"),
         )
         positive, large = unpack_bits(bits, 2 * chunks * kept).view(2, chunks, kept)

@@ -13,7 +13,7 @@ from shoal.memory._types import Below, Part
 
 Direction = Literal["to_device", "to_host"]
 
-AGAIN = 1 / 3
+RECOMPUTE_SHARE = 1 / 3
 """Share of a backward pass with activation checkpointing that is spent on recomputation."""
 
 
@@ -101,18 +101,20 @@ class Streams:
         """Transfers of the next forward pass. `size` is the micro-batch size relative to that of the parts."""
         of = self._all if of is None else of
         shares = _shares([self._parts[k].forward_s for k in of])
-        return _by_start([*self._coming([*of], shares), *_leaving(self._below(size, of), shares)])
+        return _by_start([*self._parameter_loads([*of], shares), *_stores(self._offloaded(size, of), shares)])
 
     def backward(self, size: float = 1.0, of: range | None = None) -> tuple[Move, ...]:
         """Transfers of the next backward pass."""
         of = self._all if of is None else of
-        uses = self._back(of)
+        uses = self._backward_uses(of)
         pieces, shares = [k for k, _ in uses], _shares([seconds for _, seconds in uses])
-        saved = dict(zip(of, self._below(size, of), strict=True))
+        saved = dict(zip(of, self._offloaded(size, of), strict=True))
         returning = [saved.pop(k, 0.0) for k in pieces]  # before its first use; gradients leave after the last one
         left = {} if self._order is None else {k: self._parts[k].gradients for k in of}
         gradients = [left.pop(k, 0.0) for k in pieces[::-1]][::-1]
-        return _by_start([*self._coming(pieces, shares), *_returning(returning, shares), *_leaving(gradients, shares)])
+        return _by_start(
+            [*self._parameter_loads(pieces, shares), *_activation_loads(returning, shares), *_stores(gradients, shares)]
+        )
 
     def both(self, forward: float, size: float = 1.0) -> tuple[Move, ...]:
         """Transfers of a forward and a backward pass as one computation, the fraction `forward` of it being forward."""
@@ -126,18 +128,18 @@ class Streams:
             ),
         )
 
-    def _back(self, of: range) -> list[tuple[int, float]]:
+    def _backward_uses(self, of: range) -> list[tuple[int, float]]:
         """(part, seconds) for each use of a part in the backward pass, including recomputation."""
         found = list[tuple[int, float]]()
         for unit, some in groupby(of[::-1], key=lambda k: self._parts[k].unit):
-            back, again = [(k, self._parts[k].backward_s) for k in some], 0.0 if unit is None else AGAIN
+            back, again = [(k, self._parts[k].backward_s) for k in some], 0.0 if unit is None else RECOMPUTE_SHARE
             if again:
                 found += [(k, again * seconds) for k, seconds in back[:0:-1]]
             (last, seconds), *others = back
             found += [(last, seconds), *((k, (1.0 - again) * seconds) for k, seconds in others)]
         return found
 
-    def _below(self, size: float, of: range) -> Sequence[float]:
+    def _offloaded(self, size: float, of: range) -> Sequence[float]:
         """Activation bytes offloaded per part. The newest stay while they fit, and the last part's always stay,
         because the backward pass starts with them."""
         if self._saved is None:
@@ -149,7 +151,7 @@ class Streams:
             found.append(0.0 if left >= 0.0 else nbytes)
         return found[::-1]
 
-    def _coming(self, pieces: list[int], starts: Sequence[float]) -> list[Move]:
+    def _parameter_loads(self, pieces: list[int], starts: Sequence[float]) -> list[Move]:
         """Parameter loads, prefetched where they fit."""
         order, found = self._order, list[Move]()
         if order is None:
@@ -201,13 +203,13 @@ def _shares(seconds: Sequence[float]) -> list[float]:
     return [min(1.0, before / total) if total else 0.0 for before in accumulate(seconds[:-1], initial=0.0)] + [1.0]
 
 
-def _leaving(sizes: Sequence[float], starts: Sequence[float]) -> list[Move]:
+def _stores(sizes: Sequence[float], starts: Sequence[float]) -> list[Move]:
     """A part's output is stored during the next part, which waits for it before ending."""
     ends = [*starts[2:], 1.0]
     return [Move("to_host", size, start, end) for size, start, end in zip(sizes, starts[1:], ends, strict=True)]
 
 
-def _returning(sizes: Sequence[float], starts: Sequence[float]) -> list[Move]:
+def _activation_loads(sizes: Sequence[float], starts: Sequence[float]) -> list[Move]:
     """A part's input is loaded during the previous part."""
     before = [0.0, *starts]
     return [Move("to_device", size, at, start) for size, at, start in zip(sizes, before, starts, strict=False)]

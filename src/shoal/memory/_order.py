@@ -59,7 +59,7 @@ class Order(Generic[Piece]):
                 self.held[piece] = self.held.pop(piece)
                 continue
             gone += self._make_room(self.sizes[piece], before=None) or ()
-            self._take(piece)
+            self._admit(piece)
             missing.append(piece)
         return gone, missing
 
@@ -71,7 +71,7 @@ class Order(Generic[Piece]):
                 gone = self._make_room(self.sizes[piece], before=place)
                 if gone is None:
                     return None
-                self._take(piece)
+                self._admit(piece)
                 return gone, piece
         return None
 
@@ -79,7 +79,7 @@ class Order(Generic[Piece]):
         """Evict `pieces`, or all; return those that were on the device."""
         gone = [piece for piece in self.held if pieces is None or piece in pieces]
         for piece in gone:
-            self._leave(piece)
+            self._evict(piece)
         return gone
 
     @property
@@ -109,15 +109,15 @@ class Order(Generic[Piece]):
         if before is not None and free < size:
             return None
         for piece in gone:
-            self._leave(piece)
+            self._evict(piece)
         return gone
 
-    def _take(self, piece: Piece) -> None:
+    def _admit(self, piece: Piece) -> None:
         self.held[piece] = None
         self.bytes += self.sizes[piece]
         self.fetched += self.sizes[piece]
         self.most = max(self.most, self.bytes)
 
-    def _leave(self, piece: Piece) -> None:
+    def _evict(self, piece: Piece) -> None:
         del self.held[piece]
         self.bytes -= self.sizes[piece]

@@ -114,7 +114,7 @@ class Pages(TorchDispatchMode):
             kind: passes of the same kind are expected to use parameters in the same order.
         """
         written, self._written = self._written, set()
-        self._let_go(self.order.drop(written))
+        self._evict(self.order.drop(written))
         self.order.begin(self._noted.get(kind, ()))
         self._last = []
         self._place(2)
@@ -127,16 +127,16 @@ class Pages(TorchDispatchMode):
 
     def leave(self) -> None:
         """Evict all pages."""
-        self._let_go(self.order.drop())
+        self._evict(self.order.drop())
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False  # nothing here is compiled, and the per-operator guard would double the overhead
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        needed = list(self._among(args))
+        needed = list(self._pages_in(args))
         if kwargs:
-            needed += self._among(kwargs.values())
+            needed += self._pages_in(kwargs.values())
         if needed:
             if func._schema.is_mutable:
                 self._refuse_writing(func, args)
@@ -145,30 +145,30 @@ class Pages(TorchDispatchMode):
                 self._need(needed)
         return func(*args, **(kwargs or {}))
 
-    def _among(self, values: Iterable[Any]) -> Iterator[Page]:
+    def _pages_in(self, values: Iterable[Any]) -> Iterator[Page]:
         for value in values:
             if isinstance(value, Tensor):
                 if value.layout == torch.strided and (page := self._pages.get(value.untyped_storage()._cdata)):
                     yield page
             elif isinstance(value, list | tuple):
-                yield from self._among(value)
+                yield from self._pages_in(value)
 
     def _need(self, pages: list[Page]) -> None:
         self._last = pages
         gone, missing = self.order.need(pages)
-        self._let_go(gone)
+        self._evict(gone)
         for page in missing:
             self._fetch(page)
         for page in pages:
             page.wait()
         while (found := self.order.ahead()) is not None:
-            self._let_go(found[0])
+            self._evict(found[0])
             self._fetch(found[1])
 
     def _fetch(self, page: Page) -> None:
         page.arriving = self._beside(page.fetch, "load", "to_device", page.below.numel())
 
-    def _let_go(self, pages: Iterable[Page]) -> None:
+    def _evict(self, pages: Iterable[Page]) -> None:
         for page in pages:
             page.leave()
 
@@ -179,6 +179,6 @@ class Pages(TorchDispatchMode):
                 places[0].data = places[where]  # type: ignore[assignment]
 
     def _refuse_writing(self, func: Any, args: Sequence[Any]) -> None:
-        for value, said in zip(args, func._schema.arguments, strict=False):
-            if said.is_write and any(self._among([value])):
+        for value, argument in zip(args, func._schema.arguments, strict=False):
+            if argument.is_write and any(self._pages_in([value])):
                 raise Race("parameters were written during a forward or backward pass")

@@ -46,7 +46,7 @@ class Piece:
 
     def prefetch(self) -> None:
         if self.whole is None and self._arriving is None:
-            self._arriving = self._beside(self._return, "load", "to_device", self.nbytes)
+            self._arriving = self._beside(self._load, "load", "to_device", self.nbytes)
 
     def here(self) -> Tensor:
         """The bytes on the device. Also prefetches the pieces saved before this one."""
@@ -63,7 +63,7 @@ class Piece:
         assert self.whole is not None
         return self.whole
 
-    def _return(self) -> Tensor:
+    def _load(self) -> Tensor:
         assert self._below is not None
         self.gone()
         return torch.empty(self.nbytes, dtype=torch.uint8, device=self._device).copy_(self._below, non_blocking=True)

@@ -30,7 +30,7 @@ class AdamOptions(FeedbackOptions):
     codec: CodecName = Field(default="sign", description="Codec for the momenta: one of `shoal list compress`.")
 
 
-class OwnAdam(Base):
+class BuiltInAdam(Base):
     """Keeps Adam's moments in `mixing_state`, averages them over workers and applies the step.
 
     An element whose v is zero never had a gradient while v was updated, and is left unchanged. Otherwise a sign codec,
@@ -55,7 +55,7 @@ class OwnAdam(Base):
             nbytes = total.numel() * total.element_size()
             await self.world.collective("sum", total, peers, Tag("gradient", t, block.key), nbytes=nbytes)
 
-    def see(self, block: Block, g: Tensor) -> None:
+    def update_variance(self, block: Block, g: Tensor) -> None:
         """``v <- b2 v + (1 - b2) g²``."""
         beta = _options(block)["betas"][1]
         self.moment(block, V).mul_(beta).addcmul_(g, g, value=1 - beta)

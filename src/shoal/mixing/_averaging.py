@@ -115,7 +115,7 @@ class Averaging(Base):
         """Send `body` to the out-neighbours; return the received messages in peer order, and the pending sends."""
         if row.relays is not None:
             return await self._swap_by_relays(tag, row, row.relays, body)
-        return await self.swap_straight(tag, row.gives, row.takes, body)
+        return await self.swap_direct(tag, row.gives, row.takes, body)
 
     async def _swap_by_relays(
         self, tag: Tag, row: Row, relays: Mapping[Peer, Relay], body: Payload
@@ -123,7 +123,7 @@ class Averaging(Base):
         """`swap` through relays. A message is tagged with, and attributed to, its original source."""
         sends: list[Task[None]] = []
 
-        async def pass_on(owner: Peer, relay: Relay) -> Message:
+        async def forward(owner: Peer, relay: Relay) -> Message:
             its = Tag(tag.kind, tag.step, (*tag.part, owner))
             held = body
             if relay.parent is not None:
@@ -131,7 +131,7 @@ class Averaging(Base):
             sends.extend(self.world.spawn(self.world.send(to, its, held), "mix") for to in relay.children)
             return Message(owner, its, held)
 
-        passing = {owner: self.world.spawn(pass_on(owner, relay), "mix") for owner, relay in sorted(relays.items())}
+        passing = {owner: self.world.spawn(forward(owner, relay), "mix") for owner, relay in sorted(relays.items())}
         messages = {owner: await task for owner, task in passing.items()}
         return {owner: messages[owner] for owner in sorted(row.takes) if owner != self.world.me}, sends
 
@@ -142,10 +142,10 @@ class Averaging(Base):
             return None
         found: dict[Peer, Relay] = {}
         for owner in peers:
-            way = tree(topology, peers, owners.island, t, owner)
-            children = [child for child, parent in sorted(way.items()) if parent == me]
-            if owner == me or me in way:
-                found[owner] = Relay(way.get(me), children)
+            parents = tree(topology, peers, owners.island, t, owner)
+            children = [child for child, parent in sorted(parents.items()) if parent == me]
+            if owner == me or me in parents:
+                found[owner] = Relay(parents.get(me), children)
         return found
 
     async def average(
@@ -163,7 +163,7 @@ class Averaging(Base):
         A robust mean needs the individual contributions, so they are sent all-to-all; it starts from `centre` (zero).
         """
         if self.guard.robust and len(group) > 1:
-            return await self._hear_all(block, group, tag, source, centre or partial(torch.zeros_like, source))
+            return await self._robust_average(block, group, tag, source, centre or partial(torch.zeros_like, source))
         touched = 2.0 * _nbytes(source)
         total = await self.compute("mix", partial(self._copy, block, tag.step, source), touched, timing=source)
         if len(group) == 1:
@@ -175,11 +175,11 @@ class Averaging(Base):
             await self.world.collective("sum", total, group, tag, nbytes=nbytes)
         return await self.compute("mix", partial(_divide, total, group, tag), touched, timing=total)
 
-    async def _hear_all(
+    async def _robust_average(
         self, block: Block, group: Sequence[Peer], tag: Tag, source: Tensor, centre: Callable[[], Tensor]
     ) -> Tensor:
         others = [peer for peer in group if peer != self.world.me]
-        messages, sends = await self.swap_straight(tag, others, group, dense(source))
+        messages, sends = await self.swap_direct(tag, others, group, dense(source))
 
         def mean() -> Tensor:
             self._check_own(block, source, tag.step)

@@ -67,7 +67,7 @@ class Base:
         self.guard.flush()
         return found
 
-    async def swap_straight(
+    async def swap_direct(
         self, tag: Tag, to: Sequence[Peer], sources: Iterable[Peer], body: Payload
     ) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
         """Send `body` to `to`; return the messages from `sources` in peer order, and the pending sends."""

@@ -31,7 +31,7 @@ DENSE = parse("none")
 
 
 @dataclass(frozen=True, slots=True)
-class Circle:
+class Neighbours:
     """A worker's in- and out-neighbours over a whole period, sorted. `row` is its row of W, if W is constant."""
 
     sources: tuple[Peer, ...]
@@ -39,7 +39,7 @@ class Circle:
     row: Mapping[Peer, float] | None
 
     @classmethod
-    def of(cls, topology: Topology, owners: Owners, me: Peer) -> Circle:
+    def of(cls, topology: Topology, owners: Owners, me: Peer) -> Neighbours:
         where, island = owners.peers, owners.island
         steps = range(topology.period(where, island))
         rows = [topology.takes(where, island, t, me) for t in steps]
@@ -62,7 +62,7 @@ class _Flight:
 
 
 class Estimates(Base):
-    """The shared step. A subclass defines the point to step from (`base`) and the vector to send (`tell`).
+    """The shared step. A subclass defines the point to step from (`base`) and the vector to send (`outgoing`).
 
     State per bucket, in float32 for 16-bit parameters: ``LABEL.own`` is the estimate of this worker, and ``LABEL.N``
     that of peer number N. If W is constant, the neighbours' weighted sum ``LABEL.sum`` is kept instead.
@@ -85,28 +85,28 @@ class Estimates(Base):
         self.coded = Coded(self.world, parse(chosen(context, CodecOptions).codec), hint=self.hint)
         self._first = Coded(self.world, DENSE, hint=self.hint) if self.exact_start else self.coded
         """Encodes the message that initialises the estimates."""
-        self._under_way: dict[Key, _Flight | None] = {}  # None: the estimates are up to date
-        self._circles: dict[tuple[Peer, ...], Circle] = {}
+        self._pending: dict[Key, _Flight | None] = {}  # None: the estimates are up to date
+        self._neighbours_by_owners: dict[tuple[Peer, ...], Neighbours] = {}
 
     @abstractmethod
     def base(self, block: Block, t: int) -> Tensor:
         """The parameters that the local optimizer steps from at step t, as a new tensor."""
 
     @abstractmethod
-    def tell(self, block: Block, t: int) -> Tensor:
+    def outgoing(self, block: Block, t: int) -> Tensor:
         """The vector to send after step t, which `factors` folds into the estimate."""
 
-    def factors(self, told_at: int) -> tuple[float, float]:
-        """(a, b) such that the message C(z) of step `told_at` sets an estimate to ``a · estimate + b · C(z)``."""
+    def factors(self, message_step: int) -> tuple[float, float]:
+        """(a, b) such that the message C(z) of step `message_step` sets an estimate to ``a · estimate + b · C(z)``."""
         return 1.0, 1.0
 
     async def begin(self, t: int) -> int:
         for block in self.blocks:
-            if self._circle(block).alone:
+            if self._neighbours(block).alone:
                 continue
-            if block.key not in self._under_way:
+            if block.key not in self._pending:
                 await self._start(block, t)
-            flight = self._under_way[block.key]
+            flight = self._pending[block.key]
             if flight is not None and flight.t != t:
                 raise ValueError(f"step {t} begins, but what is in flight is of step {flight.t}")
         return t
@@ -117,10 +117,10 @@ class Estimates(Base):
 
     async def _start(self, block: Block, t: int) -> None:
         """Initialise the estimates, unless they were restored for the same owners."""
-        state, among = block.mixing_state, _mark(block.owners.peers)
+        state, among = block.mixing_state, _checksum(block.owners.peers)
         if self._name("own") in state:
             if int(state.get(self._name("among"), among)) == among:
-                self._under_way[block.key] = None
+                self._pending[block.key] = None
                 return
             self.world.event("estimates", step=t, block=block.spec.name, why="its owners have changed")
         size = self._first.size(block.numel, block.g.dtype)
@@ -129,11 +129,11 @@ class Estimates(Base):
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
-        if self._circle(block).alone:
+        if self._neighbours(block).alone:
             await self.step(block, scale=scale)
             return
-        await self._hear(block)
-        base, then = partial(self.base, block, t), partial(self._tell, block, t)
+        await self._receive(block)
+        base, then = partial(self.base, block, t), partial(self._encode, block, t)
         size = self.coded.size(block.numel, block.g.dtype)
         body = await self.step(block, scale=scale, base=base, then=then, vectors=8, timing=size)
         self._launch(block, t + 1, body, opening=False)
@@ -141,13 +141,13 @@ class Estimates(Base):
     async def settle(self) -> None:
         """Apply all messages in flight to the estimates, so that a run can resume from them."""
         for block in self.blocks:
-            await self._hear(block)
+            await self._receive(block)
 
     def estimate(self, block: Block, t: int) -> Tensor:
         """``sum_j W_ij(t) estimate_j`` as a new tensor; call it inside a computation."""
-        circle, state = self._circle(block), block.mixing_state
-        if circle.row is not None:
-            return state[self._name("sum")].add(state[self._name("own")], alpha=circle.row[self.world.me])
+        neighbours, state = self._neighbours(block), block.mixing_state
+        if neighbours.row is not None:
+            return state[self._name("sum")].add(state[self._name("own")], alpha=neighbours.row[self.world.me])
         owners = block.owners
         mixed = torch.zeros_like(block.g)
         for peer, weight in sorted(self.topology.takes(owners.peers, owners.island, t, self.world.me).items()):
@@ -161,25 +161,29 @@ class Estimates(Base):
     # ---------------------------------------------------------------- messages
 
     def _open(self, block: Block, t: int) -> Payload:
-        circle, state = self._circle(block), block.mixing_state
+        neighbours, state = self._neighbours(block), block.mixing_state
         for name in [name for name in state if name.startswith(self._name(""))]:
             del state[name]
-        held = ["sum"] if circle.row is not None else [str(block.owners.peers.index(peer)) for peer in circle.sources]
+        held = (
+            ["sum"]
+            if neighbours.row is not None
+            else [str(block.owners.peers.index(peer)) for peer in neighbours.sources]
+        )
         for name in ("own", *held):
             state[self._name(name)] = torch.zeros_like(block.g)
-        state[self._name("among")] = torch.tensor(_mark(block.owners.peers))
+        state[self._name("among")] = torch.tensor(_checksum(block.owners.peers))
         body = self._first.pack(block, block.x.to(block.g.dtype), t)
         self.own(block).add_(self._decoded(block, body, self._first))
         return body
 
-    def _tell(self, block: Block, t: int) -> Payload:
-        body = self.coded.pack(block, self.tell(block, t), t + 1)
+    def _encode(self, block: Block, t: int) -> Payload:
+        body = self.coded.pack(block, self.outgoing(block, t), t + 1)
         a, b = self.factors(t + 1)
         _fold(self.own(block), self._decoded(block, body, self.coded), a, b)
-        self.told(block)
+        self.after_send(block)
         return body
 
-    def told(self, block: Block) -> None:
+    def after_send(self, block: Block) -> None:
         """Called after this worker's own estimate has changed."""
 
     def _decoded(self, block: Block, body: Payload, coded: Coded) -> Tensor:
@@ -187,27 +191,27 @@ class Estimates(Base):
 
     def _launch(self, block: Block, t: int, body: Payload, *, opening: bool) -> None:
         task = self.world.spawn(self._exchange(block, t, body), self.label)
-        self._under_way[block.key] = _Flight(t, opening, task)
+        self._pending[block.key] = _Flight(t, opening, task)
 
     async def _exchange(self, block: Block, t: int, body: Payload) -> dict[Peer, Message]:
-        circle, tag = self._circle(block), Tag(self.label, t, block.key)
-        messages, sends = await self.swap_straight(tag, circle.targets, circle.sources, body)
+        neighbours, tag = self._neighbours(block), Tag(self.label, t, block.key)
+        messages, sends = await self.swap_direct(tag, neighbours.targets, neighbours.sources, body)
         for send in sends:
             await send
         return messages
 
-    async def _hear(self, block: Block) -> None:
-        flight = self._under_way.get(block.key)
+    async def _receive(self, block: Block) -> None:
+        flight = self._pending.get(block.key)
         if flight is None:
             return
         messages = await flight.messages
-        self._under_way[block.key] = None
+        self._pending[block.key] = None
         touched = (2.0 * len(messages) + 1) * block.nbytes
-        await self.compute(self.label, partial(self._take, block, messages, flight), touched)
+        await self.compute(self.label, partial(self._apply_messages, block, messages, flight), touched)
 
-    def _take(self, block: Block, messages: Mapping[Peer, Message], flight: _Flight) -> None:
+    def _apply_messages(self, block: Block, messages: Mapping[Peer, Message], flight: _Flight) -> None:
         """Apply the received messages to the neighbours' estimates, in peer order."""
-        row = self._circle(block).row
+        row = self._neighbours(block).row
         coded = self._first if flight.opening else self.coded
         a, b = (1.0, 1.0) if flight.opening else self.factors(flight.t)
         if row is not None:
@@ -221,11 +225,11 @@ class Estimates(Base):
 
     # ------------------------------------------------------------------- names
 
-    def _circle(self, block: Block) -> Circle:
+    def _neighbours(self, block: Block) -> Neighbours:
         peers = block.owners.peers
-        if peers not in self._circles:
-            self._circles[peers] = Circle.of(self.topology, block.owners, self.world.me)
-        return self._circles[peers]
+        if peers not in self._neighbours_by_owners:
+            self._neighbours_by_owners[peers] = Neighbours.of(self.topology, block.owners, self.world.me)
+        return self._neighbours_by_owners[peers]
 
     def _name(self, name: str) -> str:
         return f"{self.label}.{name}"
@@ -234,12 +238,12 @@ class Estimates(Base):
         return self._name("own" if peer == self.world.me else str(block.owners.peers.index(peer)))
 
 
-def _mark(peers: Sequence[Peer]) -> int:
+def _checksum(peers: Sequence[Peer]) -> int:
     """A checksum that identifies `peers`."""
     return crc32("\n".join(peers).encode())
 
 
-def _fold(estimate: Tensor, told: Tensor, a: float, b: float) -> None:
+def _fold(estimate: Tensor, after_send: Tensor, a: float, b: float) -> None:
     if a != 1.0:
         estimate.mul_(a)
-    estimate.add_(told, alpha=b)
+    estimate.add_(after_send, alpha=b)

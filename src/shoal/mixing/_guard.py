@@ -79,11 +79,11 @@ class Guard:
 
     Args:
         mean: see `GuardOptions`.
-        tell: called with the peer, step and reason for each excluded contribution.
+        report: called with the peer, step and reason for each excluded contribution.
     """
 
-    def __init__(self, world: World, mean: str, tell: Callable[[Peer, int, str], None]) -> None:
-        self._world, self._tell = world, tell
+    def __init__(self, world: World, mean: str, report: Callable[[Peer, int, str], None]) -> None:
+        self._world, self._report = world, report
         self._name, _, number = mean.partition("/")
         self._number = float(number) if number else MEANS[self._name]
         self.on = mean != "plain" or (world is not None and world.open)
@@ -95,7 +95,9 @@ class Guard:
         """The parameters of `others` that are usable next to `own`, in peer order."""
         usual = max(length(own), SMALL * math.sqrt(own.numel()))
         found = self._read(t, others)
-        return self._judge(t, found, {peer: length(x) for peer, x in found.items()}, dict.fromkeys(found, usual))
+        return self._filter_by_norm(
+            t, found, {peer: length(x) for peer, x in found.items()}, dict.fromkeys(found, usual)
+        )
 
     def row(self, own: Tensor, others: Mapping[Peer, Tensor], weights: Mapping[Peer, float]) -> Tensor:
         """The robust mean of `own` and `others`, weighted by this worker's row of W."""
@@ -127,13 +129,13 @@ class Guard:
         usual = median([lengths[peer] for peer in found if math.isfinite(lengths[peer])] or [0.0])
         work = median([weights[peer] for peer in found] or [0.0])
         most = {p: usual * max(1.0, weights[p] / work) if usual and work else math.inf for p in found}
-        return self._judge(t, found, lengths, most)
+        return self._filter_by_norm(t, found, lengths, most)
 
     def finite(self, t: int, all_: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
         """`usable` without the norm check, for terms of a sum, whose norms grow with their sample counts."""
         found = self._read(t, all_)
         lengths = {peer: 0.0 if finite(x) else math.inf for peer, x in found.items()}
-        return self._judge(t, found, lengths, dict.fromkeys(found, 0.0))
+        return self._filter_by_norm(t, found, lengths, dict.fromkeys(found, 0.0))
 
     def refuse(self, peer: Peer, t: int, why: str) -> None:
         """Record that the contribution of `peer` to step `t` is excluded."""
@@ -142,7 +144,7 @@ class Guard:
     def flush(self) -> None:
         """Report the recorded exclusions. Call it on the event loop; computations may run in other threads."""
         while self._found:
-            self._tell(*self._found.popleft())
+            self._report(*self._found.popleft())
 
     def _read(self, t: int, reads: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
         found: dict[Peer, Tensor] = {}
@@ -153,7 +155,7 @@ class Guard:
                 self.refuse(peer, t, error.why)
         return found
 
-    def _judge(
+    def _filter_by_norm(
         self, t: int, found: Mapping[Peer, Tensor], lengths: Mapping[Peer, float], usual: Mapping[Peer, float]
     ) -> dict[Peer, Tensor]:
         good: dict[Peer, Tensor] = {}

@@ -90,7 +90,7 @@ def _take(x: Tensor, message: Message) -> None:
     x.detach().copy_(message.one(x, finite=False))
 
 
-class OfIslands:
+class IslandBlock:
     """A view of a bucket whose owners are the islands."""
 
     def __init__(self, block: Block, owners: Owners) -> None:

@@ -22,15 +22,15 @@ NUMBERS = torch.zeros(2, dtype=torch.float64)
 class Merge:
     """If `rda` is set, merges by the function `rda`, except for parameters that match a pattern in `plain`."""
 
-    def __init__(self, said: Coded, guard: Guard, *, rda: bool, plain: Sequence[str]) -> None:
-        self._said, self._guard, self._rda, self._plain = said, guard, rda, plain
+    def __init__(self, contributions: Coded, guard: Guard, *, rda: bool, plain: Sequence[str]) -> None:
+        self._coded, self._guard, self._rda, self._plain = contributions, guard, rda, plain
 
-    def __call__(self, block: Block, said: Sequence[Message]) -> Tensor:
-        """The merged delta of the messages `said`, given in peer order. An active guard excludes unusable ones."""
-        numbers = {message.source: self._numbers(message) for message in said}
+    def __call__(self, block: Block, contributions: Sequence[Message]) -> Tensor:
+        """The merged delta of `contributions`, given in peer order. An active guard excludes unusable ones."""
+        numbers = {message.source: self._numbers(message) for message in contributions}
         weights = {peer: tokens * tokens / steps if steps else 0.0 for peer, (steps, tokens) in numbers.items()}
-        reads = {message.source: partial(self._unpacked, block, message) for message in said}
-        t = said[0].tag.step
+        reads = {message.source: partial(self._unpacked, block, message) for message in contributions}
+        t = contributions[0].tag.step
         if self._guard.robust:
             return block.layout.clear_padding(self._guard.mean(t, reads, weights, centre=torch.zeros_like(block.g)))
         found = self._guard.usable(t, reads, weights) if self._guard.on else {p: read() for p, read in reads.items()}
@@ -59,7 +59,7 @@ class Merge:
 
     def _unpacked(self, block: Block, message: Message) -> Tensor:
         body = Payload(message.body.tensors[:-1], message.body.nbytes, message.body.codec)
-        return self._said.unpack_from(Message(message.source, message.tag, body), block.g)
+        return self._coded.unpack_from(Message(message.source, message.tag, body), block.g)
 
 
 def weighted_mean(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
@@ -77,8 +77,8 @@ def rda(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     """Radial-directional averaging: the mean direction, scaled to the mean norm; zero if the directions cancel."""
     lengths = [float(torch.linalg.vector_norm(vector)) for vector in vectors]
     units = [vector / length if length else vector for vector, length in zip(vectors, lengths, strict=True)]
-    way = weighted_mean(units, weights)
-    length = float(torch.linalg.vector_norm(way))
+    direction = weighted_mean(units, weights)
+    length = float(torch.linalg.vector_norm(direction))
     if not length:
-        return way
-    return way.mul_(sum(w * each for w, each in zip(weights, lengths, strict=True)) / sum(weights) / length)
+        return direction
+    return direction.mul_(sum(w * each for w, each in zip(weights, lengths, strict=True)) / sum(weights) / length)

@@ -28,7 +28,7 @@ def rounds_met(block: Block, t: int) -> int:
     return block.met
 
 
-class Memories:
+class Residuals:
     """Named residuals [numel] in `Block.mixing_state`, initially zero. With fixed membership they commit at once.
 
     Args:

@@ -13,15 +13,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import cast
 
 from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Message, Peer, Task, World, patiently
-from shoal.errors import BadMessage, Late
+from shoal.errors import Late
+from shoal.mixing._round_messages import LEARNT, ROUND
 
-LEARNT, ROUND = "learnt", "round"
 DEADLINE_S = 600.0
 """How long a replay waits for a contribution that counted in the recorded run."""
 HIDDEN = 0.9
@@ -48,7 +47,7 @@ class Syncer:
     Args:
         quorum: contributions needed to close a round.
         wait_s: maps the seconds since the first request to the remaining grace period.
-        tell: called with the round's number, the requester's step count and the counted contributions in peer order.
+        broadcast: called with the round number, the requester's steps and the counted contributions in peer order.
     """
 
     def __init__(
@@ -58,12 +57,12 @@ class Syncer:
         *,
         quorum: int,
         wait_s: Callable[[float], float],
-        tell: Callable[[int, int, Sequence[Message]], None],
+        broadcast: Callable[[int, int, Sequence[Message]], None],
     ) -> None:
         self._world, self._block, self._peers = world, block, block.owners.peers
-        self._quorum, self._wait_s, self._tell = min(quorum, len(self._peers)), wait_s, tell
-        self._said: dict[Peer, Message] = {}
-        self._heard = dict.fromkeys(self._peers, 0)  # contributions received per peer
+        self._quorum, self._wait_s, self._broadcast = min(quorum, len(self._peers)), wait_s, broadcast
+        self._contributions: dict[Peer, Message] = {}
+        self._received = dict.fromkeys(self._peers, 0)  # contributions received per peer
         self._asked_at = 0.0
         self._closing: Task[None] | None = None
         self._moved = asyncio.Event()
@@ -72,43 +71,45 @@ class Syncer:
     async def serve(self) -> None:
         """Receive contributions until cancelled."""
         while True:
-            self.hear(await patiently(lambda: self._world.recv_any(f"{LEARNT} {self._block.spec.name}")))
+            self.record(await patiently(lambda: self._world.recv_any(f"{LEARNT} {self._block.spec.name}")))
 
-    def hear(self, message: Message) -> None:
+    def record(self, message: Message) -> None:
         if not self._asked():
             self._asked_at = self._world.now()
-        self._said[message.source] = message
-        self._heard[message.source] += 1
-        self._look()
+        self._contributions[message.source] = message
+        self._received[message.source] += 1
+        self._poll()
 
     async def quiet(self, said: Mapping[Peer, int]) -> None:
         """Wait until `said[peer]` contributions have arrived from each peer and no round is closing."""
-        await self._until(lambda: all(self._heard[peer] >= count for peer, count in said.items()))
+        await self._until(lambda: all(self._received[peer] >= count for peer, count in said.items()))
         while self._closing is not None:
             await self._closing
 
     def _asked(self) -> list[int]:
         """The step counts of the workers that request the next round."""
-        return [m.tag.step for m in self._said.values() if m.tag.part[0] == self.round]
+        return [m.tag.step for m in self._contributions.values() if m.tag.part[0] == self.round]
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._moved.set()
-        if self._closing is None and len(self._said) >= self._quorum and self._asked():
+        if self._closing is None and len(self._contributions) >= self._quorum and self._asked():
             self._closing = self._world.spawn(self._close(), ROUND)
 
     async def _close(self) -> None:
         world, name = self._world, self._block.spec.name
-        if len(self._said) < len(self._peers):
+        if len(self._contributions) < len(self._peers):
             await world.sleep(self._wait_s(world.now() - self._asked_at))
-        counted = world.decide(f"counted {name}", sum(1 << k for k, p in enumerate(self._peers) if p in self._said))
-        who = [peer for k, peer in enumerate(self._peers) if counted >> k & 1]
-        await self._until(lambda: all(peer in self._said for peer in who))
-        said = [self._said.pop(peer) for peer in who]
+        counted = world.decide(
+            f"counted {name}", sum(1 << k for k, p in enumerate(self._peers) if p in self._contributions)
+        )
+        contributors = [peer for k, peer in enumerate(self._peers) if counted >> k & 1]
+        await self._until(lambda: all(peer in self._contributions for peer in contributors))
+        said = [self._contributions.pop(peer) for peer in contributors]
         steps = max(m.tag.step for m in said if m.tag.part[0] == self.round)
         self.round += 1
-        self._tell(self.round, steps, said)
+        self._broadcast(self.round, steps, said)
         self._closing = None
-        self._look()
+        self._poll()
 
     async def _until(self, true: Callable[[], bool]) -> None:
         await until(self._moved, true, self._world.me, f"round {self.round + 1} of {self._block.spec.name}")
@@ -129,54 +130,36 @@ async def until(moved: asyncio.Event, true: Callable[[], bool], me: Peer, what: 
         raise Late(me, 0, f"{what} did not come within {DEADLINE_S:g} s") from None
 
 
-def read(message: Message) -> tuple[str, int, Sequence[int]]:
-    """Parse a round's result: the bucket name, the requester's step count and the indices of the counted workers."""
-    match message.tag.part:
-        case (str(name), int(steps), tuple(who), *_) if all(isinstance(k, int) for k in who):
-            return name, steps, cast(tuple[int, ...], who)
-        case part:
-            raise BadMessage(message.source, message.tag.step, f"{ROUND}: not readable: {part!r}")
-
-
-def counted(message: Message) -> Sequence[int]:
-    """Parse the step count of each counted worker from a round's result. Only elastic runs send these."""
-    match message.tag.part:
-        case (_, _, tuple(who), tuple(steps)) if len(who) == len(steps) and all(isinstance(t, int) for t in steps):
-            return cast(tuple[int, ...], steps)
-        case part:
-            raise BadMessage(message.source, message.tag.step, f"{ROUND}: not readable: {part!r}")
-
-
 class Front:
     """Tracks the fastest workers' step count, and their pace over the last `reach` steps."""
 
     def __init__(self, reach: int) -> None:
-        self._reach, self._heard = reach, list[tuple[int, float]]()
+        self._reach, self._received = reach, list[tuple[int, float]]()
         self.steps = 0
 
-    def hear(self, steps: int, now: float) -> None:
+    def record(self, steps: int, now: float) -> None:
         """Record that some worker has completed `steps` steps."""
         if steps > self.steps:
             self.steps = steps
-            self._heard.append((steps, now))
-        while len(self._heard) > 2 and steps - self._heard[1][0] >= self._reach:
-            del self._heard[0]
+            self._received.append((steps, now))
+        while len(self._received) > 2 and steps - self._received[1][0] >= self._reach:
+            del self._received[0]
 
     def pause(self) -> None:
         """Forget the pace measured so far."""
-        self._heard.clear()
+        self._received.clear()
 
     @property
     def step_s(self) -> float | None:
         """The fastest workers' seconds per step, if known."""
-        if len(self._heard) < 2:
+        if len(self._received) < 2:
             return None
-        (first, began), (last, ended) = self._heard[0], self._heard[-1]
+        (first, began), (last, ended) = self._received[0], self._received[-1]
         return (ended - began) / (last - first)
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class Snapshot:
     """The parameters when a contribution was sent, and its compression residual (None if lossless)."""
 
     x: Tensor
@@ -184,11 +167,11 @@ class Told:
 
 
 @dataclass(slots=True)
-class Own:
+class Progress:
     """A worker's progress on one bucket. `said` and `counted` are its (steps, tokens) up to its last sent and last
     counted contribution."""
 
-    saying: Task[Told] | None = None
+    pending: Task[Snapshot] | None = None
     """The contribution that has been sent but not yet counted."""
     at: int = 0  # the step after which it was sent
     said: tuple[int, float] = (0, 0.0)

@@ -24,14 +24,14 @@ from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, chunks, dense
 from shoal.mixing._encoding import Coded
 from shoal.mixing._guard import Guard
-from shoal.mixing._residuals import Memories, step_number
+from shoal.mixing._residuals import Residuals, step_number
 from shoal.mixing._spares import Spares
 from shoal.utils.finite import finite
 
 WORKER, SERVER = "error.worker", "error.server"
 """State keys of the residuals [numel] of the first hop and, within this peer's own chunk, of the second."""
 
-Turns = dict[tuple[str, Peer], Task[None]]
+PendingSends = dict[tuple[str, Peer], Task[None]]
 """(hop, peer) → the latest send to that peer."""
 
 PIECES, LEAST = 4, 1 << 14
@@ -47,14 +47,14 @@ async def two_hops(
     tag: Tag,
     mine: Sequence[Payload],
     add: Callable[[Sequence[Message]], Awaitable[Payload]],
-    turns: Turns,
+    pending: PendingSends,
 ) -> Sequence[Message]:
     """The sum of each chunk, in the order of `peers`, which include this worker.
 
     Args:
         mine: this worker's contribution to each chunk.
         add: sums the contributions to this worker's own chunk, given in the order of `peers`.
-        turns: pending sends; sends to one peer on the same hop go in sequence.
+        pending: pending sends; sends to one peer on the same hop go in sequence.
 
     Raises:
         PeerLost, Late: as `World.send` and `World.recv`.
@@ -65,11 +65,11 @@ async def two_hops(
             await before
         await world.send(peer, its, body)
 
-    async def swap(way: str, bodies: Sequence[Payload]) -> list[Message]:
-        its = Tag(tag.kind, tag.step, (*tag.part, way))
+    async def swap(hop: str, bodies: Sequence[Payload]) -> list[Message]:
+        its = Tag(tag.kind, tag.step, (*tag.part, hop))
         for peer, body in zip(peers, bodies, strict=True):
             if peer != world.me:
-                turns[way, peer] = world.spawn(send(turns.get((way, peer)), peer, its, body), tag.kind)
+                pending[hop, peer] = world.spawn(send(pending.get((hop, peer)), peer, its, body), tag.kind)
         own = bodies[peers.index(world.me)]
         return [Message(p, its, own) if p == world.me else await world.recv(its, source=p) for p in peers]
 
@@ -97,9 +97,9 @@ async def ordered_sum(world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, 
     async def add(parts: Sequence[Message]) -> Payload:
         return dense(await world.run(partial(_added, own, parts, guard), work, timing=own))
 
-    turns: Turns = {}
-    sums = await two_hops(world, peers, tag, [dense(x[cut]) for cut in cuts], add, turns)
-    for send in turns.values():  # `x` may be written now
+    pending: PendingSends = {}
+    sums = await two_hops(world, peers, tag, [dense(x[cut]) for cut in cuts], add, pending)
+    for send in pending.values():  # `x` may be written now
         await send
     await world.run(partial(_write, x, cuts, sums), work)
 
@@ -131,7 +131,7 @@ class CodedSum:
     Args:
         feedback: keep error-feedback residuals in the bucket's `mixing_state`; ignored for lossless codecs.
         clean: applied to residuals and results, because some codecs turn zeros into other values.
-        number: numbers each sum; see `Memories`.
+        number: numbers each sum; see `Residuals`.
         spares: owners that contribute nothing and are sent the result.
     """
 
@@ -147,9 +147,9 @@ class CodedSum:
     ) -> None:
         self._spares = spares or Spares(world, (), window=0)
         self._world, self._coded, self._clean = world, Coded(world, codec), clean
-        self._memories = Memories(world, number)
+        self._residuals = Residuals(world, number)
         self._feedback = feedback and not codec.lossless
-        self._moved: set[Key] = set()
+        self._reassigned: set[Key] = set()
 
     async def __call__(self, block: Block, vector: Tensor, t: int, *, kind: str, tail: Tensor | None = None) -> None:
         """Replace `vector` [numel], in the dtype of `block.g`, by its sum over the bucket's owners, in place.
@@ -169,7 +169,7 @@ class CodedSum:
         if world.me not in peers:
             await self._follow(block, vector, t, kind, tail, cuts)
             return
-        mine, turns = peers.index(world.me), Turns()
+        mine, pending = peers.index(world.me), PendingSends()
         tails = [tail, *(tail[:0] for _ in cuts[1:])]
         sizes = [[self._coded.size(cut.stop - cut.start, block.g.dtype) for cut in piece] for piece in cuts]
 
@@ -183,7 +183,7 @@ class CodedSum:
                     self._spares.forward(block, Tag(kind, t, (*block.key, "tail")), dense(summed))
                 return body
 
-            return await two_hops(world, peers, Tag(kind, t, (*block.key, k)), bodies[k], add, turns)
+            return await two_hops(world, peers, Tag(kind, t, (*block.key, k)), bodies[k], add, pending)
 
         encode = partial(self._encode, block, vector, tails, t, cuts)
         timing = [[_with_tail(size, tail) for size in piece] for piece, tail in zip(sizes, tails, strict=True)]
@@ -191,7 +191,7 @@ class CodedSum:
         pieces = [world.spawn(total(k), kind) for k in range(len(cuts))]
         sums = [await piece for piece in pieces]
         await world.run(partial(self._write, block, vector, cuts, sums), _work(kind, block, 2))
-        for send in turns.values():
+        for send in pending.values():
             await send
 
     async def _follow(
@@ -229,29 +229,29 @@ class CodedSum:
         self, block: Block, vector: Tensor, tails: Sequence[Tensor], t: int, cuts: Sequence[Sequence[slice]]
     ) -> list[list[Payload]]:
         """Encode this worker's contributions, by piece and owner, and update its residual."""
-        self._memories.begin(block, t)
-        if SERVER in block.mixing_state and block.key not in self._moved:
+        self._residuals.begin(block, t)
+        if SERVER in block.mixing_state and block.key not in self._reassigned:
             peers = self._spares.contributors(block)
-            self._move(block, chunks(block.numel, len(peers))[peers.index(self._world.me)])
-        self._moved.add(block.key)
-        wanted = vector + self._memories.of(block, WORKER) if self._feedback else vector
+            self._reassign_residual(block, chunks(block.numel, len(peers))[peers.index(self._world.me)])
+        self._reassigned.add(block.key)
+        wanted = vector + self._residuals.of(block, WORKER) if self._feedback else vector
         bodies = [[self._coded.pack_any(block, wanted[cut], t, 0, k) for k, cut in enumerate(piece)] for piece in cuts]
         if self._feedback:
             left = torch.empty_like(wanted)
             for piece, packed in zip(cuts, bodies, strict=True):
                 for cut, body in zip(piece, packed, strict=True):
                     torch.sub(wanted[cut], self._coded.unpack(body, wanted[cut]), out=left[cut])
-            self._remember(block, WORKER, slice(None), left)
+            self._keep_residual(block, WORKER, slice(None), left)
         return [[_with_tail(body, tail.clone()) for body in piece] for piece, tail in zip(bodies, tails, strict=True)]
 
     def _add(self, block: Block, tail: Tensor, t: int, cut: slice, parts: Sequence[Message]) -> Payload:
         """The encoded sum of this worker's chunk. Also writes the sum of the tails, which every owner receives."""
         like = block.g[cut]
-        total = self._memories.of(block, SERVER)[cut].clone() if self._feedback else torch.zeros_like(like)
+        total = self._residuals.of(block, SERVER)[cut].clone() if self._feedback else torch.zeros_like(like)
         self._accumulate(total, tail, parts)
         body = self._coded.pack_any(block, total, t, 1)
         if self._feedback:
-            self._remember(block, SERVER, cut, total - self._coded.unpack(body, like))
+            self._keep_residual(block, SERVER, cut, total - self._coded.unpack(body, like))
         return body
 
     def _accumulate(self, total: Tensor, tail: Tensor, parts: Sequence[Message]) -> None:
@@ -272,18 +272,18 @@ class CodedSum:
                 vector[cut] = self._coded.unpack_from(total, vector[cut], finite_only=False)
         self._clean(block, vector)
 
-    def _move(self, block: Block, mine: slice) -> None:
+    def _reassign_residual(self, block: Block, mine: slice) -> None:
         """After a membership change, move the second-hop residual of elements that now have another owner into the
         first-hop residual."""
-        owed = self._memories.of(block, SERVER).clone()
+        owed = self._residuals.of(block, SERVER).clone()
         owed[mine] = 0.0
         if owed.any():
-            self._memories.of(block, WORKER).add_(owed)
-            self._memories.of(block, SERVER).sub_(owed)
+            self._residuals.of(block, WORKER).add_(owed)
+            self._residuals.of(block, SERVER).sub_(owed)
 
-    def _remember(self, block: Block, name: str, cut: slice, missing: Tensor) -> None:
+    def _keep_residual(self, block: Block, name: str, cut: slice, missing: Tensor) -> None:
         if finite(missing):
-            self._clean(block, self._memories.keep(block, name, missing, cut))
+            self._clean(block, self._residuals.keep(block, name, missing, cut))
 
 
 class OneHopSum(CodedSum):

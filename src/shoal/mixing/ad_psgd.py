@@ -73,7 +73,9 @@ class AdPsgd(Averaging):
         super().__init__(context)
         options = chosen(context, Options)
         self._order, self.staleness, self._peers = options.order, options.staleness, self.world.peers
-        self._desks = {b.key: _Desk(self, b) for b in self.blocks if len(b.owners.peers) > 1 and self._is_passive(b)}
+        self._responders = {
+            b.key: _Responder(self, b) for b in self.blocks if len(b.owners.peers) > 1 and self._is_passive(b)
+        }
         self._asked: dict[Key, Task[Tensor]] = {}
         self._begun = False
         self._serving: list[Task[None]] = []
@@ -81,18 +83,18 @@ class AdPsgd(Averaging):
     async def begin(self, t: int) -> int:
         if not self._begun:
             self._begun = True
-            self._serving = [self.world.spawn(desk.serve(), "serve") for desk in self._desks.values()]
+            self._serving = [self.world.spawn(responder.serve(), "serve") for responder in self._responders.values()]
         for block in self.blocks:
-            if block.key in self._desks:
-                await self._desks[block.key].pull()
+            if block.key in self._responders:
+                await self._responders[block.key].pull()
             elif len(block.owners.peers) > 1:
                 self._asked[block.key] = self.world.spawn(self._average(block, t), "average")
         return t
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
-        if block.key in self._desks:
-            await self._desks[block.key].step(scale)
+        if block.key in self._responders:
+            await self._responders[block.key].step(scale)
             return
         flight = self._asked.pop(block.key, None)
         await self.step(block, scale=scale, base=None if flight is None else await flight)
@@ -104,17 +106,17 @@ class AdPsgd(Averaging):
         for block in self.blocks:
             if block.key in self._asked:  # from a step that was begun but will not run
                 await self.place(block, await self._asked.pop(block.key))
-        await self._all(DONE)
+        await self._barrier(DONE)
         for serving in self._serving:
             serving.cancel()
-        for desk in self._desks.values():
-            await desk.close()
-            await desk.catch_up()
-        await self._all(CLOSED)
+        for responder in self._responders.values():
+            await responder.close()
+            await responder.catch_up()
+        await self._barrier(CLOSED)
 
-    async def _all(self, kind: str) -> None:
+    async def _barrier(self, kind: str) -> None:
         """A barrier over all peers."""
-        await settle(self.world, self._peers, Tag(kind), torch.zeros(1), lambda said: said[0], patient=True)
+        await settle(self.world, self._peers, Tag(kind), torch.zeros(1), lambda values: values[0], patient=True)
 
     # ------------------------------------------------------------------------------------------- active workers
 
@@ -136,13 +138,13 @@ class AdPsgd(Averaging):
         return self.guard.near(message.tag.step, mine, {message.source: read})
 
     def _partner(self, owners: Owners, t: int) -> Peer:
-        able = self._counterparts_of(owners)
+        able = self._candidates(owners)
         if self._order == "fixed":
             return able[t % len(able)]
         draw = torch.randint(len(able), (1,), generator=self.world.rng("ad-psgd", self.world.me, t))
         return able[int(draw)]
 
-    def _counterparts_of(self, owners: Owners) -> Sequence[Peer]:
+    def _candidates(self, owners: Owners) -> Sequence[Peer]:
         """The possible partners; on the ring, the right-hand neighbour first."""
         peers, n = owners.peers, len(owners.peers)
         mine = peers.index(self.world.me)
@@ -168,7 +170,7 @@ class AdPsgd(Averaging):
         return mean
 
 
-class _Desk:
+class _Responder:
     """Answers averaging requests for one bucket of a passive worker.
 
     Averages and the worker's own accesses to the bucket are serialised. Each records how many of the other kind came
@@ -188,7 +190,7 @@ class _Desk:
         world, block = self._world, self._block
         while True:
             message = await patiently(lambda: world.recv_any(f"{ASK} {block.spec.name}"))
-            await self._fresh_enough()
+            await self._wait_for_staleness()
             await self._turn("ad-own", self._own, lambda: self._own)
             self._answered += 1
             self._since = None if self._since is None else self._since + 1
@@ -222,7 +224,7 @@ class _Desk:
         for reply in self._replies:
             await reply
 
-    async def _fresh_enough(self) -> None:
+    async def _wait_for_staleness(self) -> None:
         """Wait until another average would not exceed the staleness bound.
 
         This waits only for the worker's own step, which waits for no average, so it cannot deadlock.

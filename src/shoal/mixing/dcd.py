@@ -34,10 +34,10 @@ class DCD(Estimates):
     def base(self, block: Block, t: int) -> Tensor:
         return self.estimate(block, t)
 
-    def tell(self, block: Block, t: int) -> Tensor:
+    def outgoing(self, block: Block, t: int) -> Tensor:
         return block.x - self.own(block)
 
-    def told(self, block: Block) -> None:
+    def after_send(self, block: Block) -> None:
         block.step(self.own(block), 0.0)
 
 

@@ -41,12 +41,19 @@ from shoal.mixing import diloco
 from shoal.mixing._encoding import CodecName, Coded
 from shoal.mixing._merge import NUMBERS, Merge
 from shoal.mixing._protocol import Context, Traits
-from shoal.mixing._rounds import LEARNT, ROUND, Front, Own, Syncer, Told, counted, grace, read, until
+from shoal.mixing._round_messages import (
+    LEARNT,
+    MERGED,
+    ROUND,
+    counted,
+    join_contributions,
+    parse_round,
+    split_contributions,
+)
+from shoal.mixing._rounds import Front, Progress, Snapshot, Syncer, grace, until
 from shoal.mixing.diloco import ANCHOR
 
 MEMORY = "decoupled-diloco.memory"
-MERGED = "merged"
-"""The codec name of a round's result that is sent merged, because the contributions together would be larger."""
 
 
 class Options(diloco.Options):
@@ -128,22 +135,22 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         super().__init__(context)
         assert isinstance(self.options, Options)
         self._rounds, self.traits = self.options, traits(self.options)
-        self._said = Coded(self.world, parse(self.options.codec))
-        self._merge = Merge(self._said, self.guard, rda=self._rounds.merge == "rda", plain=self._rounds.plain)
-        self._own = {block.key: Own() for block in self.blocks}
+        self._codec = Coded(self.world, parse(self.options.codec))
+        self._merge = Merge(self._codec, self.guard, rda=self._rounds.merge == "rda", plain=self._rounds.plain)
+        self._own = {block.key: Progress() for block in self.blocks}
         self._owed = set[Key]()  # buckets whose due round did not happen because of a failure
         self._by_name = {block.spec.name: block for block in self.blocks}
         self._syncers = {
-            block.key: self._syncer(block) for block in self.blocks if self._closes(block) == self.world.me
+            block.key: self._syncer(block) for block in self.blocks if self._syncer_of(block) == self.world.me
         }
         self._serving: list[Task[None]] = []
         self._closed = {key: list[Message]() for key in self._syncers}
         """Rounds that this worker has closed but not yet processed."""
         self._news = asyncio.Event()
-        self._telling: list[Task[None]] = []
+        self._sends: list[Task[None]] = []
         self._front = Front(2 * self.options.period)
         self._rests = self.options.catch_up and context.local_step is None
-        self._goes_on_at = 0
+        self._resume_at = 0
         self._done, self._tokens, self._weighed = 0, 0.0, -1
         self._step_s = 0.0  # this worker's last step
         self._began = 0.0
@@ -152,7 +159,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     def coded_sum(self, name: str) -> None:
         """Deltas are never summed in transit."""
 
-    def _closes(self, block: Block) -> Peer:
+    def _syncer_of(self, block: Block) -> Peer:
         """The syncer of `block`; fragments are assigned to peers round-robin."""
         peers = block.owners.peers
         return peers[self._fragment[block.key] % len(peers)]
@@ -165,12 +172,12 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             hidden_s = self._rounds.overlap * min(paces, default=0.0)
             return grace(hidden_s=hidden_s, quorum_s=quorum_s, travel_s=self._travel_s(block))
 
-        def tell(number: int, steps: int, said: Sequence[Message]) -> None:
-            self._telling = [task for task in self._telling if not task.done()]
-            self._telling.append(self.world.spawn(self._spread(block, number, steps, said), ROUND))
+        def broadcast(number: int, steps: int, said: Sequence[Message]) -> None:
+            self._sends = [task for task in self._sends if not task.done()]
+            self._sends.append(self.world.spawn(self._send_result(block, number, steps, said), ROUND))
 
         chosen = n // 2 + 1 if quorum is None else quorum
-        return Syncer(self.world, block, quorum=chosen, wait_s=wait_s, tell=tell)
+        return Syncer(self.world, block, quorum=chosen, wait_s=wait_s, broadcast=broadcast)
 
     def _travel_s(self, block: Block) -> float:
         """Seconds for a contribution to reach this syncer and for the result to reach all workers."""
@@ -183,7 +190,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
 
     def _size(self, block: Block) -> Payload:
         """A payload of a contribution's size, without values."""
-        body = self._said.size(block.numel, block.g.dtype)
+        body = self._codec.size(block.numel, block.g.dtype)
         return only_bytes(body.nbytes + NUMBERS.nbytes, body.codec)
 
     # ------------------------------------------------------------------------------------------------- steps
@@ -194,13 +201,13 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             self._owed = {key for key, steps in last.items() if t - steps >= self.options.period}
             await super().begin(t)
             self._serving = [self.world.spawn(syncer.serve(), LEARNT) for syncer in self._syncers.values()]
-        if self._rests and t >= self._goes_on_at:
+        if self._rests and t >= self._resume_at:
             behind = self._front.steps - t
             behind = self.world.decide("steps behind", behind if behind > 1 else 0)
-            self._goes_on_at = t + behind
+            self._resume_at = t + behind
             if behind:
                 self._skip(t, t + behind)
-        if t < self._goes_on_at:
+        if t < self._resume_at:
             return None
         self._began = self.world.now()
         return t
@@ -210,91 +217,87 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         self.world.event("skip", step=t, steps=to - t)
         for block in self.blocks:
             due = max((each for each in range(t, to) if self._due(block, each)), default=None)
-            if due is not None and self._own[block.key].saying is None:
-                self._say(block, due)
+            if due is not None and self._own[block.key].pending is None:
+                self._contribute(block, due)
 
     async def update(self, block: Block, t: int) -> None:
         if self._weighed != t:
             self._weighed = t
             self._tokens += await self.compute("weigh", block.weight, 0.0, timing=1.0)
         scale = await self.gate.scale(block, t)
-        saying = self._own[block.key].saying
-        if saying is not None:
-            await saying  # it reads the parameters
+        pending = self._own[block.key].pending
+        if pending is not None:
+            await pending  # it reads the parameters
         await self.step(block, scale=scale)
 
     async def end(self, t: int) -> None:
-        if t < self._goes_on_at:
+        if t < self._resume_at:
             return
         self._done += 1
         self._step_s = self.world.now() - self._began
-        await self._look()
+        await self._poll()
         for block in self.blocks:
             own = self._own[block.key]
-            if own.saying is None or t >= own.at + self._rounds.overlap:
-                await self._follow(block)
-            if own.saying is None and (own.missed or self._is_time(block, t)):
-                self._say(block, t)
+            if own.pending is None or t >= own.at + self._rounds.overlap:
+                await self._apply_rounds(block)
+            if own.pending is None and (own.missed or self._is_time(block, t)):
+                self._contribute(block, t)
         for block in self.blocks if not self._rounds.overlap else ():
-            if self._asks(block, t):
+            if self._requests_round(block, t):
                 await self._wait_for(block, block.met + 1)
-                await self._follow(block)
+                await self._apply_rounds(block)
 
-    def _asks(self, block: Block, t: int) -> bool:
+    def _requests_round(self, block: Block, t: int) -> bool:
         """Whether a round of `block` is due, and no worker further ahead has requested it."""
         return self._is_time(block, t) and self._own[block.key].until <= t
 
     def _is_time(self, block: Block, t: int) -> bool:
         return self._due(block, t) or block.key in self._owed
 
-    def _say(self, block: Block, t: int) -> None:
+    def _contribute(self, block: Block, t: int) -> None:
         """Start sending the delta up to step `t` to the syncer."""
         own = self._own[block.key]
         own.at, own.said, own.missed, own.times = t, (self._done, self._tokens), False, own.times + 1
         numbers = torch.tensor([b - a for a, b in zip(own.counted, own.said, strict=True)], dtype=NUMBERS.dtype)
-        tag = Tag(f"{LEARNT} {block.spec.name}", t + 1, (block.met if self._asks(block, t) else -1,))
-        own.saying = self.world.spawn(self._speak(block, tag, numbers), LEARNT)
+        tag = Tag(f"{LEARNT} {block.spec.name}", t + 1, (block.met if self._requests_round(block, t) else -1,))
+        own.pending = self.world.spawn(self._send_delta(block, tag, numbers), LEARNT)
 
-    async def _speak(self, block: Block, tag: Tag, numbers: Tensor) -> Told:
+    async def _send_delta(self, block: Block, tag: Tag, numbers: Tensor) -> Snapshot:
         pack = partial(self._pack, block, tag.step - 1, numbers)
-        body, told = await self.compute(
-            LEARNT, pack, 8.0 * block.nbytes, timing=(self._size(block), Told(block.g, None))
+        body, snapshot = await self.compute(
+            LEARNT, pack, 8.0 * block.nbytes, timing=(self._size(block), Snapshot(block.g, None))
         )
         syncer = self._syncers.get(block.key)
         if syncer is not None:
-            syncer.hear(Message(self.world.me, tag, body))
+            syncer.record(Message(self.world.me, tag, body))
         else:
-            self._telling = [task for task in self._telling if not task.done()]
-            self._telling.append(self.world.spawn(self.world.send(self._closes(block), tag, body), LEARNT))
-        return told
+            self._sends = [task for task in self._sends if not task.done()]
+            self._sends.append(self.world.spawn(self.world.send(self._syncer_of(block), tag, body), LEARNT))
+        return snapshot
 
-    def _pack(self, block: Block, t: int, numbers: Tensor) -> tuple[Payload, Told]:
+    def _pack(self, block: Block, t: int, numbers: Tensor) -> tuple[Payload, Snapshot]:
         state, left = block.mixing_state, None
         wanted = state[ANCHOR] - block.x
         if MEMORY in state:
             wanted.add_(state[MEMORY])
-        body = self._said.pack(block, wanted, t)
-        if not self._said.codec.lossless:
-            left = block.layout.clear_padding(wanted.sub_(self._said.unpack(body, wanted)))
-        told = Told(block.x.to(wanted.dtype, copy=True), left)
-        return Payload((*body.tensors, numbers), body.nbytes + NUMBERS.nbytes, body.codec), told
+        body = self._codec.pack(block, wanted, t)
+        if not self._codec.codec.lossless:
+            left = block.layout.clear_padding(wanted.sub_(self._codec.unpack(body, wanted)))
+        snapshot = Snapshot(block.x.to(wanted.dtype, copy=True), left)
+        return Payload((*body.tensors, numbers), body.nbytes + NUMBERS.nbytes, body.codec), snapshot
 
     # ------------------------------------------------------------------------------------------------ rounds
 
-    async def _spread(self, block: Block, number: int, steps: int, said: Sequence[Message]) -> None:
+    async def _send_result(self, block: Block, number: int, steps: int, said: Sequence[Message]) -> None:
         """Broadcast the result of a round that this worker has closed."""
         peers, me = block.owners.peers, self.world.me
-        who = tuple(peers.index(message.source) for message in said)
-        body = Payload(
-            tuple(t for message in said for t in message.body.tensors),
-            sum(message.body.nbytes for message in said),
-            self._said.codec.name,
-        )
+        contributors = tuple(peers.index(message.source) for message in said)
+        body = join_contributions(said, self._codec.codec.name)
         if body.nbytes > block.numel * block.g.element_size():
             merge, touched = partial(self._merge, block, said), (len(said) + 2.0) * block.nbytes
             total = dense(await self.compute(ROUND, merge, touched, timing=block.g))
             body = Payload(total.tensors, total.nbytes, MERGED)
-        part = block.spec.name, steps, who
+        part = block.spec.name, steps, contributors
         if self.world.open:
             part = *part, tuple(message.tag.step for message in said)
         message = Message(me, Tag(ROUND, number, part), body)
@@ -304,7 +307,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         for send in sends:
             await send
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Collect the rounds that have closed so far."""
         for _ in range(self.world.decide("rounds heard of", len(self.world.inbox(ROUND)))):
             self._note(await self.world.recv_any(ROUND))
@@ -320,7 +323,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             self._note(closed.pop(0))
 
     def _note(self, message: Message) -> None:
-        name, steps, _ = read(message)
+        name, steps, _ = parse_round(message)
         if name not in self._by_name:
             raise BadMessage(
                 message.source, message.tag.step, f"{ROUND}: for {name!r}, which this worker does not hold"
@@ -329,7 +332,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             return
         own = self._own[self._by_name[name].key]
         own.rounds[message.tag.step], own.until = message, max(own.until, steps)
-        self._front.hear(steps, self.world.now())
+        self._front.record(steps, self.world.now())
 
     async def _wait_for(self, block: Block, number: int) -> None:
         """Wait for the result of round `number` of `block`."""
@@ -343,73 +346,69 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         """Up to the last round that counted `peer`, taking the minimum over buckets."""
         return min((block.merged.get(peer, 0) for block in self.blocks), default=0)
 
-    async def _follow(self, block: Block) -> None:
+    async def _apply_rounds(self, block: Block) -> None:
         """Apply the received rounds of `block`, in order."""
         own = self._own[block.key]
         while (message := own.rounds.pop(block.met + 1, None)) is not None:
-            told = None if own.saying is None else await own.saying
-            who = read(message)[2]
+            snapshot = None if own.pending is None else await own.pending
+            contributors = parse_round(message)[2]
             if self.world.open:
-                block.merged |= {block.owners.peers[k]: steps for k, steps in zip(who, counted(message), strict=True)}
+                block.merged |= {
+                    block.owners.peers[k]: steps for k, steps in zip(contributors, counted(message), strict=True)
+                }
                 self._owed.discard(block.key)
-            counts = block.owners.peers.index(self.world.me) in who
+            counts = block.owners.peers.index(self.world.me) in contributors
             late = self._done - own.said[0] > self._rounds.overlap
-            take = partial(self._take_over, block, message, told, counts=counts, late=late)
-            await self.compute("outer", take, (8.0 + len(who)) * block.nbytes)
+            take = partial(self._outer_step, block, message, snapshot, counts=counts, late=late)
+            await self.compute("outer", take, (8.0 + len(contributors)) * block.nbytes)
             if not self.world.numeric:
                 block.met += 1
             if counts:
-                own.saying, own.counted = None, own.said
-            own.missed = own.saying is None and not counts
+                own.pending, own.counted = None, own.said
+            own.missed = own.pending is None and not counts
 
-    def _take_over(self, block: Block, message: Message, told: Told | None, *, counts: bool, late: bool) -> None:
+    def _outer_step(
+        self, block: Block, message: Message, snapshot: Snapshot | None, *, counts: bool, late: bool
+    ) -> None:
         """Take the outer step, keeping the local progress that has not been counted yet."""
         state = block.mixing_state
         x, before = block.x.to(block.g.dtype), state[ANCHOR]
-        mine = x - (told.x if told is not None and counts else before)
-        if told is not None and not counts:
-            told.x.sub_(before)
-        elif told is not None and told.left is not None:
-            state[MEMORY] = told.left
+        mine = x - (snapshot.x if snapshot is not None and counts else before)
+        if snapshot is not None and not counts:
+            snapshot.x.sub_(before)
+        elif snapshot is not None and snapshot.left is not None:
+            state[MEMORY] = snapshot.left
         anchor = self.advance(block, self._result(block, message))
-        if told is not None and not counts:
-            told.x.add_(anchor)
+        if snapshot is not None and not counts:
+            snapshot.x.add_(anchor)
         block.step(mine.add_(anchor) if late or not counts else torch.lerp(anchor, x, self._rounds.kept), 0.0)
 
     def _result(self, block: Block, message: Message) -> Tensor:
         """The merged delta of a round."""
-        body, peers, who = message.body, block.owners.peers, read(message)[2]
-        if body.codec == MERGED:
+        if message.body.codec == MERGED:
             return message.one(block.g).clone()
-        size, rest = divmod(len(body.tensors), max(1, len(who)))
-        if rest or not who or not all(0 <= k < len(peers) for k in who):
-            raise BadMessage(message.source, message.tag.step, f"{ROUND}: {len(body.tensors)} tensors of {len(who)}")
-        parts = [body.tensors[k * size : (k + 1) * size] for k in range(len(who))]
-        said = [
-            Message(peers[k], message.tag, Payload(part, 0, body.codec)) for k, part in zip(who, parts, strict=True)
-        ]
-        return self._merge(block, said)
+        return self._merge(block, split_contributions(message, block.owners.peers))
 
-    # ------------------------------------------------------------------------------------------------ pauses
+    # ---------------------------------------------------------------------------------------------- draining
 
     async def settle(self) -> None:
-        await self._pause(last=False)
+        await self._drain(last=False)
 
     async def leave(self) -> None:
-        await self._pause(last=True)
+        await self._drain(last=True)
 
-    async def _pause(self, *, last: bool) -> None:
+    async def _drain(self, *, last: bool) -> None:
         """Wait for all workers, and apply the remaining rounds."""
         self._settled += 1
         for own in self._own.values():
-            if own.saying is not None:
-                await own.saying
+            if own.pending is not None:
+                await own.pending
         for peers in sorted({block.owners.peers for block in self.blocks}):
             blocks = [block for block in self.blocks if block.owners.peers == peers]
             await self._agree(peers, blocks, last=last)
-        for task in self._telling:
+        for task in self._sends:
             await task
-        self._telling.clear()
+        self._sends.clear()
         self._front.pause()
 
     async def _agree(self, peers: Sequence[Peer], blocks: Sequence[Block], *, last: bool) -> None:
@@ -417,13 +416,13 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         part = (blocks[0].spec.name,)
         times = torch.tensor([[self._own[block.key].times for block in blocks]])
         like = times.new_empty(len(peers), len(blocks))
-        spoken = await settle(
+        sent_counts = await settle(
             world, peers, Tag("said", self._settled, part), times, torch.cat, answer=like, patient=True
         )
         closed = torch.zeros(len(blocks), dtype=torch.int64)
         for k, block in enumerate(blocks):
             if block.key in self._syncers:
-                counts = dict(zip(peers, spoken[:, k].tolist(), strict=True)) if world.numeric else {}
+                counts = dict(zip(peers, sent_counts[:, k].tolist(), strict=True)) if world.numeric else {}
                 await self._syncers[block.key].quiet(counts)
                 closed[k] = self._syncers[block.key].round
         if last:
@@ -440,7 +439,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         for block, number in zip(blocks, rounds.tolist(), strict=True):
             for each in range(block.met + 1, number + 1):
                 await self._wait_for(block, each)
-            await self._follow(block)
+            await self._apply_rounds(block)
 
 
 def traits(options: Options | None) -> Traits:

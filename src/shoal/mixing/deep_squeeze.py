@@ -60,15 +60,15 @@ class DeepSqueeze(Base):
             await self.step(block, scale=scale)
             return
         size = self.coded.size(block.numel, block.g.dtype)
-        body = await self.step(block, scale=scale, then=partial(self._tell, block, t), vectors=5, timing=size)
+        body = await self.step(block, scale=scale, then=partial(self._encode, block, t), vectors=5, timing=size)
         tag = Tag("deep-squeeze", t, block.key)
-        messages, sends = await self.swap_straight(tag, gives, takes, body)
+        messages, sends = await self.swap_direct(tag, gives, takes, body)
         combine = partial(self._combine, block, takes, messages, body)
         await self.compute("mix", combine, (len(messages) + 2) * block.nbytes)
         for send in sends:
             await send
 
-    def _tell(self, block: Block, t: int) -> Payload:
+    def _encode(self, block: Block, t: int) -> Payload:
         """Encode the updated parameters plus the residual."""
         memory = block.mixing_state.setdefault(MEMORY, torch.zeros_like(block.g))
         memory.add_(block.x)

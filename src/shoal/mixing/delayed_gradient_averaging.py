@@ -91,7 +91,7 @@ class DelayedGradientAveraging(PipeSGD):
 
         Before the first mean the local gradient does, unless undelayed buckets need the gate to agree on all workers.
         """
-        mine = self._turn(block)
+        mine = self._swap_gradient(block)
         own = mine.clone()
         if self._all_late and AGREED not in block.mixing_state:
             block.wire.copy_(own)

@@ -41,7 +41,7 @@ from shoal.mixing._protocol import Context, Outer, Traits
 from shoal.utils.units import WrongValueError
 
 ANCHOR, MOMENTUM, MEAN = "diloco.anchor", "diloco.momentum", "diloco.mean"
-KEPT_UNDER_WAY = 0.5
+KEEP_WITH_OVERLAP = 0.5
 """The default of `keep` with overlap (the paper's alpha)."""
 
 
@@ -101,7 +101,7 @@ class Options(GuardOptions, FeedbackOptions):
 
     @property
     def kept(self) -> float:
-        return (KEPT_UNDER_WAY if self.overlap else 0.0) if self.keep is None else self.keep
+        return (KEEP_WITH_OVERLAP if self.overlap else 0.0) if self.keep is None else self.keep
 
 
 class DiLoCo(Averaging):
@@ -169,11 +169,11 @@ class DiLoCo(Averaging):
     async def update(self, block: Block, t: int) -> None:
         await self.step(block, scale=await self.gate.scale(block, t))
         if self._due(block, t):
-            self._flight[block.key] = self.world.spawn(await self._moved(block, t), "outer")
+            self._flight[block.key] = self.world.spawn(await self._start_round(block, t), "outer")
         if self._due(block, t - self.options.overlap):
-            await self._arrive(block)
+            await self._finish_round(block)
 
-    async def _moved(self, block: Block, t: int) -> Coroutine[Any, Any, Tensor]:
+    async def _start_round(self, block: Block, t: int) -> Coroutine[Any, Any, Tensor]:
         """Snapshot `block`; return a coroutine that computes the pseudo-gradient of the round ending at step `t`."""
         tag = Tag("outer", t, block.key)
         if self.topology is None:
@@ -182,17 +182,17 @@ class DiLoCo(Averaging):
                 block, block.owners.peers, tag, delta, coded=self._coded, centre=partial(self.last_mean, block)
             )
         here = await self.compute("outer", block.x.clone, 2.0 * block.nbytes, timing=block.x)
-        return self._meet(block, tag, self.row(block.owners, t // self.options.period), here)
+        return self._pseudo_gradient(block, tag, self.row(block.owners, t // self.options.period), here)
 
     def last_mean(self, block: Block) -> Tensor:
         """A moving average of past pseudo-gradients, used as the centre of a robust mean."""
         return block.mixing_state[MOMENTUM] * (1.0 - self.options.outer_momentum)
 
-    async def _meet(self, block: Block, tag: Tag, row: Row, here: Tensor) -> Tensor:
+    async def _pseudo_gradient(self, block: Block, tag: Tag, row: Row, here: Tensor) -> Tensor:
         there = await self.exchange(block, tag, row, here)
         return await self.compute("outer", lambda: block.mixing_state[ANCHOR] - there, 3.0 * block.nbytes, timing=there)
 
-    async def _arrive(self, block: Block) -> None:
+    async def _finish_round(self, block: Block) -> None:
         """Take the outer step of `block` if a mean is pending; in a run's first steps none is."""
         known = block.mixing_state.pop(MEAN, None)
         if block.key in self._flight:

@@ -71,10 +71,10 @@ class DMSGD(Averaging):
 
     async def _launch(self, block: Block, t: int) -> None:
         """Start the exchange for step `t`."""
-        told = await self.compute("mix", partial(self._told, block), 4.0 * block.nbytes, timing=block.x)
-        self._flight[block.key] = self.world.spawn(self.mix(block, t, self.row(block.owners, t), told), "mix")
+        outgoing = await self.compute("mix", partial(self._outgoing, block), 4.0 * block.nbytes, timing=block.x)
+        self._flight[block.key] = self.world.spawn(self.mix(block, t, self.row(block.owners, t), outgoing), "mix")
 
-    def _told(self, block: Block) -> Tensor:
+    def _outgoing(self, block: Block) -> Tensor:
         """``x + beta omega v``; before the first step v is zero."""
         before = block.mixing_state.setdefault(BEFORE, block.x.clone())
         return (block.x - before).mul_(self.options.momentum * self.options.shared).add_(block.x)

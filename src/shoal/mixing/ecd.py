@@ -46,12 +46,12 @@ class ECD(Estimates):
         self._before[block.key] = block.x.to(block.g.dtype, copy=True)
         return self.estimate(block, t)
 
-    def tell(self, block: Block, t: int) -> Tensor:
+    def outgoing(self, block: Block, t: int) -> Tensor:
         before = self._before.pop(block.key)
         return before.lerp_(block.x.to(before.dtype), (t + 1) / 2)
 
-    def factors(self, told_at: int) -> tuple[float, float]:
-        return 1 - 2 / told_at, 2 / told_at
+    def factors(self, message_step: int) -> tuple[float, float]:
+        return 1 - 2 / message_step, 2 / message_step
 
 
 strategy = ECD

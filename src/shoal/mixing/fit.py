@@ -88,7 +88,7 @@ def unfit(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
         yield from _of_islands(traits)
     if to.open and not traits.reforms:
         why = f"workers may fail in mid-step, after which {name} cannot be rebuilt among the survivors"
-        yield Reason("mixing.name", why, f'write "{_open_kin(traits)}"')
+        yield Reason("mixing.name", why, f'write "{_elastic_alternative(traits)}"')
     yield from _with_optimizers(name, traits, to)
     yield from _with_topology(name, traits, to)
     if to.times and traits.rests:
@@ -96,7 +96,7 @@ def unfit(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
         yield Reason(to.times, why, "leave it out, or choose another algorithm")
 
 
-def _open_kin(traits: Traits) -> str:
+def _elastic_alternative(traits: Traits) -> str:
     """The most similar algorithm that supports elastic runs."""
     if traits.gradients or traits.replicas_equal:
         return "all-reduce"

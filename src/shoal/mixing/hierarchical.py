@@ -25,7 +25,7 @@ from shoal.core.state import Block
 from shoal.core.world import Owners, Tag, World
 from shoal.errors import UserError
 from shoal.mixing._base import Base, chosen
-from shoal.mixing._islands import Islands, OfIslands
+from shoal.mixing._islands import IslandBlock, Islands
 from shoal.mixing._protocol import Context, Mixing, Traits
 from shoal.mixing.fit import Setting, traits_of, unfit
 from shoal.utils import registry
@@ -83,7 +83,7 @@ class Hierarchical(Base):
         islands = Islands(context.world, owners)
         self._team = islands.team.members
         self._order = [block.key for block in context.blocks]
-        self._seen = {block.key: cast(Block, OfIslands(block, islands.owners)) for block in context.blocks}
+        self._seen = {block.key: cast(Block, IslandBlock(block, islands.owners)) for block in context.blocks}
         name, _ = registry.split(options.between)
         inner = replace(
             context, world=cast(World, islands), blocks=[*self._seen.values()], options=options.of_between()

@@ -176,12 +176,12 @@ class Hop(Averaging):
         self._reduced: Task[tuple[Weights, Updates]] | None = None  # this step's inputs, shared by all buckets
         self._resume_at = -1  # the step that ends the current skip, or the last step that was not skipped
         self._first: int | None = None  # the first step of this run
-        self._farewells: list[Task[None]] = []
+        self._last_steps: list[Task[None]] = []
 
     async def begin(self, t: int) -> int | None:
         if self._first is None:
             self._first = t
-            self._farewells = [self.world.spawn(self._farewell(peer), "neighbour") for peer in self._neighbours]
+            self._last_steps = [self.world.spawn(self._await_last_step(peer), "neighbour") for peer in self._neighbours]
         if self.options.skip and t > self._resume_at:
             jump = self.world.decide(JUMP, min(self.options.skip, self._behind(t)))
             self._resume_at = t + jump
@@ -224,12 +224,12 @@ class Hop(Averaging):
         await self.end(self._first)
         for peer in self._neighbours:
             await self.world.send(peer, Tag(GOODBYE), dense(torch.zeros(1)))
-        for farewell in self._farewells:
-            await farewell
+        for last_step in self._last_steps:
+            await last_step
         for kind in (UPDATE, TOKEN) if early else ():
             self.world.discard(kind, before_step=sys.maxsize)
 
-    async def _farewell(self, peer: Peer) -> None:
+    async def _await_last_step(self, peer: Peer) -> None:
         """Wait for the last step of `peer`. As a background task it also detects that peer's failure at once."""
         await patiently(lambda: self.world.recv(Tag(GOODBYE), source=peer))
 

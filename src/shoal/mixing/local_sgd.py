@@ -79,7 +79,7 @@ class LocalSGD(Averaging):
             self._opened = True
             for block in self.blocks:
                 if THETA not in block.mixing_state:  # otherwise the run resumes within a round
-                    await self.compute("copy", partial(_remember, block), 2.0 * block.nbytes)
+                    await self.compute("copy", partial(_init_theta, block), 2.0 * block.nbytes)
         return t
 
     async def update(self, block: Block, t: int) -> None:
@@ -107,14 +107,14 @@ class LocalSGD(Averaging):
         touched = 3.0 * block.nbytes
         moved = await self.compute("mix", lambda: block.x - block.mixing_state[THETA], touched, timing=block.g)
         mean = await self.average(block, block.owners.peers, Tag("mix", t, block.key), moved, coded=self._coded)
-        await self.compute("mix", partial(_meet, block, mean), touched)
+        await self.compute("mix", partial(_apply_mean, block, mean), touched)
 
 
-def _remember(block: Block) -> None:
+def _init_theta(block: Block) -> None:
     block.mixing_state[THETA] = block.x.to(block.g.dtype, copy=True)
 
 
-def _meet(block: Block, mean: Tensor) -> None:
+def _apply_mean(block: Block, mean: Tensor) -> None:
     block.step(block.mixing_state[THETA].add_(mean), 0.0)
     block.met += 1
 

@@ -24,7 +24,7 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.mixing._adam import AdamOptions, M, OwnAdam
+from shoal.mixing._adam import AdamOptions, BuiltInAdam, M
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
 
@@ -38,7 +38,7 @@ class Options(AdamOptions):
     )
 
 
-class OneBitAdam(OwnAdam):
+class OneBitAdam(BuiltInAdam):
     # `vectors` excludes m and v, which replace the optimizer's own
     traits = Traits(owns_optimizer=True, lends=True, replicas_equal=True, vectors=2)
 
@@ -64,7 +64,7 @@ class OneBitAdam(OwnAdam):
             block.step(scale=0.0)
             return
         share = scale / len(block.owners.peers)
-        self.see(block, block.g * share)
+        self.update_variance(block, block.g * share)
         self._step(block, self.momentum(block, share))
 
     def _frozen(self, block: Block, total: Tensor) -> None:

@@ -94,8 +94,8 @@ class Oscars(LocalSGD):
             UserError: one is missing, unknown or not positive.
         """
         peers, speeds = self._peers, self._speeds or {}
-        strangers = speeds.keys() - peers if self.world.members.epoch == 0 else ()  # later some may have left
-        if strangers or not all(speeds.get(peer, 0.0) > 0 for peer in peers):
+        unknown = speeds.keys() - peers if self.world.members.epoch == 0 else ()  # later some may have left
+        if unknown or not all(speeds.get(peer, 0.0) > 0 for peer in peers):
             raise UserError(
                 f"a positive speed is needed for each of {', '.join(peers)}",
                 key="mixing.speeds",
@@ -118,7 +118,7 @@ class Oscars(LocalSGD):
         if self._speeds is not None:
             self._adopt(steps_of(self._given(), self.period))
         elif len(self._peers) > 1:
-            self._adopt(await self._look(t))
+            self._adopt(await self._assign_steps(t))
         self._seconds, self._worked = 0.0, 0
         for block in self.blocks:
             await self.compute("copy", partial(self._note, block, fresh=True), 2.0 * block.nbytes)
@@ -127,11 +127,11 @@ class Oscars(LocalSGD):
         if self._mean == self.period:  # all took the same number of steps
             await self.agree(block, t)
             return
-        way = await self.compute("mix", partial(self._way, block), 3.0 * block.nbytes, timing=block.x)
-        mean = await self.average(block, block.owners.peers, Tag("mix", t, block.key), way)
-        await self.compute("place", partial(_arrive, block, mean), 3.0 * block.nbytes)
+        delta = await self.compute("mix", partial(self._delta, block), 3.0 * block.nbytes, timing=block.x)
+        mean = await self.average(block, block.owners.peers, Tag("mix", t, block.key), delta)
+        await self.compute("place", partial(_apply_mean, block, mean), 3.0 * block.nbytes)
 
-    def _way(self, block: Block) -> Tensor:
+    def _delta(self, block: Block) -> Tensor:
         return (block.x - block.mixing_state[START]).mul_(self._mean / self._mine)
 
     def _note(self, block: Block, fresh: bool) -> None:
@@ -145,20 +145,20 @@ class Oscars(LocalSGD):
         self._mine, self._mean = steps[self.world.me], sum(steps.values()) / len(steps)
         self.world.event("local-steps", steps=dict(steps))
 
-    async def _look(self, t: int) -> dict[Peer, int]:
+    async def _assign_steps(self, t: int) -> dict[Peer, int]:
         """Each worker's steps in the next round, decided from the measured step times."""
         world, peers = self.world, self._peers
         mine = self._seconds / self._worked if self._worked else 0.0  # unknown after resuming into skipped steps
 
-        def decide(said: Sequence[Tensor]) -> Tensor:
-            steps = steps_of(dict(zip(peers, map(float, said), strict=True)), self.period)
+        def decide(seconds: Sequence[Tensor]) -> Tensor:
+            steps = steps_of(dict(zip(peers, map(float, seconds), strict=True)), self.period)
             return torch.tensor([world.decide(STEPS, n) for n in steps.values()], dtype=torch.float64)
 
         answer = torch.zeros(len(peers), dtype=torch.float64)
-        told = await settle(
+        assigned = await settle(
             world, peers, Tag("step-time", t), torch.tensor([mine], dtype=torch.float64), decide, answer=answer
         )
-        return dict(zip(peers, map(int, told), strict=True))
+        return dict(zip(peers, map(int, assigned), strict=True))
 
 
 def steps_of(seconds: Mapping[Peer, float], period: int) -> dict[Peer, int]:
@@ -169,7 +169,7 @@ def steps_of(seconds: Mapping[Peer, float], period: int) -> dict[Peer, int]:
     return {peer: max(1, int(period * fastest / seconds[peer] + NEARLY)) for peer in sorted(seconds)}
 
 
-def _arrive(block: Block, mean: Tensor) -> None:
+def _apply_mean(block: Block, mean: Tensor) -> None:
     block.step(mean.add_(block.mixing_state[START]), 0.0)
 
 

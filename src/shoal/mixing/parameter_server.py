@@ -77,8 +77,10 @@ class ParameterServer(Base):
         """How far ahead of the slowest a worker may be; None: without bound."""
         self.traits = traits(options)
         self._server_of = {b.key: self._servers[k % len(self._servers)] for k, b in enumerate(self.blocks)}
-        self._desks = {
-            block.key: _Desk(self, block) for block in self.blocks if self._server_of[block.key] == self.world.me
+        self._served = {
+            block.key: _BucketServer(self, block)
+            for block in self.blocks
+            if self._server_of[block.key] == self.world.me
         }
         self._settled = 0
 
@@ -86,7 +88,7 @@ class ParameterServer(Base):
         me = self.world.me
         if me not in self._servers:
             return t
-        rounds = [self.world.spawn(desk.round(t), "serve") for desk in self._desks.values()]
+        rounds = [self.world.spawn(served.round(t), "serve") for served in self._served.values()]
         for block in self.blocks:
             if self._server_of[block.key] != me:
                 message = await self.world.recv(Tag(COPY, t, block.key), source=self._server_of[block.key])
@@ -118,7 +120,7 @@ class ParameterServer(Base):
                 await self.world.recv(tag, source=server)
 
 
-class _Desk:
+class _BucketServer:
     """Serves one bucket on a parameter server."""
 
     def __init__(self, owner: ParameterServer, block: Block) -> None:
@@ -132,14 +134,14 @@ class _Desk:
         if not self._done:
             self._done = dict.fromkeys(owner.workers, t)
         if owner.slack == 0:
-            await self._together(t)
+            await self._synchronous_step(t)
         else:
             for _ in owner.workers:
-                await self._one()
+                await self._asynchronous_step()
         for server in owner.others:
             await self._world.send(server, Tag(COPY, t, block.key), dense(block.x))
 
-    async def _together(self, t: int) -> None:
+    async def _synchronous_step(self, t: int) -> None:
         block, workers = self._block, self._owner.workers
         tag = push_tag(block, t)
         messages = [await self._world.recv(tag, source=worker) for worker in workers]
@@ -147,16 +149,16 @@ class _Desk:
         self._held = dict.fromkeys(workers, t)
         await self._answer(workers)
 
-    async def _one(self) -> None:
+    async def _asynchronous_step(self) -> None:
         """Apply the earliest push from any worker."""
         owner = self._owner
         message = await self._world.recv_any(push_tag(self._block, 0).kind)
         await self._step([message], 1.0 / len(owner.workers))
         self._done[message.source] = message.tag.step + 1
         self._held[message.source] = message.tag.step
-        await self._answer([worker for worker in sorted(self._held) if self._may_go_on(worker)])
+        await self._answer([worker for worker in sorted(self._held) if self._may_continue(worker)])
 
-    def _may_go_on(self, worker: Peer) -> bool:
+    def _may_continue(self, worker: Peer) -> bool:
         slack = self._owner.slack
         return slack is None or self._done[worker] <= min(self._done.values()) + slack
 

@@ -43,7 +43,9 @@ class PipeSGD(AllReduce):
     async def update(self, block: Block, t: int) -> None:
         if block.key in self._flight:
             await self._flight.pop(block.key)
-        mine = await self.compute("turn", lambda: self._turn(block), 4.0 * block.wire_nbytes, timing=block.wire)
+        mine = await self.compute(
+            "turn", lambda: self._swap_gradient(block), 4.0 * block.wire_nbytes, timing=block.wire
+        )
         self._flight[block.key] = self.world.spawn(self._agree(block, mine, t), "reduce")
         await self.step(block, scale=await self.gate.scale(block, t))
 
@@ -51,7 +53,7 @@ class PipeSGD(AllReduce):
         await self.reduce(block, wire, t)
         await self.compute("mean", lambda: _keep(block, wire), 2.0 * block.wire_nbytes)
 
-    def _turn(self, block: Block) -> Tensor:
+    def _swap_gradient(self, block: Block) -> Tensor:
         """Return a copy of the local `wire`, and put the previous mean gradient in its place."""
         mine, mean = block.wire.clone(), block.mixing_state.get(MEAN)
         sums = self._own_sums

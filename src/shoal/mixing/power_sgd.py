@@ -105,10 +105,10 @@ class PowerSGD(Base):
         whole = [piece for piece in self._pieces[block.key] if not piece.rank]
         work = Work("factor", touched_bytes=4.0 * block.wire_nbytes, lane="update")
         numel = sum(p.rows * p.rank for p in thin) + sum(p.rows * p.columns for p in whole)
-        first = _nothing(block, numel + block.wire.numel() - block.numel)
+        first = _placeholder(block, numel + block.wire.numel() - block.numel)
         first = await run(partial(self._first, block, thin, whole), work, timing=first)
         await ordered_sum(self.world, first, sorted(peers), Tag("p", t, block.key))
-        second = _nothing(block, sum(p.columns * p.rank for p in thin))
+        second = _placeholder(block, sum(p.columns * p.rank for p in thin))
         bases, second = await run(partial(self._second, block, thin, whole, first), work, timing=([], second))
         if not thin:
             return
@@ -161,7 +161,7 @@ class PowerSGD(Base):
             piece.q(block.mixing_state[FACTOR]).copy_(orthonormal(drawn))
 
 
-def _nothing(block: Block, numel: int) -> Tensor:
+def _placeholder(block: Block, numel: int) -> Tensor:
     """A placeholder vector for timing-only simulation."""
     return torch.empty(numel, dtype=block.g.dtype, device="meta")
 

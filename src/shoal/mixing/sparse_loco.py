@@ -28,7 +28,7 @@ from shoal.core.world import Message, Payload, Peer, Tag, Task
 from shoal.mixing import diloco
 from shoal.mixing._encoding import CodecName, Coded
 from shoal.mixing._protocol import Context, Traits
-from shoal.mixing._residuals import Memories, rounds_met
+from shoal.mixing._residuals import Residuals, rounds_met
 from shoal.utils.units import WrongValueError
 
 MEMORY = "sparse-loco.memory"
@@ -64,7 +64,7 @@ class Options(diloco.Options):
     )
 
     @model_validator(mode="after")
-    def _few_speak(self) -> Self:
+    def _no_trimmed_mean(self) -> Self:
         if self.mean.startswith("trimmed-mean"):
             why = "few workers send each element, so trimming would leave nothing"
             raise WrongValueError(why, 'write "centred-clipping"', key="mean")
@@ -80,14 +80,14 @@ class SparseLoCo(diloco.DiLoCo):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         assert isinstance(self.options, Options)
-        self._memories = Memories(self.world, rounds_met)
-        self._over, self._said = self.options.over, Coded(self.world, parse(self.options.codec))
+        self._residuals = Residuals(self.world, rounds_met)
+        self._over, self._codec = self.options.over, Coded(self.world, parse(self.options.codec))
 
     def coded_sum(self, name: str) -> None:
         """Deltas are summed only on arrival, never in transit."""
 
-    async def _moved(self, block: Block, t: int) -> Coroutine[Any, Any, Tensor]:
-        size = self._said.size(block.numel, block.g.dtype)
+    async def _start_round(self, block: Block, t: int) -> Coroutine[Any, Any, Tensor]:
+        size = self._codec.size(block.numel, block.g.dtype)
         body = await self.compute("outer", partial(self._pack, block, t), 8.0 * block.nbytes, timing=size)
         return self._gather(block, Tag("outer", t, block.key), body)
 
@@ -95,17 +95,17 @@ class SparseLoCo(diloco.DiLoCo):
         """Encode this round's delta plus the decayed residual, and keep the new residual."""
         options, state = self.options, block.mixing_state
         assert isinstance(options, Options)
-        self._memories.begin(block, t)
-        wanted = (self._memories.of(block, MEMORY) * options.decay).add_(state[diloco.ANCHOR] - block.x)
-        body = self._said.pack(block, wanted, t)
-        left = wanted.sub_(self._said.unpack(body, wanted))
-        block.layout.clear_padding(self._memories.keep(block, MEMORY, left))
+        self._residuals.begin(block, t)
+        wanted = (self._residuals.of(block, MEMORY) * options.decay).add_(state[diloco.ANCHOR] - block.x)
+        body = self._codec.pack(block, wanted, t)
+        left = wanted.sub_(self._codec.unpack(body, wanted))
+        block.layout.clear_padding(self._residuals.keep(block, MEMORY, left))
         return body
 
     async def _gather(self, block: Block, tag: Tag, body: Payload) -> Tensor:
         peers = block.owners.peers
         others = [peer for peer in peers if peer != self.world.me]
-        messages, sends = await self.swap_straight(tag, others, peers, body)
+        messages, sends = await self.swap_direct(tag, others, peers, body)
         mean = partial(self._guarded, tag.step) if self.guard.on else self._mean
         add = partial(mean, block, peers, messages, body)
         found = await self.compute("outer", add, (len(peers) + 1.0) * block.nbytes, timing=block.g)
@@ -116,7 +116,7 @@ class SparseLoCo(diloco.DiLoCo):
         """The mean, summed in peer order so that all workers get the same bits."""
         like = block.g
         shares = (
-            self._said.unpack_from(messages[peer], like) if peer in messages else self._said.unpack(body, like)
+            self._codec.unpack_from(messages[peer], like) if peer in messages else self._codec.unpack(body, like)
             for peer in peers
         )
         return self._of(block, shares, len(peers))
@@ -135,8 +135,8 @@ class SparseLoCo(diloco.DiLoCo):
     ) -> Tensor:
         """`_mean` over the contributions that the guard accepts."""
         like = block.g
-        reads = {peer: partial(self._said.unpack_from, message, like) for peer, message in messages.items()}
-        reads[self.world.me] = partial(self._said.unpack, body, like)
+        reads = {peer: partial(self._codec.unpack_from, message, like) for peer, message in messages.items()}
+        reads[self.world.me] = partial(self._codec.unpack, body, like)
         weights = dict.fromkeys(peers, 1.0)
         if self._over == "senders" and not self.guard.robust:
             usable = self.guard.usable(t, reads, weights)

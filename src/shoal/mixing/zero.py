@@ -52,14 +52,14 @@ class Zero(Base):
             block.stepped_here = mine
 
     async def update(self, block: Block, t: int) -> None:
-        tags = [Tag("reduce", t, (*block.key, way)) for way in ("up", "norm", "down")]
+        tags = [Tag("reduce", t, (*block.key, phase)) for phase in ("up", "norm", "down")]
         await (self._keep if block.stepped_here else self._follow)(block, t, *tags)
 
     async def _keep(self, block: Block, t: int, up: Tag, norm: Tag, down: Tag) -> None:
         square = await self._sum(block, up)
-        sends = self._tell(block, norm, dense(torch.tensor([square], dtype=torch.float64)))
+        sends = self._broadcast(block, norm, dense(torch.tensor([square], dtype=torch.float64)))
         await self.step(block, scale=await self.gate.scale(block, t, square=square))
-        for send in (*sends, *self._tell(block, down, dense(block.x))):
+        for send in (*sends, *self._broadcast(block, down, dense(block.x))):
             await send
 
     async def _sum(self, block: Block, up: Tag) -> float:
@@ -67,15 +67,15 @@ class Zero(Base):
         parts = [None if peer == world.me else await world.recv(up, source=peer) for peer in peers]
         return await self.compute("reduce", partial(_add, block, parts), 2 * len(peers) * block.wire_nbytes, timing=0.0)
 
-    def _tell(self, block: Block, tag: Tag, body: Payload) -> list[Task[None]]:
+    def _broadcast(self, block: Block, tag: Tag, body: Payload) -> list[Task[None]]:
         world = self.world
         return [world.spawn(world.send(peer, tag, body), tag.kind) for peer in block.owners.peers if peer != world.me]
 
     async def _follow(self, block: Block, t: int, up: Tag, norm: Tag, down: Tag) -> None:
         world, keeper = self.world, self._keeper[block.key]
         await world.send(keeper, up, dense(block.wire))
-        told = await world.recv(norm, source=keeper)
-        square = float(told.one(torch.zeros(1, dtype=torch.float64), finite=False)) if world.numeric else 0.0
+        received = await world.recv(norm, source=keeper)
+        square = float(received.one(torch.zeros(1, dtype=torch.float64), finite=False)) if world.numeric else 0.0
         await self.gate.scale(block, t, square=square)
         new = await world.recv(down, source=keeper)
         await self.compute("update", lambda: block.step(new.one(block.x, finite=False), 0.0), 3 * block.nbytes)

@@ -26,7 +26,7 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.mixing._adam import AdamOptions, M, OwnAdam
+from shoal.mixing._adam import AdamOptions, BuiltInAdam, M
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
 
@@ -82,34 +82,34 @@ class Steps:
         return self._at == t
 
 
-class ZeroOneAdam(OwnAdam):
+class ZeroOneAdam(BuiltInAdam):
     traits = Traits(owns_optimizer=True, lends=True, vectors=4)  # excludes m and v, which replace the optimizer's own
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         options = chosen(context, Options)
         self.variance = Steps(variance_steps(options.kappa, options.freeze))
-        self.meetings = Steps(sync_steps(options.freeze, options.double_every, options.longest))
+        self.syncs = Steps(sync_steps(options.freeze, options.double_every, options.longest))
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
         if t in self.variance:
-            own = partial(_own, block, scale)
+            own = partial(_local_gradient, block, scale)
             total = await self.world.run(own, self.work(block, "variance", vectors=2), timing=block.g)
             await self.sum_exactly(block, total, t)
-            await self.world.run(partial(self._see, block, total), self.work(block, "variance", vectors=3))
-        if t not in self.meetings:
-            await self.world.run(partial(self._alone, block, scale), self.work(block))
+            await self.world.run(partial(self._update_variance, block, total), self.work(block, "variance", vectors=3))
+        if t not in self.syncs:
+            await self.world.run(partial(self._local_step, block, scale), self.work(block))
             return
-        gather = partial(self._gather, block, scale)
+        gather = partial(self._accumulate, block, scale)
         u = await self.world.run(gather, self.work(block, "momentum", vectors=6), timing=block.g)
         await self.mean_of(block, u, t, kind="momentum")
-        await self.world.run(partial(self._meet, block, u), self.work(block))
+        await self.world.run(partial(self._synchronise, block, u), self.work(block))
 
-    def _see(self, block: Block, total: Tensor) -> None:
-        self.see(block, total / len(block.owners.peers))
+    def _update_variance(self, block: Block, total: Tensor) -> None:
+        self.update_variance(block, total / len(block.owners.peers))
 
-    def _gather(self, block: Block, scale: float) -> Tensor:
+    def _accumulate(self, block: Block, scale: float) -> Tensor:
         """Update m, add it to u, and return a copy of u."""
         state = block.mixing_state
         if START not in state:
@@ -119,12 +119,12 @@ class ZeroOneAdam(OwnAdam):
         state[RATES] += block.lr
         return self.moment(block, U).add_(m, alpha=block.lr).clone()
 
-    def _alone(self, block: Block, scale: float) -> None:
-        self._gather(block, scale)
+    def _local_step(self, block: Block, scale: float) -> None:
+        self._accumulate(block, scale)
         start = block.x.to(block.g.dtype)
         block.step(base=self.step_by(block, start, self.moment(block, M), rate=block.lr, decay=block.lr), scale=0.0)
 
-    def _meet(self, block: Block, total: Tensor) -> None:
+    def _synchronise(self, block: Block, total: Tensor) -> None:
         """Step from x_0 by the mean of all workers' u, replacing the local steps since then."""
         state, rates = block.mixing_state, float(block.mixing_state[RATES])
         mean = total.div_(len(block.owners.peers))
@@ -137,7 +137,7 @@ class ZeroOneAdam(OwnAdam):
         block.step(base=moved, scale=0.0)
 
 
-def _own(block: Block, scale: float) -> Tensor:
+def _local_gradient(block: Block, scale: float) -> Tensor:
     """The clipped local gradient; zero if it is skipped."""
     return torch.zeros_like(block.g) if scale == 0.0 else block.g * scale
 

@@ -70,11 +70,11 @@ class AccumOptimizer(torch.optim.Optimizer):
         AccumOptions(betas=(betas[0], betas[1]), eps=eps, window=window)  # raises ValueError, like torch's optimizers
         defaults = {"lr": lr, "betas": tuple(betas), "eps": eps, "weight_decay": weight_decay, "window": window}
         super().__init__(params, defaults)
-        self._trusted = _no_counters()
+        self._validated = _no_counters()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
-        self._trusted = _no_counters()
+        self._validated = _no_counters()
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -98,9 +98,9 @@ class AccumOptimizer(torch.optim.Optimizer):
             state["window"] = window
             for name in VECTORS:
                 state[name] = torch.zeros_like(p, dtype=_state_dtype(p))
-        elif self._trusted.get(id(state.get("step"))) is None:
-            _examine(p, window, state)
-        self._trusted[id(state["step"])] = state["step"]
+        elif self._validated.get(id(state.get("step"))) is None:
+            _validate_state(p, window, state)
+        self._validated[id(state["step"])] = state["step"]
         return state
 
     def _update(self, p: Tensor, grad: Tensor, state: dict[str, Any], group: Mapping[str, Any]) -> None:
@@ -136,7 +136,7 @@ class AccumOptimizer(torch.optim.Optimizer):
         """
         saved = [(p, window, state) for p, window, state in self._pairs(state_dict) if state]
         for p, window, state in saved:
-            _examine(p, window, state)
+            _validate_state(p, window, state)
         windows = [group["window"] for group in self.param_groups]
         super().load_state_dict(state_dict)
         for group, window in zip(self.param_groups, windows, strict=True):
@@ -170,7 +170,7 @@ def _state_dtype(p: Tensor) -> torch.dtype:
     return torch.promote_types(p.dtype, torch.float32)
 
 
-def _examine(p: Tensor, window: int, state: Mapping[str, Any]) -> None:
+def _validate_state(p: Tensor, window: int, state: Mapping[str, Any]) -> None:
     """Raise `UserError` if this optimizer cannot have produced `state`."""
     if missing := [name for name in ("step", "window", *VECTORS) if name not in state]:
         raise _unusable(f"has no {', '.join(missing)}")

@@ -43,19 +43,19 @@ def build(
         UserError: unknown name or option, a value that the optimizer refuses, or an optimizer that is not elementwise.
     """
     make = registry.strategy("optim", name)
-    _refuse_shaped(name, make)
+    _require_elementwise(name, make)
     model = getattr(registry.load("optim", name), "Options", None)
     if model is not None:
         made = make(params, lr=lr, weight_decay=weight_decay, options=_validated(model, options))
     else:
-        made = _as_torch_does(name, make, params, lr, weight_decay, options)
+        made = _build_with_keywords(name, make, params, lr, weight_decay, options)
     if not isinstance(made, optim.Optimizer):
         problem = f"it made a {type(made).__name__}, not a torch.optim.Optimizer"
         raise UserError(problem, key="optimizer.name", value=name)
     return made
 
 
-def _as_torch_does(
+def _build_with_keywords(
     name: str,
     make: Callable[..., Any],
     params: Sequence[nn.Parameter],
@@ -78,7 +78,7 @@ def _as_torch_does(
         raise UserError(f"{name} refuses its options: {error}", key="optimizer", value=dict(options)) from error
 
 
-def _refuse_shaped(name: str, make: Any) -> None:
+def _require_elementwise(name: str, make: Any) -> None:
     reasons = {known.lower(): reason for known, reason in NOT_ELEMENTWISE.items()}
     for cls in inspect.getmro(make) if inspect.isclass(make) else ():
         if reason := reasons.get(cls.__name__.lower()):

@@ -36,8 +36,8 @@ def check(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, int],
     period = topology.period(peers, island)
     if not isinstance(period, int) or period < 1:
         raise checker.error(f"period is {period!r}", "period() must return a whole number of steps, at least 1")
-    heard: nx.DiGraph[Peer] = nx.DiGraph()
-    heard.add_nodes_from(peers)
+    graph: nx.DiGraph[Peer] = nx.DiGraph()
+    graph.add_nodes_from(peers)
     first: Rows = {}
     for t in range(period):
         rows = checker.rows(t)
@@ -46,15 +46,15 @@ def check(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, int],
         checker.exchanges(t, rows)
         checker.groups(t, rows)
         checker.claims(t, rows, first, again=checker.rows(t + period), period=period)
-        heard.add_edges_from((peer, me) for me, row in rows.items() for peer in row)
-    pieces = list(nx.weakly_connected_components(heard))
+        graph.add_edges_from((peer, me) for me, row in rows.items() for peer in row)
+    pieces = list(nx.weakly_connected_components(graph))
     if len(pieces) > 1:
         listed = " | ".join(", ".join(sorted(piece)) for piece in pieces)
         raise checker.error(
             f"over a period of {period} the peers form {len(pieces)} disconnected components: {listed}", "link them"
         )
-    if push_sum and (deaf := _one_way(heard)):
-        a, b = deaf
+    if push_sum and (unreachable := _unreachable_pair(graph)):
+        a, b = unreachable
         raise checker.error(
             f"over a period of {period} there is no path from {a!r} to {b!r}", "add a link in that direction"
         )
@@ -168,13 +168,13 @@ def _same(a: Mapping[Peer, float], b: Mapping[Peer, float]) -> bool:
     return a.keys() == b.keys() and all(math.isclose(a[peer], b[peer], abs_tol=TOLERANCE) for peer in a)
 
 
-def _one_way(heard: nx.DiGraph[Peer]) -> tuple[Peer, Peer] | None:
-    """Peers (a, b) with no path from a to b, or None. The edges of `heard` lead from senders to receivers."""
+def _unreachable_pair(graph: nx.DiGraph[Peer]) -> tuple[Peer, Peer] | None:
+    """Peers (a, b) with no path from a to b, or None. The edges of `graph` lead from senders to receivers."""
     import networkx as nx  # slow to load, and seldom needed
 
-    one = min(heard)
-    for deaf in sorted(heard.nodes - nx.descendants(heard, one) - {one}):
-        return one, deaf
-    for silent in sorted(heard.nodes - nx.ancestors(heard, one) - {one}):
-        return silent, one
+    one = min(graph)
+    for unreachable in sorted(graph.nodes - nx.descendants(graph, one) - {one}):
+        return one, unreachable
+    for source in sorted(graph.nodes - nx.ancestors(graph, one) - {one}):
+        return source, one
     return None

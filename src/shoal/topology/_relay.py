@@ -97,7 +97,7 @@ class _Search:
             for child, parent in tree_.items():
                 if worst not in self.underlay.crossed((parent, child)):
                     continue
-                for other in self._others(source, child):
+                for other in self._alternatives(source, child):
                     gain = self._gain(tree_, other)
                     if gain < -_SMALLEST and (best is None or gain < best[0]):
                         best = (gain, source, other)
@@ -109,10 +109,10 @@ class _Search:
         self.trees[source] = other
         return True
 
-    def _others(self, source: Peer, child: Peer) -> Iterator[dict[Peer, Peer]]:
+    def _alternatives(self, source: Peer, child: Peer) -> Iterator[dict[Peer, Peer]]:
         """The trees in which `child` has another parent: a node of the tree, or a peer added as a relay."""
         tree_ = self.trees[source]
-        below = _below(tree_, child)
+        below = _subtree(tree_, child)
         for other in (source, *tree_):
             if other not in below and other != tree_[child]:
                 yield self._pruned(source, {**tree_, child: other})
@@ -145,7 +145,7 @@ class _Search:
         return found
 
 
-def _below(tree_: Tree, top: Peer) -> set[Peer]:
+def _subtree(tree_: Tree, top: Peer) -> set[Peer]:
     """`top` and its descendants."""
     found, grew = {top}, True
     while grew:

@@ -45,13 +45,13 @@ class AlternatingExponentialRing(Partition):
         modified. The cache holds them so that their identities are not reused."""
         key = (id(peers), id(island))
         if key not in self._known:
-            if len(self._known) >= _REMEMBERED:
+            if len(self._known) >= _CACHE_SIZE:
                 self._known.clear()
             self._known[key] = (peers, island, _Islands.of(peers, island))
         return self._known[key][2]
 
 
-_REMEMBERED = 64
+_CACHE_SIZE = 64
 """Owner sets cached per topology; at least the number of one worker's sync groups."""
 
 

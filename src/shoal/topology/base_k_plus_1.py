@@ -70,8 +70,8 @@ def base(places: Places, k: int) -> Steps:
     simple = simple_base(places, k)
     size = n // smooth
     parts = [places[m * size : (m + 1) * size] for m in range(smooth)]
-    split = _beside([simple_base(part, k) for part in parts])
-    split += _beside([hyper_hypercube(across, k) for across in zip(*parts, strict=True)])
+    split = _concurrently([simple_base(part, k) for part in parts])
+    split += _concurrently([hyper_hypercube(across, k) for across in zip(*parts, strict=True)])
     return split if len(split) < len(simple) else simple
 
 
@@ -83,7 +83,7 @@ def simple_base(places: Places, k: int) -> Steps:
     if len(sets) == 1:
         return hyper_hypercube(places, k)
     inside = [hyper_hypercube(part, k) for part in sets]
-    steps = _beside(inside)
+    steps = _concurrently(inside)
     start = len(steps)
     for m, part in enumerate(pieces):
         later = [place for other in sets[m + 1 :] for place in other]
@@ -92,7 +92,7 @@ def simple_base(places: Places, k: int) -> Steps:
             weight = len(part[0]) / total
             met = [(part[a][v], place, weight) for v, place in enumerate(later) for a in range(len(part))]
             _put(steps, start + m, met)
-            for r, links in enumerate(_beside([hyper_hypercube(piece, k) for piece in part])):
+            for r, links in enumerate(_concurrently([hyper_hypercube(piece, k) for piece in part])):
                 _put(steps, start + m + 1 + r, links)
     return steps
 
@@ -144,7 +144,7 @@ def _pieces(places: Places, k: int) -> list[list[Places]]:
     return sets
 
 
-def _beside(sequences: Sequence[Steps]) -> Steps:
+def _concurrently(sequences: Sequence[Steps]) -> Steps:
     """Merge sequences over disjoint workers so that they run concurrently."""
     length = max(map(len, sequences), default=0)
     return [[link for steps in sequences if r < len(steps) for link in steps[r]] for r in range(length)]
