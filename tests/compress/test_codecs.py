@@ -158,14 +158,13 @@ def test_what_is_not_finite_stays_visible(
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("value", [3.25, -3.25, 0.0, 2.0**-14])
 def test_tensors_of_one_value_are_exact(name: str, dtype: torch.dtype, value: float) -> None:
-    """Field case F9: no 0/0, and no scale that is a deviation from the mean."""
+    """No 0/0, and no scale based on the deviation from the mean."""
     x = torch.full((300,), value, dtype=dtype)
     assert torch.equal(through(name, x), x)
 
 
 @pytest.mark.parametrize("name", ["int8/256", "int4/256"])
 def test_an_outlier_drowns_its_own_block_only(name: str) -> None:
-    """Field case F9."""
     x = normal((1024,))
     calm = through(name, x)
     x[300] = 1e30
@@ -186,7 +185,7 @@ def test_a_nan_spoils_its_own_block_only(name: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("size", [1e5, 7e4, 1e-8])
 def test_large_and_small_gradients_survive_and_eight_peers_can_be_summed(name: str, size: float) -> None:
-    """Field case F6: a plain cast to half precision makes infinities of the first and zeros of the last."""
+    """A plain cast to half precision would overflow the first and flush the last to zero."""
     x = torch.where(torch.arange(512) % 2 == 0, size, -size / 3)
     y = through(name, x)
     got = y[y != 0] / size
@@ -200,7 +199,7 @@ def test_large_and_small_gradients_survive_and_eight_peers_can_be_summed(name: s
 def test_tiny_tensors_go_uncompressed_unless_that_saves_bytes(
     name: str, dtype: torch.dtype, shape: tuple[int, ...]
 ) -> None:
-    """Field case F8. A single number is dense under every codec but those with fewer bytes for one float64."""
+    """A single number is sent dense, except by codecs that need fewer bytes than one float64."""
     x = normal(shape, dtype)
     packet = parse(name).encode(x, rng())
     assert packet.nbytes <= x.numel() * dtype.itemsize

@@ -214,11 +214,10 @@ def chosen(values: list[float], k: int) -> list[int]:
 
 
 def test_top_k_is_by_magnitude() -> None:
-    """Field case F3."""
     g = torch.tensor([-5, 1, 0.5, 0.1])
     values, index = parse("top-k/0.25").encode(g).parts
     assert (values.tolist(), index.tolist(), index.dtype) == ([-5.0], [0], torch.uint8)
-    for name in ("top-k/1.0", "top-k/0.9"):  # k ≥ n: everything, with no place said
+    for name in ("top-k/1.0", "top-k/0.9"):  # k ≥ n: all values and no positions
         assert torch.equal(parse(name).decode(parse(name).encode(g), g), g)
     none = torch.zeros(0)
     assert parse("top-k/0.25").decode(parse("top-k/0.25").encode(none), none).shape == (0,)

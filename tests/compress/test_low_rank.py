@@ -43,7 +43,7 @@ def test_what_is_not_finite_stays_visible_and_packets_are_checked(bad: float) ->
 
 @pytest.mark.parametrize("numel", [144, 150, 1000])
 def test_low_rank_is_exact_where_the_matrix_has_that_rank(numel: int) -> None:
-    """Cases F8: squares, matrices that are not filled, and a rank beyond what saves anything."""
+    """Square and padded matrices, and a rank too high to save anything."""
     rows, columns = nearly_square(numel)
     assert (rows - 1) * columns < numel <= rows * columns and abs(rows - columns) <= 1
     a, b = (torch.randn(size, 2, generator=generator(), dtype=torch.float64) for size in (rows, columns))

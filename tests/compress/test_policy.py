@@ -68,7 +68,7 @@ def test_what_follows_from_the_formula(dense: list[float], ratio: float, itemsiz
 
 @given(dense=seconds, ratio=st.floats(1, 1000), numel=st.integers(0, 3000), itemsize=st.sampled_from([2, 4, 8]))
 def test_never_more_bytes_than_dense(dense: list[float], ratio: float, numel: int, itemsize: int) -> None:
-    """Whatever the message: the policy thinks of large ones, this one may be tiny."""
+    """The policy assumes large messages, but this one may be tiny."""
     for codec in adaptive_top_k(links(dense), ratio, itemsize=itemsize).values():
         assert codec.nbytes(numel, itemsize) <= numel * itemsize
 

@@ -22,8 +22,7 @@ def held(stream: Stream) -> Tensor:
 
 
 def test_the_mass_is_conserved_exactly() -> None:
-    """Field case F4: the same gradient 40 times, one element a message. Its own figures, 36 and 17 sent of the middle
-    two, are those of `torch.topk`, which leaves open which of two equals it takes; here it is the first."""
+    """The same gradient 40 times, one element per message. Ties go to the lowest index."""
     g = torch.tensor([-5, 1, 0.5, 0.1], dtype=torch.float64)
     codec = parse("top-k/0.25")
     stream, sent, without = Stream(codec), torch.zeros(4, dtype=torch.float64), torch.zeros(4, dtype=torch.float64)
@@ -99,7 +98,6 @@ def test_messages_and_residual_share_no_memory_and_the_tensor_is_untouched() -> 
 
 
 def test_a_change_of_shape_drops_that_residual_only_and_is_reported() -> None:
-    """Field case F5."""
     told: list[tuple[str, tuple[int, ...], tuple[int, ...]]] = []
     streams = {name: Stream(parse("top-k/0.1"), name, on_reset=lambda *what: told.append(what)) for name in ("a", "b")}
     x = torch.randn(6, 10, generator=Generator().manual_seed(3))

@@ -1,4 +1,4 @@
-"""Traffic beside computations, against the published time model and against steps that were worked out by hand."""
+"""Overlapped transfers, against the published time model and against worked examples."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_two_buffers_take_what_the_published_formula_says(seed: int) -> None:
 
 
 def test_a_pass_there_and_back_loads_what_is_not_there_any_more() -> None:
-    """Six layers, room for two: six pieces there, four back; the next micro-batch finds the first two."""
+    """Six layers, space for two: six loads forward and four backward; the next micro-batch finds the first two."""
     streams = Streams([part(3, 1.0, gradients=2) for _ in range(6)], room=6)
     first, second = streams.both(1 / 3), streams.both(1 / 3)
     assert [sum(m.nbytes for m in moves if m.lane == "to_device") for moves in (first, second)] == [30, 24]
@@ -55,7 +55,7 @@ def test_a_pass_there_and_back_loads_what_is_not_there_any_more() -> None:
 
 
 def test_what_passes_keep_goes_and_comes_but_for_the_last_layer() -> None:
-    """Four layers of 5 bytes each: a second computing, two back, five for a piece."""
+    """Four layers of 5 bytes each: 1 s forward, 2 s backward, 5 s per load."""
     streams = Streams([part(0, 1.0, saved=5) for _ in range(4)], saved=0.0)
     there, back = streams.forward(), streams.backward()
     assert {m.lane for m in there} == {"to_host"} and {m.lane for m in back} == {"to_device"}
@@ -87,8 +87,8 @@ def test_more_room_is_never_slower() -> None:
 
 
 def test_what_is_made_again_needs_its_parameters_twice() -> None:
-    """Three layers, room for two pieces. Back through a layer of two: the first, the second and the first again, which
-    is still there, so each comes once. Of a layer of three the first comes twice; one of the last layer's is there."""
+    """Three layers, space for two pieces. Recomputing a layer of two pieces loads each once, because the first is still
+    cached. In a layer of three the first is loaded twice; one of the last layer's is cached."""
     for pieces, loads in ((2, 2 + 2), (3, 3 * 4 - 1)):
         parts = [part(1, 1.0, unit=k // pieces) for k in range(3 * pieces)]
         streams = Streams(parts, room=2)
@@ -97,10 +97,10 @@ def test_what_is_made_again_needs_its_parameters_twice() -> None:
 
 
 def test_stages_of_a_device_wait_for_their_parameters_in_each_turn() -> None:
-    """Two stages of two layers, a second there and two back, room for two: loads of a second.
+    """Two stages of two layers, each 1 s forward, 2 s backward and 1 s to load; space for two.
 
-    The first micro-batch: 1 + 1 + 1 there in the first stage, and as much in the second, whose parameters come when it
-    begins. Back, its own are there; the first one's are not. Later ones find those of the first stage.
+    The first micro-batch takes 1 + 1 + 1 s forward in each stage, since loads start when the stage does. Backward,
+    the second stage's parameters are cached and the first's are not. Later micro-batches find the first stage's.
     """
     stage = [part(1, 1.0), part(1, 1.0)]
     found = times(Streams([*stage, *stage], room=2), [stage, stage], Below(load=1.0, store=1.0, update=1.0))

@@ -1,4 +1,4 @@
-"""What is on the device and what comes next, on orders of all kinds."""
+"""Prefetching and eviction, for arbitrary orders of use."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from soak import some
 
 @pytest.mark.parametrize("seed", some(range(300), 30))
 def test_every_piece_is_there_when_it_is_needed_and_the_room_suffices(seed: int) -> None:
-    """For any order, expected or not, and any room that holds two of the largest."""
+    """For any order, expected or not, and any space that holds two of the largest pieces."""
     random = Random(seed)
     sizes = {k: random.randint(1, 9) for k in range(random.randint(2, 9))}
     order = Order(sizes, random.uniform(2 * max(sizes.values()), sum(sizes.values()) + 9))

@@ -1,4 +1,4 @@
-"""The level below a CPU device, and what leaving the device is worth to a process."""
+"""Offload storage for a CPU device, and the process memory that offloading frees."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.system
 
 
 def private_mb() -> float:
-    """What this process has in memory, but for files."""
+    """This process's resident memory, excluding mapped files."""
     said = Path("/proc/self/status").read_text(encoding="utf-8")
     return int(said.partition("RssAnon:")[2].split()[0]) / 1e3
 
@@ -40,5 +40,5 @@ def test_memory_that_is_let_go_returns_to_the_system(tmp_path: Path) -> None:
 
 
 if __name__ == "__main__":
-    torch.ones(1 << 22)  # once so much was let go, malloc by itself keeps what is smaller
+    torch.ones(1 << 22)  # after freeing this much, malloc would keep smaller allocations
     sys.stdout.write(str(returned_mb(Path(sys.argv[1]))))

@@ -1,7 +1,4 @@
-"""What the tests of compressed mixings share: codecs on [n, D], mixing matrices, and comparing runs.
-
-from mixing.compressed import lossy, assert_close, weights_of_step
-"""
+"""Helpers for the tests of compressed algorithms: codecs on [n, D], mixing matrices, and comparing runs."""
 
 from __future__ import annotations
 
@@ -18,13 +15,13 @@ from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import matrix
 
 BLOCK = 8
-"""Elements of a block in these tests: each parameter is a block (bucket_bytes = 1), filled up to 64 bytes."""
+"""Elements per bucket: each parameter is one bucket (bucket_bytes = 1), padded to 64 bytes."""
 CUTS = np.cumsum([0, *(int(np.prod(shape)) for shape in SHAPES.values())])
 SLICES = [slice(a, b) for a, b in pairwise(CUTS)]
 
 
 def lossy(codec: str) -> Callable[[Array], Array]:
-    """What arrives of x [D] or of every row of X [n, D]: each parameter is a block, with the padding that it has."""
+    """x [D], or each row of X [n, D], after encoding and decoding each parameter as a padded bucket."""
     made = parse(codec)
 
     def of_block(part: Array) -> Array:
@@ -57,7 +54,7 @@ def assert_same_bits(got: Sequence[Array], want: Sequence[Array]) -> None:
 
 
 def assert_same_however_it_runs(problem: Problem, setting: Setting) -> None:
-    """The same bits if it settles after every step, is cut in two by a checkpoint, or meets a storm."""
+    """The run is bit-identical if it drains after every step, resumes from a checkpoint, or suffers random delays."""
     whole = train(problem, setting).xs
     assert_same_bits(train(problem, replace(setting, settle_each_step=True)).xs, whole)
     first = train(problem, replace(setting, steps=3))
@@ -79,7 +76,7 @@ def grads(problem: Problem, t: int, X: Array) -> Array:
 
 
 def chunked(codec: str, n: int) -> Callable[[Array], Array]:
-    """What arrives of one block's padded vector that is sent in n chunks."""
+    """One bucket's padded vector after encoding and decoding it in n chunks."""
     made, size = parse(codec), -(-BLOCK // n)
 
     def of(x: Array) -> Array:
@@ -94,7 +91,7 @@ def padded(x: Array) -> list[Array]:
 
 
 class DoubleSqueeze:
-    """The sum of every block over workers, with both error memories, by the definition."""
+    """A reference two-hop sum of every bucket over workers, with both residuals."""
 
     def __init__(self, codec: str, n: int, feedback: bool) -> None:
         self.C, self.n, self.feedback = chunked(codec, n), n, feedback
@@ -105,7 +102,7 @@ class DoubleSqueeze:
         return np.concatenate([self.of(s, G[:, s]) for s in SLICES])
 
     def of(self, s: slice, parts: Array) -> Array:
-        """The sum of one block, the elements `s`, from every worker's part [n, size]."""
+        """The sum of the bucket with elements `s`, from every worker's part [n, size]."""
         b, size = SLICES.index(s), s.stop - s.start
         real = np.arange(BLOCK) < size
         total = self.server[b].copy() if self.feedback else np.zeros(BLOCK)

@@ -1,4 +1,4 @@
-"""Workers that train a small known problem under any mixing, in a virtual world.
+"""Trains a small analytic problem with any synchronisation algorithm, in a simulation.
 
     from mixing.harness import Problem, train
 
@@ -35,7 +35,7 @@ Array = NDArray[np.float64]
 SHAPES = {"a": (3, 2), "b": (4,), "c": (2, 1, 2)}
 D = 14
 FLOPS = 3e7  # of one step; 30 ms on the clusters here
-CLUSTER: dict[str, Any] = {"latency": 0.002, "bandwidth": 1e4}  # a block takes about as long as a step
+CLUSTER: dict[str, Any] = {"latency": 0.002, "bandwidth": 1e4}  # sending a bucket takes about as long as a step
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class Spread(Problem):
-    """Workers begin at one point, each moved from it by ``ways[i]`` times the same vector."""
+    """Worker i starts at a common point plus ``ways[i]`` times a common vector."""
 
     ways: Sequence[float] = ()
 
@@ -75,7 +75,7 @@ class Spread(Problem):
 
 
 class Lying:
-    """A world in which one peer says something else than it means: `spoil` makes it of every message's payload."""
+    """A Byzantine worker's world: `spoil` rewrites the payload of every message that it sends."""
 
     def __init__(self, world: World, spoil: Callable[[Tag, Payload], Payload]) -> None:
         self._world, self._spoil = world, spoil
@@ -94,7 +94,7 @@ class Lying:
 def lied_to(
     mixing: Callable[[Context], Mixing], liar: str, spoil: Callable[[Tag, Payload], Payload]
 ) -> Callable[[Context], Mixing]:
-    """`mixing` in which the peer `liar` sends what `spoil` makes of its messages."""
+    """`mixing` in which the messages of the peer `liar` are rewritten by `spoil`."""
 
     def make(context: Context) -> Mixing:
         world = cast(World, Lying(context.world, spoil)) if context.world.me == liar else context.world
@@ -136,7 +136,7 @@ def adamw(params: Sequence[nn.Parameter], decay: bool) -> torch.optim.Optimizer:
 
 @dataclass(kw_only=True)
 class Setting:
-    """How to train. `bucket_bytes` 1 gives a block per parameter; `weights` are the workers' shares of the samples."""
+    """Training settings. `bucket_bytes` 1 gives a bucket per parameter; `weights` are the workers' sample shares."""
 
     mixing: Callable[[Context], Mixing] = Gossip
     options: BaseModel = field(default_factory=NoOptions)
@@ -159,8 +159,7 @@ class Setting:
 
 @dataclass
 class Trained:
-    """`xs`: X(first), …, X(first + steps), each [n, D], of those who stayed. `saved`: each worker's checkpoint at the
-    end."""
+    """`xs`: X(first), …, X(first + steps), each [n, D], of the remaining workers. `saved`: their checkpoints."""
 
     xs: list[Array]
     saved: list[tuple[dict[str, Tensor], dict[str, int | float]]]

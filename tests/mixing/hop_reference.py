@@ -1,6 +1,4 @@
-"""Hop as plain arithmetic after its definition: a run of all workers from their logs, gaps from a graph, times from
-max-plus sums. Nothing of the product is used but the events that it logged.
-"""
+"""A reference for Hop that uses only its event log: parameters, gap bounds, and step times by max-plus sums."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ class Rules:
 
 
 def distances(W: Array) -> Array:
-    """[a, b]: edges on the shortest way from a to b, where an edge leads from j to i if W[i, j] > 0."""
+    """[a, b]: the graph distance from a to b, where an edge leads from j to i if W[i, j] > 0."""
     n = len(W)
     far = np.where(W.T > 0, 1.0, math.inf)
     np.fill_diagonal(far, 0.0)
@@ -83,7 +81,7 @@ def rerun(
 
 
 class _Worker:
-    """`move` does the next step if all that it takes was sent."""
+    """One worker. `move` takes its next step if all required updates have been sent."""
 
     def __init__(
         self,
@@ -112,14 +110,14 @@ class _Worker:
         self.has.add(message)
 
     def _of(self, j: int, k: int) -> int | None:
-        """Of which step the update is that step k takes of j."""
+        """The step of the update from j that step k uses."""
         steps = [step for source, step in self.has if source == j]
         if not self.rules.staleness:
             return k if k in steps else None
         return max(steps) if steps and max(steps) >= k - self.rules.staleness else None
 
     def _mean(self, weights: Mapping[int, float], of: Mapping[int, int]) -> Array:
-        """The mean of what I took, in `weights` of any sum, and of my own."""
+        """The mean of the received and the own parameters, with unnormalised `weights`."""
         if any(step not in self.sent[j] for j, step in of.items()):
             raise _NotYet
         parts = {j: self.sent[j][step] for j, step in of.items()} | {self.i: self.x}
@@ -171,4 +169,4 @@ class _Worker:
 
 
 class _NotYet(Exception):
-    """The sender has not come to that step."""
+    """The sender has not reached that step."""

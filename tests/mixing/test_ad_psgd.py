@@ -1,4 +1,4 @@
-"""AD-PSGD against its definition: a run from its log, sums, spread, any schedule, times, replay, losses."""
+"""AD-PSGD against its definition: values from its log, consensus, any schedule, timing, replay and failures."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from soak import some
 
 ORDERS = ["fixed", "random"]
 PARTS = 3
-"""Blocks of the problem's model."""
+"""Buckets of the problem's model."""
 
 
 def setting(order: Any, staleness: int | None = None, **more: Any) -> Setting:
@@ -39,7 +39,7 @@ def still(params: Any, decay: bool) -> torch.optim.Optimizer:
 
 
 def turns_of(run: Trained, peer: str) -> list[list[tuple[str, int, int]]]:
-    """Block → turns of a passive worker, in order: ("ask", active, step), or ("own", k, 0) for its k-th own one."""
+    """Bucket → a passive worker's events in order: ("ask", active, step), or ("own", k, 0) for its k-th access."""
     peers, found = sorted(run.simulation.traces), []
     for block in range(PARTS):
         name = f"block-{block}"
@@ -125,17 +125,17 @@ def staleness(problem: Problem, run: Trained) -> int:
 
 
 def all_shown(left: dict[int, list[list[tuple[str, int, int]]]], i: int, k: int) -> bool:
-    """Has every block of worker i been shown to the passes whose gradient turn k steps with?"""
+    """Whether every bucket of worker i was read by the pass whose gradient event k applies."""
     return not any(("own", k - 1, 0) in turns for turns in left[i])
 
 
 def owes_a_step(left: dict[int, list[list[tuple[str, int, int]]]], i: int, k: int) -> bool:
-    """Does some block of worker i still owe the step before turn k? Its gradient is of what is shown now."""
+    """Whether some bucket of worker i has yet to take the step before event k."""
     return any(("own", k - 1, 0) in turns for turns in left[i])
 
 
 def blocks_in_order(parts: list[Any]) -> list[Any]:
-    """Blocks become ready from the last parameter to the first."""
+    """Buckets become ready from the last parameter to the first."""
     return parts[::-1]
 
 
@@ -183,7 +183,7 @@ def test_without_steps_the_sum_stays_and_the_spread_never_grows(order: str, n: i
 
 
 def assert_replayed(problem: Problem, run: Trained, s: Setting) -> None:
-    """In the weather of `s`, but by the log of `run`: the same bits."""
+    """Replaying the log of `run` under the delays of `s` gives the same bits."""
     takes = recorded_takes(event for trace in run.simulation.traces.values() for event in trace.events)
     again = train(problem, replace(s, simulation={**s.simulation, "arrivals": takes}))
     assert_same_bits(again.xs, run.xs)

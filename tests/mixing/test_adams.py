@@ -1,4 +1,4 @@
-"""1-bit Adam and 0/1 Adam against their definitions on [n, D], with both error memories; schedules in closed form."""
+"""1-bit Adam and 0/1 Adam against their definitions on [n, D], with both residuals; schedules in closed form."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def adam_reference(problem: Problem, steps: int) -> list[Array]:
 
 @pytest.mark.parametrize("n", [1, 5])
 def test_without_loss_both_are_adam_without_bias_correction(n: int) -> None:
-    """Section 21.3: 0/1 Adam (all steps, I) = Adam without bias correction; 1-bit Adam while it warms up."""
+    """0/1 Adam that syncs losslessly at every step, and 1-bit Adam in its warm-up, are Adam without bias correction."""
     problem = Problem(n, seed=n, equal_start=True)
     want = adam_reference(problem, 8)
     always = zero_one("none", {"freeze": 100, "kappa": 100}, steps=8)
@@ -123,7 +123,7 @@ def test_zero_one_adam_sends_a_bit_per_element_and_dense_gradients_for_the_varia
 
 
 def test_what_is_lost_is_in_the_memories() -> None:
-    """Telescoping: sum of true momenta - sum of results = what both memories hold, over 18 rounds."""
+    """Telescoping: sum of true momenta - sum of results = both residuals, over 18 rounds."""
     problem = Problem(3, equal_start=True)
     run = train(problem, one_bit("sign", freeze=2, steps=20, cluster={"bandwidth": 1e9}))
     kept = state_of(run, "error.worker").sum(0) + state_of(run, "error.server").sum(0)
@@ -172,7 +172,7 @@ SETTINGS = [
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=["one-bit", "zero-one"])
 def test_resumed_settled_and_stormy_runs_have_the_same_bits(setting: Setting) -> None:
-    """Cut in the middle of an interval: u, the sum of rates and both memories go on (case F2)."""
+    """Resuming in the middle of an interval restores u, the sum of rates and both residuals."""
     problem = Problem(4, equal_start=True)
     whole = train(problem, setting)
     for cut in some((5, 2), 1):
@@ -193,7 +193,7 @@ def test_an_infinite_gradient_does_not_spread(setting: Setting, broken: dict[int
 
 
 def test_elements_without_a_gradient_stay() -> None:
-    """Signs know no zero: an element whose variance is 0 would be moved by lr · scale / eps."""
+    """A sign cannot be zero, so an element whose variance is 0 would move by lr · scale / eps."""
 
     class Dead(Problem):
         def terms(self, t: int, i: int) -> tuple[Array, Array]:

@@ -36,7 +36,7 @@ def assert_close(got: Sequence[Array], want: Sequence[Array], tolerance: float) 
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 6, 8])
 @pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
 def test_all_reduce_is_one_process_on_the_joined_batch(n: int, bucket_bytes: int) -> None:
-    """With unequal shares (case D13: 11/11/10), one of them empty (case D2)."""
+    """With unequal shares (11/11/10), and with an empty one."""
     samples = [float(1 + (3 * i) % 4) for i in range(n - 1)] + [0.0 if n > 2 else 2.0]
     for seed, (factory, optimizer, lr) in enumerate(
         [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]
@@ -57,7 +57,7 @@ def test_all_workers_hold_the_same_bits() -> None:
 
 
 def test_all_reduce_does_not_depend_on_bucket_size() -> None:
-    """Test T.8 f, defect T.7-7: the clipped norm is global, not sqrt(number of buckets) times the limit."""
+    """The clipped norm is global, not sqrt(number of buckets) times the limit."""
     problem = Problem(3, equal_start=True)
     for clip in (None, 0.7):
         setting = replace(SETTING, clip=clip, optimizer=adamw)
@@ -90,7 +90,7 @@ def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit() -> None
 
 
 def test_one_peers_infinite_gradient_is_skipped_by_all() -> None:
-    """Case D14: parameters stay finite and equal, and the log says whose gradient it was."""
+    """Parameters stay finite and equal, and the log names the worker."""
     problem = Problem(3, equal_start=True, broken={2: 1})
     run = train(problem, SETTING)
     for t, x in enumerate(run.xs):
@@ -106,7 +106,7 @@ def test_one_peers_infinite_gradient_is_skipped_by_all() -> None:
 
 
 def test_bad_steps_in_a_row_end_the_run() -> None:
-    """Case C8: a loss that is always NaN stops with a reason, and not before the limit."""
+    """A loss that is always NaN stops the run with a reason, and not before the limit."""
     problem = Problem(2, equal_start=True, broken={1: 0, 2: 0, 4: 1, 5: 1, 6: 0})
     train(problem, replace(SETTING, steps=6, max_bad_steps=3))
     with pytest.raises(Diverged, match=r"peer 'p000[01]' at step 6: gradients were not finite in 3 steps in a row"):
@@ -122,7 +122,6 @@ def test_a_resumed_run_has_the_same_bits() -> None:
 
 
 def test_a_lone_worker_is_the_plain_optimizer_to_the_bit() -> None:
-    """Case C13, test T.8 k."""
     problem = Problem(1)
     setting = replace(SETTING, optimizer=adamw)
     together, alone = (train(problem, replace(setting, mixing=mixing)) for mixing in (AllReduce, Alone))
@@ -143,7 +142,7 @@ class Heads(nn.Module):
 
 
 def test_parameters_used_on_some_workers_only_get_the_weighted_mean() -> None:
-    """Case D4: worker 0 uses head 0, worker 1 head 1, nobody head 2; as one process on both batches, to 1e-12."""
+    """Worker 0 uses head 0, worker 1 head 1, and head 2 is unused; equal to one process on both batches, to 1e-12."""
 
     def samples(t: int) -> Tensor:
         return torch.randn(4, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(t))

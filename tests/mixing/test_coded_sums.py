@@ -1,4 +1,4 @@
-"""All-reduce and gossip whose messages are in a codec, and DeepSqueeze: recurrences on [n, D], means, memories."""
+"""Compressed all-reduce and gossip, and DeepSqueeze: recurrences on [n, D], means and residuals."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_all_reduce_in_a_codec_is_double_squeeze(n: int, codec: str, feedback: b
 
 @pytest.mark.parametrize("codec", ["sign", "top-k/0.25", "random-k/0.4/plain", "int4/4"])
 def test_memories_telescope(codec: str) -> None:
-    """What all gradients sum to has arrived, or is in a memory: here with plain SGD, where x says what arrived."""
+    """The sum of all gradients has been applied or is in a residual; with plain SGD, x shows what was applied."""
     problem = Problem(3, equal_start=True)
     setting = Setting(mixing=all_reduce.AllReduce, topology=None, options=all_reduce.Options(codec=codec), steps=15)
     run = train(problem, setting)
@@ -73,7 +73,7 @@ def test_without_loss_it_is_all_reduce_to_the_bit() -> None:
 
 
 def test_weights_of_unequal_shares_are_exact() -> None:
-    """Half precision of the sums, the number of samples as it is: one worker has none (case D2)."""
+    """Sums are in half precision, but sample counts are exact; one worker has no samples."""
     problem, samples = Problem(3, equal_start=True), [1.0, 2.0, 0.0]
     setting = Setting(mixing=all_reduce.AllReduce, topology=None, weights=samples)
     exact = train(problem, setting).xs
@@ -83,7 +83,6 @@ def test_weights_of_unequal_shares_are_exact() -> None:
 
 
 def test_an_infinite_gradient_is_skipped_by_all_and_poisons_no_memory() -> None:
-    """Case D14."""
     for codec in ("sign", "top-k/0.5", "int8/4"):
         problem = Problem(3, equal_start=True, broken={2: 1})
         options = all_reduce.Options(codec=codec)
@@ -94,7 +93,7 @@ def test_an_infinite_gradient_is_skipped_by_all_and_poisons_no_memory() -> None:
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_gossip_in_a_codec_is_its_recurrence(topology: str) -> None:
-    """x_i + sum_j W_ij (C(x_j) - C(x_i)) - lr g_i, so the workers' mean is not moved by what is lost."""
+    """x_i + sum_j W_ij (C(x_j) - C(x_i)) - lr g_i, so compression does not move the workers' mean."""
     for seed, (n, codec) in enumerate([(2, "fp16"), (5, "int8/4")]):
         problem, C = Problem(n, seed), lossy(codec)
         options = gossip.Options(codec=codec)
@@ -121,7 +120,7 @@ def test_deep_squeeze_is_its_recurrence(topology: str, n: int) -> None:
         for t in range(6):
             X = X - LR * grads(problem, t, X)
             told = C(X + E)
-            mixing = (W(t) < 1 - 1e-9).any(axis=1) & (np.diag(W(t)) < 1)  # who mixes with anybody
+            mixing = (W(t) < 1 - 1e-9).any(axis=1) & (np.diag(W(t)) < 1)  # workers with a neighbour
             E = np.where(mixing[:, None], X + E - told, E)
             X = X + eta * (W(t) @ told - told)
             want.append(X)

@@ -1,4 +1,4 @@
-"""Decoupled DiLoCo against its definition; and that nobody waits for who is slow, frozen or gone."""
+"""Decoupled DiLoCo against its definition, and with slow, frozen or failed workers."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_with_all_and_without_overlap_it_is_diloco(n: int, bits: bool) -> None:
 
 
 def by_its_algorithm(problem: Problem, s: Setting, weights: Sequence[float]) -> list[Array]:
-    """X(0), X(1), … where all are in time."""
+    """X(0), X(1), … if no worker is late."""
     o = s.options
     assert isinstance(o, decoupled.Options)
     C = lossy(o.codec)
@@ -186,7 +186,7 @@ def test_who_may_not_leave_out_steps_does_them_all() -> None:
 
 
 def endures(seeds: Iterable[int]) -> None:
-    """Every run ends with all at the same outer state, and its log gives the same bits in another weather."""
+    """Every run ends with equal outer states, and its log replays to the same bits under other delays."""
     for seed in seeds:
         n = 1 + seed % 6
         weather, other = (
@@ -225,7 +225,7 @@ def test_it_may_settle_after_every_step() -> None:
 
 @pytest.mark.parametrize("options", [{"codec": "int4"}, {"codec": "none"}, {"overlap": 0}])
 def test_timing_mode_sends_the_same(options: dict[str, Any]) -> None:
-    """Where no round is under way at the end: of those a worker without values hears nothing."""
+    """With no round pending at the end, because a timing-only worker would not receive it."""
     s = replace(setting(**{"quorum": 4, "period": 6, "overlap": 1, **options}), cluster=NEAR)
     assert spans(time_only(s, steps=s.steps)) == spans(train(Problem(4, equal_start=True), s).simulation)
 
@@ -254,7 +254,7 @@ def test_nonsense_from_a_peer_is_refused_with_its_name() -> None:
 
 
 def test_in_a_guarded_mean_nonsense_does_not_count() -> None:
-    """As if its sender had learnt nothing: all go on, at the same outer state, and name it."""
+    """The contribution is ignored: all workers continue with equal outer states and report its sender."""
 
     def nonsense(tag: Tag, body: Payload) -> Payload:
         first = body.tensors[0] * torch.nan if tag.kind.startswith("learnt") else body.tensors[0]

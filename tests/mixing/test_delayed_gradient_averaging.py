@@ -74,7 +74,7 @@ def test_the_rest_of_the_model_is_plain_all_reduce(late: float, behind: str) -> 
 
 
 def test_far_all_reduce_is_the_same_with_other_defaults() -> None:
-    """Without a plan, which would say how much is late, all is."""
+    """Without a plan to set the share, all parameters are delayed."""
     problem = Problem(3, equal_start=True)
     far = replace(SETTING, mixing=far_all_reduce.strategy)
     for other, own in [({}, {"codec": "int4"}), ({"late": 0.2, "codec": "int8/4"}, {"late": 0.2, "codec": "int8/4"})]:
@@ -87,7 +87,7 @@ def test_far_all_reduce_is_the_same_with_other_defaults() -> None:
 
 
 def test_what_is_not_late_is_equal_everywhere_though_steps_are_clipped() -> None:
-    """The first step, too, in which the late ones have no mean gradient yet and own ones differ."""
+    """Also in the first step, when delayed buckets have no mean gradient and the local ones differ."""
     problem = Problem(3, equal_start=True)
     for x in train(problem, replace(SETTING, options=Options(late=0.2), clip=0.3, optimizer=adamw)).xs:
         assert np.array_equal(x[:, 6:], np.broadcast_to(x[0, 6:], (3, 8)))
@@ -124,7 +124,7 @@ RATES = [0.02, 0.04, 0.06, 0.08, 0.1, 0.07, 0.04, 0.01]
 
 @pytest.mark.parametrize(("factory", "optimizer"), [entry[:2] for entry in OPTIMIZERS])
 def test_workers_with_the_same_samples_do_what_one_process_does(factory: Any, optimizer: reference.Optimizer) -> None:
-    """Nothing is late then: what is agreed on a step later is what everybody did already."""
+    """The delayed mean then equals the gradient that every worker has already applied."""
     problem, alone = Alike(3, equal_start=True), copy.deepcopy(optimizer)
     x = problem.start(0)
     want = [x]
@@ -136,7 +136,7 @@ def test_workers_with_the_same_samples_do_what_one_process_does(factory: Any, op
 
 
 def test_clipping_is_by_the_norm_of_the_last_mean_gradient() -> None:
-    """Before there is one, by that of one's own."""
+    """Before the first mean, by the norm of the local gradient."""
     problem = Problem(3, equal_start=True)
     run = train(problem, replace(SETTING, clip=0.7))
     assert_close(run.xs, expected(problem, reference.SGD(), [0.1] * 8, [1.0] * 3, clip=0.7), 1e-10)
@@ -168,7 +168,7 @@ def test_resumed_settled_and_stormy_runs_have_the_same_bits() -> None:
 
 @pytest.mark.parametrize("step", [0, 2])
 def test_an_infinite_gradient_moves_nobody(step: int) -> None:
-    """Its worker does not step ahead with it, and one step later all refuse the sum that it is in (case D14)."""
+    """Its worker does not step ahead with it, and one step later all skip the sum that contains it."""
     run = train(Problem(3, equal_start=True, broken={step: 1}), SETTING)
     assert all(np.isfinite(x).all() for x in run.xs)
     events = [e for trace in run.simulation.traces.values() for e in trace.events if e.kind == "nonfinite"]

@@ -27,7 +27,7 @@ from shoal.simulation.virtual.faults import Freeze
 
 
 def columns() -> list[slice]:
-    """Of the blocks in their order, the last parameter first, where each parameter is a block."""
+    """The columns of each bucket, last parameter first, with one bucket per parameter."""
     sizes = [int(np.prod(shape)) for shape in SHAPES.values()]
     ends = np.cumsum(sizes)
     return [slice(int(end) - size, int(end)) for end, size in zip(ends, sizes, strict=True)][::-1]
@@ -137,7 +137,7 @@ def test_outer_steps_that_drive_workers_apart_are_refused() -> None:
 
 
 def test_diloco_has_the_sign_and_the_momentum_of_its_paper() -> None:
-    """Case D11: theta 1.0, workers at 0.6 and 0.8: 0.601; a next pseudo-gradient of 0.10: 0.2979."""
+    """theta 1.0 and workers at 0.6 and 0.8 give 0.601; a next pseudo-gradient of 0.10 gives 0.2979."""
     at, moves = (1.0, 0.601), ((0.4, 0.2), (0.1, 0.1))
 
     class Moves(Problem):
@@ -198,7 +198,7 @@ def test_neighbours_do_not_tell_what_they_moved() -> None:
 
 def test_a_fragment_is_all_that_travels_at_once_and_overlap_hides_it() -> None:
     def run(**options: Any):
-        cluster = {"latency": 0.0, "bandwidth": 64 / 0.030}  # a block takes as long as a step
+        cluster = {"latency": 0.0, "bandwidth": 64 / 0.030}  # sending a bucket takes as long as a step
         return train(
             Problem(2, equal_start=True),
             setting("diloco", steps=24, options={"period": 6, **options}, cluster=cluster),

@@ -69,7 +69,7 @@ def test_without_steps_distances_shrink_by_the_product_of_the_rounds(topology: s
 
 
 def test_a_constant_graph_contracts_by_its_second_eigenvalue_to_the_power_of_the_rounds() -> None:
-    """Workers who differ along its eigenvector, on a cycle of six, where it is 1/3 + 2/3 cos(2π/6)."""
+    """Workers differ along its eigenvector, on a cycle of six, where it is 1/3 + 2/3 cos(2π/6)."""
     cycle = Graph(graph.Options(edges=tuple((k, (k + 1) % 6) for k in range(6))))
     ways = np.cos(np.arange(6) * np.pi / 3)
     for rounds in (1, 2, 4):
@@ -164,7 +164,7 @@ class Bilinear(nn.Module):
 
 
 def test_optimism_ends_a_chase_that_plain_steps_only_widen() -> None:
-    """With the blocks of a worker, on several workers that begin at different places."""
+    """With real buckets, on several workers with different starting points."""
     from core.state.building import specs_of
     from mixing.harness import owners_of, topology_of
     from runtime.worlds.clusters import flat

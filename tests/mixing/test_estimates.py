@@ -79,7 +79,7 @@ def test_dcd_and_ecd_are_their_recurrences(topology: str) -> None:
 
 @pytest.mark.parametrize(("topology", "n"), [("ring", 5), ("complete", 4), ("one-peer-exponential", 5)])
 def test_without_loss_all_are_gossip(topology: str, n: int) -> None:
-    """Section 21.3: AWC D-PSGD = DCD(I) = ECD(I) = CHOCO(I, gamma = 1), from unequal starting points."""
+    """Without compression DCD, ECD and CHOCO (gamma = 1) equal gossip, from unequal starting points."""
     for optimizer in (sgd, adamw):
         common = {"topology": topology, "optimizer": optimizer}
         want = train(Problem(n, n), Setting(mixing=Gossip, **common)).xs  # type: ignore[arg-type]
@@ -119,8 +119,8 @@ def test_choco_agrees_linearly_down_to_rounding(codec: str, gamma: float) -> Non
 
 
 def test_on_a_quadratic_dcd_ends_where_gossip_does_and_ecd_near_it() -> None:
-    """With fixed losses on a fixed graph DCD has nothing to tell in the end, and nothing to lose. ECD goes on telling
-    of extrapolations: random rounding averages their errors out, rounding to the nearest does not."""
+    """With fixed losses and graph, DCD's messages and errors vanish. ECD keeps sending extrapolations, whose errors
+    average out with stochastic rounding but not with nearest rounding."""
 
     class Fixed(Problem):
         def terms(self, t: int, i: int) -> tuple[Array, Array]:

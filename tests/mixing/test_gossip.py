@@ -88,7 +88,7 @@ def assert_same_bits(got: Sequence[Array], want: Sequence[Array]) -> None:
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 6, 8])
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_gossip_is_the_recurrence(topology: str, n: int) -> None:
-    """Test T.8 a, with as many steps as a period of the slowest topology has."""
+    """With as many steps as the longest period of any topology."""
     for seed in (0, 1):
         problem, setting = Problem(n, seed), Setting(topology=topology, steps=7, island_size=2, bucket_bytes=1 << 10)
         assert_close(train(problem, setting).xs, expected(problem, setting, reference.SGD, 0.1))
@@ -103,7 +103,7 @@ def test_the_local_optimizer_steps_from_the_mixed_parameters(topology: str) -> N
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_the_mean_of_workers_follows_the_mean_of_gradients(topology: str) -> None:
-    """Test T.8 b: mean(x)(t+1) = mean(x)(t) - lr mean(d)(t)."""
+    """mean(x)(t+1) = mean(x)(t) - lr mean(d)(t)."""
     problem = Problem(6, seed=2)
     xs = train(problem, Setting(topology=topology, island_size=3)).xs
     for t, (now, then) in enumerate(pairwise(xs)):
@@ -113,7 +113,7 @@ def test_the_mean_of_workers_follows_the_mean_of_gradients(topology: str) -> Non
 
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_weights_of_ones_own_hold_from_the_very_first_step(n: int) -> None:
-    """Defect T.7-2, test T.8 j: the first mix is made with W(0) and combined with W(0)'s weights."""
+    """The first exchange uses both the neighbours and the weights of W(0)."""
     matrices = tuple(doubly_stochastic(n, seed) for seed in range(3))
     problem, setting = Problem(n), Setting(topology=Custom(matrices), steps=5)
     xs = train(problem, setting).xs
@@ -129,7 +129,7 @@ def test_a_run_that_begins_later_uses_that_steps_weights() -> None:
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_a_lone_worker_is_the_plain_optimizer_to_the_bit(topology: str) -> None:
-    """Case C13, defect T.7-3, test T.8 k: a group of one divides by nothing and waits for nobody."""
+    """A group of one neither divides by zero nor waits."""
     problem = Problem(1)
     alone = train(problem, Setting(topology=topology, optimizer=adamw))
     from shoal.mixing.none import Alone
@@ -141,7 +141,7 @@ def test_a_lone_worker_is_the_plain_optimizer_to_the_bit(topology: str) -> None:
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_gossip_does_not_depend_on_bucket_size(topology: str) -> None:
-    """Test T.8 f, defect T.7-7: with clipping, which is by the norm over all blocks."""
+    """With clipping, which uses the norm over all buckets."""
     problem, setting = Problem(4), Setting(topology=topology, clip=0.5, optimizer=adamw)
     whole, parts = (train(problem, replace(setting, bucket_bytes=size)) for size in (1 << 20, 1))
     assert_close(whole.xs, parts.xs, 1e-13)
@@ -149,7 +149,6 @@ def test_gossip_does_not_depend_on_bucket_size(topology: str) -> None:
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit(topology: str) -> None:
-    """Lessons 1 and 3."""
     problem = Problem(4, seed=3)
     setting = Setting(topology=topology, optimizer=adamw, clip=2.0, island_size=2)
     calm = train(problem, setting)
@@ -172,7 +171,7 @@ def test_settling_changes_no_bit_afterwards(topology: str) -> None:
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_a_resumed_run_has_the_same_bits(topology: str) -> None:
-    """Test T.8 h; the mix in flight is launched again from the saved parameters.
+    """The exchange in flight is restarted from the saved parameters.
 
     With another bucket size a ring's chunks begin elsewhere, so additions run in another order there.
     """
@@ -200,7 +199,7 @@ def test_gossip_needs_a_topology() -> None:
 
 
 def test_sixteen_bit_parameters_that_agree_stay_put() -> None:
-    """Case D10: the sum is in float32 and rounded once, so averaging equal values moves nothing."""
+    """The sum is in float32 and rounded once, so averaging equal values changes nothing."""
 
     def still(params: Sequence[torch.nn.Parameter], decay: bool) -> torch.optim.Optimizer:
         return torch.optim.SGD(params, lr=0.0)
@@ -230,7 +229,6 @@ def with_nan(x: Tensor) -> tuple[Tensor, ...]:
     ],
 )
 def test_a_bad_message_names_the_peer_and_the_step(spoil: Callable[[Tensor], tuple[Tensor, ...]], what: str) -> None:
-    """Cases D9 and D14."""
 
     def at_step_2(tag: Tag, body: Payload) -> Payload:
         return dense(*spoil(body.tensors[0])) if tag.step == 2 else body
@@ -241,7 +239,7 @@ def test_a_bad_message_names_the_peer_and_the_step(spoil: Callable[[Tensor], tup
 
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 def test_a_worker_whose_parameters_are_not_finite_names_itself(topology: str) -> None:
-    """Before it spreads: case D14 when nothing refuses the gradient."""
+    """Before it spreads, if no gate has skipped the gradient."""
     problem = Problem(4, broken={3: 2})
     with pytest.raises(Diverged, match="peer 'p0002' at step 4") as caught:
         train(problem, Setting(topology=topology, refuse_nonfinite=False))
@@ -249,7 +247,7 @@ def test_a_worker_whose_parameters_are_not_finite_names_itself(topology: str) ->
 
 
 def test_a_worker_whose_gradient_is_not_finite_only_mixes() -> None:
-    """Case D14: the others go on; the step is logged with the peer's name."""
+    """The others continue; the step is logged with the peer's name."""
     problem, setting = Problem(4, broken={3: 2}), Setting(topology="ring")
     run = train(problem, setting)
     clean = replace(problem, broken={})
@@ -271,7 +269,7 @@ def test_a_worker_whose_gradient_is_not_finite_only_mixes() -> None:
 
 
 def test_steps_cannot_be_skipped() -> None:
-    """Defect T.7-14: the topology's phase is the step's number, nothing that could drift."""
+    """The topology's phase is the step number, so it cannot drift."""
 
     class Skipper(Gossip):
         async def begin(self, t: int) -> int:
@@ -308,7 +306,7 @@ class Careless(Gossip):
 
 @pytest.mark.parametrize("mixing", [Eager, Careless])
 def test_planted_races_are_found(mixing: type[Gossip]) -> None:
-    """Lesson 2: by the borrow check, in every setting in which one of the two directions is slower."""
+    """The borrow check catches them whenever one of the two directions is slower."""
     from shoal.errors import Race
 
     def lopsided(src: int, dst: int) -> tuple[float, float]:
@@ -322,7 +320,7 @@ def test_planted_races_are_found(mixing: type[Gossip]) -> None:
 @pytest.mark.parametrize("codec", ["none", "int8"])
 @pytest.mark.parametrize("order", ["adapt-while-combine", "adapt-then-combine"])
 def test_what_is_handed_on_by_others_is_the_same_to_the_bit(order: str, codec: str) -> None:
-    """Two sites of three, all with all but one: what leaves a site is handed on inside the other one."""
+    """Two sites of three, almost fully connected; messages between sites are relayed inside the receiving one."""
     edges = [[i, j] for i in range(6) for j in range(i) if (i, j) != (4, 1)]
     handed = [[i, 3 * (i < 3), 3 * (i < 3) + k] for i in range(6) for k in (1, 2)]
     settings = [
@@ -350,7 +348,7 @@ def test_what_is_not_finite_is_put_down_to_its_owner_whoever_hands_it_on() -> No
 
 
 def test_on_a_designed_graph_distances_shrink_by_exactly_its_rho() -> None:
-    """Workers who differ along the eigenvector of W - J's extreme eigenvalue, and take no steps."""
+    """Workers differ along the eigenvector of W - J's extreme eigenvalue, and take no steps."""
     n = 7
     peers, designed = owners_of(n, 1).peers, make({"name": "fmmd", "links": n + 2})
     values, vectors = np.linalg.eigh(matrix(designed, peers, {}, 0) - 1 / n)

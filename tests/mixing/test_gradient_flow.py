@@ -78,7 +78,7 @@ PLACES = [  # the chunks of the padded blocks c, b, a, which is the order in whi
 
 
 def definition(problem: Problem, steps: int, dense: int) -> Iterator[tuple[Array, Array, list[int]]]:
-    """(x, histories [n, D], the chunks that travelled) after each step: SGD with momentum where something arrived."""
+    """(x, histories [n, D], the chunks sent) after each step: SGD with momentum on the chunks that were sent."""
     n, x, H, m = problem.n, problem.start(0), np.zeros((problem.n, 14)), np.zeros(14)
     count = round(KEEP * len(PLACES))
     for t in range(steps):
@@ -108,7 +108,7 @@ def test_sparse_steps_are_their_definition(n: int, dense: int) -> None:
     for x in run.xs:
         assert np.array_equal(x, np.broadcast_to(x[0], x.shape))
     turns = Counter(c for _, _, sent in steps[dense:] for c in sent)
-    assert set(turns) == set(range(len(PLACES)))  # nobody waits for ever
+    assert set(turns) == set(range(len(PLACES)))  # no chunk starves
 
 
 def test_sent_and_history_are_all_gradients() -> None:

@@ -1,4 +1,4 @@
-"""Blocks of one model under several mixings, against runs in which all blocks have one of them."""
+"""One model's buckets under several algorithms, against runs in which all buckets use one of them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def made(chosen: Chosen, context: Context) -> Mixing:
 
 
 def grouped(first: Chosen, others: Chosen) -> Callable[[Context], Mixing]:
-    """The first parameter under the first mixing, the others under the second."""
+    """The first parameter uses the first algorithm, and the others the second."""
 
     def make(context: Context) -> Mixing:
         is_first = [block.spec.slices[0].name == "a" for block in context.blocks]
@@ -57,7 +57,7 @@ def test_each_block_moves_as_if_all_had_its_mixing(first: Chosen, others: Chosen
     for chosen, places in ((first, EMBEDDING), (others, slice(EMBEDDING.stop, D))):
         want = train(problem, replace(setting, mixing=partial(made, chosen)))
         assert all(np.array_equal(a[:, places], b[:, places]) for a, b in zip(got.xs, want.xs, strict=True))
-    if first != "ad-psgd":  # whose times are its own
+    if first != "ad-psgd":  # which has its own timing
         assert spans(time_only(replace(setting, mixing=grouped(first, others)))) == spans(got.simulation)
 
 

@@ -1,4 +1,4 @@
-"""Who sends what cannot be averaged is left out and named, and the round goes on without it."""
+"""A worker that sends an unusable contribution is excluded and reported, and the round continues."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LIES = {
 
 
 def lying(spoil: Callable[[Tensor], Tensor], way: str = "") -> Callable[[Tag, Payload], Payload]:
-    """From step 2 on; of a message of several tensors the first. `way`: only in messages of this part."""
+    """Corrupts the first tensor of each message from step 2 on; with `way`, only on that hop."""
 
     def of(tag: Tag, body: Payload) -> Payload:
         if tag.step < 2 or (way and way not in tag.part):
@@ -40,13 +40,13 @@ def lying(spoil: Callable[[Tensor], Tensor], way: str = "") -> Callable[[Tag, Pa
 
 
 def refusals(run: Trained) -> dict[str, list[Mapping[str, Any]]]:
-    """Peer → what its log says of others."""
+    """Peer → the exclusions in its log."""
     found = {p: [e.fields for e in trace.events if e.kind == "refused"] for p, trace in run.simulation.traces.items()}
     return {peer: fields for peer, fields in found.items() if fields}
 
 
 def without(topology: Topology, n: int, *, liar: int, since: int) -> Callable[[int], np.ndarray]:
-    """The weights among which the liar's have become everybody's own."""
+    """W with the Byzantine worker's weight moved to each row's diagonal."""
     peers = [f"p{i:04d}" for i in range(n)]
 
     def weights(t: int) -> np.ndarray:
@@ -63,7 +63,7 @@ def without(topology: Topology, n: int, *, liar: int, since: int) -> Callable[[i
 @pytest.mark.parametrize("lie", LIES)
 @pytest.mark.parametrize("codec", ["none", "fp16"])
 def test_neighbours_go_on_with_their_own_weight(lie: str, codec: str) -> None:
-    """Exactly as with a W in which nobody hears the liar. Both of its neighbours name it, once."""
+    """Equal to a run whose W ignores the Byzantine worker. Each of its two neighbours reports it once."""
     problem, options = Problem(5, seed=3), gossip.Options(mean="guarded", order="adapt-then-combine", codec=codec)
     s = Setting(mixing=lied_to(Gossip, LIAR, lying(LIES[lie])), options=options, steps=5)
     run = train(problem, s)
@@ -79,7 +79,7 @@ def test_neighbours_go_on_with_their_own_weight(lie: str, codec: str) -> None:
 
 @pytest.mark.parametrize("lie", LIES)
 def test_a_common_mean_is_of_the_others(lie: str) -> None:
-    """All agree, to the bit, on what is left; so the run is that in which the liar has said nothing."""
+    """All workers get the same bits, as if the Byzantine worker had sent nothing."""
     options = sparse_loco.Options(mean="guarded", period=2, codec="none", decay=0.0)
     problem = Problem(5, seed=4, equal_start=True)
     make = lied_to(sparse_loco.strategy, LIAR, lying(LIES[lie]))
@@ -95,7 +95,7 @@ def test_a_common_mean_is_of_the_others(lie: str) -> None:
 @pytest.mark.parametrize("mixing", [all_reduce, direct_all_reduce])
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_whose_gradient_is_not_finite_leaves_itself_out(mixing: Any, n: int) -> None:
-    """The step is that of the others, to whom it is as if it had no samples; where all fail nobody moves."""
+    """The step is as if that worker had no samples; if all gradients are non-finite, no worker moves."""
     problem = Problem(n, seed=6, equal_start=True, broken={2: 0})
     run = train(problem, Setting(mixing=mixing.strategy, topology=None, steps=5, simulation={"open": True}))
     x = problem.start(0)
@@ -108,7 +108,7 @@ def test_whose_gradient_is_not_finite_leaves_itself_out(mixing: Any, n: int) -> 
 
 @pytest.mark.parametrize("lie", ["nan", "infinite", "another shape"])
 def test_owners_of_chunks_add_what_can_be_added(lie: str) -> None:
-    """What a liar sends them; the sum is that of the others."""
+    """The sum is that of the other workers."""
     make = lied_to(direct_all_reduce.strategy, LIAR, lying(LIES[lie], "up"))
     run = train(Problem(4, seed=6, equal_start=True), Setting(mixing=make, topology=None, simulation={"open": True}))
     assert all(np.array_equal(x, np.broadcast_to(x[0], x.shape)) and np.isfinite(x).all() for x in run.xs)

@@ -164,7 +164,7 @@ def test_what_cannot_mix_islands_is_refused_with_the_reason(asked: object, why: 
 
 @pytest.mark.parametrize("name", ["gossip", "oldsgd", "diloco", "choco"])
 def test_delays_change_no_bit_and_a_checkpoint_goes_on_alike(name: str) -> None:
-    """And an island's devices are equal to the bit, whatever a codec leaves out between islands."""
+    """An island's devices stay bit-identical despite compression between islands."""
     problem = Problem(6, equal_start=True)
     options, topology = OTHERS[name] if name != "gossip" else ({}, "ring")
     settings = {"topology": topology, "island_size": 2, "optimizer": adamw, "settle_each_step": True}

@@ -31,7 +31,7 @@ RULES = {
     "stale, skip": Rules(max_gap=4, staleness=3, skip=10),
 }
 EXACT = ["plain", "tokens"]
-"""Rules with which it depends on nothing but the step who takes what."""
+"""Rules under which the updates used depend only on the step."""
 
 
 def circulant(n: int, *offsets: int, seed: int = 0) -> Array:
@@ -66,7 +66,7 @@ def storm(seed: int, **more: Any) -> dict[str, Any]:
 @pytest.mark.parametrize("optimizer", [sgd, adamw])
 @pytest.mark.parametrize("name", EXACT)
 def test_without_backup_and_staleness_it_is_gossip_to_the_bit(name: str, optimizer: Any) -> None:
-    """D-PSGD, in gossip's default order; on any directed graph, for any bucket size, with clipping, in any weather."""
+    """D-PSGD, in gossip's default order: on any directed graph, for any bucket size, with clipping and delays."""
     for n, offsets in [(1, ()), (2, (1,)), (3, (1,)), (5, (1, 2, 4))]:
         W = circulant(n, *offsets)
         for size in (1, 1 << 20)[n < 5 :]:
@@ -94,14 +94,14 @@ def logs_of(run: Trained) -> list[list[tuple[str, Any]]]:
 @pytest.mark.parametrize("name", RULES)
 @pytest.mark.parametrize(("n", "offsets"), [(3, (1, 2)), (5, (1, 4)), (6, (1, 3, 4))])
 def test_it_is_what_the_log_says(name: str, n: int, offsets: tuple[int, ...]) -> None:
-    """Each step against an array per worker, from who was taken in which order and what was chosen."""
+    """Each step against a reference computed from the logged arrival order and decisions."""
     W, rules, problem = circulant(n, *offsets, seed=3), RULES[name], Problem(n, seed=n)
     run = train(problem, setting(rules, W, steps=12, simulation=storm(n)))
     assert_close(run.xs, rerun(problem.starts(), W, problem.gradient, rules, logs_of(run), lr=LR, steps=12))
 
 
 def test_who_leaves_steps_out_takes_nothing_older_than_them() -> None:
-    """Where tokens overtake updates, and in-neighbours are others than out-neighbours."""
+    """Tokens overtake updates, and in-neighbours differ from out-neighbours."""
     W, rules, problem = circulant(5, 1), RULES["stale, skip"], Problem(5)
     for seed in range(4):
         run = train(problem, setting(rules, W, steps=25, simulation=storm(seed, faults=[Delay(0.4, seed)])))
@@ -109,7 +109,7 @@ def test_who_leaves_steps_out_takes_nothing_older_than_them() -> None:
 
 
 def test_the_storms_of_these_tests_are_such_that_rules_matter() -> None:
-    """Steps are left out, updates are missing, and old ones are taken."""
+    """Steps are skipped, updates are missing, and stale ones are used."""
     run = train(Problem(5), setting(RULES["backup, skip"], circulant(5, 1, 4), steps=30, simulation=storm(1)))
     choices = [choice for log in logs_of(run) for choice in log]
     assert sum(value for kind, value in choices if kind == "hop-jump") > 3
@@ -180,7 +180,7 @@ def test_parameters_that_are_not_finite_do_not_spread(name: str) -> None:
 @pytest.mark.parametrize("name", RULES)
 @pytest.mark.parametrize("crash", [Crash("p0002", step=3), Crash("p0002", at=0.05)], ids=["step", "time"])
 def test_a_lost_neighbour_ends_the_run_and_is_named(name: str, crash: Crash) -> None:
-    """At once, not when a deadline has passed, whatever one was waiting for."""
+    """At once rather than at a deadline, whatever the worker was waiting for."""
     s = setting(RULES[name], circulant(5, 1, 4), steps=40, simulation={"faults": [crash]})
     with pytest.raises(PeerLost, match="p0002"):
         train(Problem(5), s)
@@ -195,7 +195,7 @@ def test_an_update_of_another_model_names_the_peer_and_the_step() -> None:
 
 
 def test_bytes_of_a_step() -> None:
-    """A model to each out-neighbour, a token to each in-neighbour; a word to all neighbours at the end."""
+    """A model to each out-neighbour, a token to each in-neighbour, and a goodbye to all neighbours at the end."""
     run = train(Problem(4), setting(Rules(max_gap=2, backup=1), circulant(4, 1, 3), steps=5))
     sent = [span.args["bytes"] for span in run.simulation.traces["p0000"].spans if span.lane == "send"]
     assert sorted(sent) == [4] * (2 * 5 + 2) + [3 * 64] * (2 * 5)

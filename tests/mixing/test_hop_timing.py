@@ -57,7 +57,7 @@ class Watched:
 
 
 def watch(rules: Rules, W: Array, steps: int, simulation: Simulation, *, checked: bool = True) -> Watched:
-    """Let all workers do `steps` steps of nothing but time, and note at every beginning of a step who is where."""
+    """Run `steps` timing-only steps, recording every worker's position at the start of each step."""
     n = len(W)
     owners, shape = owners_of(n, 1), topology(W)
     specs = specs_of(Model(Problem(1).start(0)), bucket_bytes=1 << 20)
@@ -102,8 +102,8 @@ def watch(rules: Rules, W: Array, steps: int, simulation: Simulation, *, checked
 
 
 def wrong_tokens(world: Counted, gives: Sequence[str], begun: Mapping[str, int], max_gap: int) -> Iterator[str]:
-    """I have just begun a step. Of each out-neighbour there must be max_gap + its step - mine tokens, travelling ones
-    included; the first max_gap of a run are never sent."""
+    """Just after a step begins, each out-neighbour's tokens, including those in flight, must number max_gap plus its
+    lead. The first max_gap of a run are never sent."""
     mine = begun[world.me]
     for peer in gives:
         size = max(0, max_gap - mine - 1) + world.given[peer, world.me] - world.taken[peer]
@@ -112,8 +112,8 @@ def wrong_tokens(world: Counted, gives: Sequence[str], begun: Mapping[str, int],
 
 
 def crowded(world: World, mixing: Hop, t: int, rules: Rules) -> Iterator[str]:
-    """Before step t takes any: at most 1 + max_gap updates of each in-neighbour wait that can be of use, in the queue
-    and the inbox together; where none can come too late, these are all."""
+    """Before step t, queue and inbox together hold at most 1 + max_gap usable updates per in-neighbour, and no others
+    if none can arrive too late."""
     assert rules.max_gap is not None
     late = rules.backup or rules.staleness
     waiting = Counter(m.source for m in (*mixing.queue, *world.inbox(UPDATE)) if m.tag.step >= t or not late)
@@ -146,7 +146,7 @@ def test_a_queue_holds_what_can_be_of_use() -> None:
 
 
 def test_bounds_of_the_published_examples() -> None:
-    """A directed ring of six: i is behind of j by as many edges as lead from j to i."""
+    """On a directed ring of six, the bound between two workers is their graph distance."""
     W = circulant(6, 1)
     assert distances(W)[0].tolist() == [0, 1, 2, 3, 4, 5]
     assert bounds(W, Rules())[:, 0].tolist() == [0, 1, 2, 3, 4, 5]
@@ -237,10 +237,10 @@ STEP = FLOPS / 1e9
 @pytest.mark.parametrize("name", [name for name, rules in RULES.items() if not rules.skip])
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_steps_begin_when_the_rules_let_them(name: str, graph: str) -> None:
-    """To the instant, with computations of any length, against max-plus sums: who waits for whom, for nobody else."""
+    """Start times equal the max-plus reference exactly, for computations of any length."""
     W, rules = GRAPHS[graph], RULES[name]
     if rules.backup and graph == "directed ring of 6":
-        return  # nobody to do without
+        return  # no in-neighbour to spare
     for seed in range(3):
         speed = np.random.default_rng(seed).uniform(0.2, 3.0, len(W))
         network = flat(len(W), speed=dict(enumerate(speed)), **INSTANT)
@@ -258,7 +258,7 @@ def test_a_slow_worker_does_or_does_not_slow_the_others() -> None:
         return max(begun[79] - begun[39] for i, begun in enumerate(seen.begun) if i != 2) / 40 / STEP
 
     for waiting in (Rules(), Rules(staleness=3), Rules(max_gap=5, backup=1)):
-        assert pace(waiting) == pytest.approx(4.0)  # however long it can be made up for, in the end all wait
+        assert pace(waiting) == pytest.approx(4.0)  # buffering only postpones the wait
     assert pace(Rules(max_gap=5, backup=1, skip=10)) == pytest.approx(1.0)
     assert pace(Rules(max_gap=5, staleness=4, skip=10)) == pytest.approx(1.0)
     assert 1.0 < pace(Rules(max_gap=5, backup=1, skip=2)) < 4.0

@@ -1,5 +1,4 @@
-"""A fifth of the workers lie about what they have learnt, always: robust means lead the others to where the loss is
-least, and a plain mean does not."""
+"""With a fifth of the workers Byzantine, robust means lead the others to the optimum and a plain mean does not."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ LIAR = 1
 
 
 class Common(Problem):
-    """All have the least loss at `GOAL`, and gradients that say so only in the mean."""
+    """Every worker's expected loss is least at `GOAL`; gradients are noisy."""
 
     def terms(self, t: int, i: int) -> tuple[Array, Array]:
         h, noise = super().terms(t, i)
@@ -46,11 +45,11 @@ LIES: dict[str, Callable[[Tensor], Tensor]] = {
     "the same to all elements": lambda x: x + 2.0 * x.abs().mean(),
     "nothing": torch.zeros_like,
 }
-"""None is so long that a guard alone would leave it out."""
+"""No attack has a norm large enough for the guard alone to exclude it."""
 
 
 def left(mixing: Any, mean: str, lie: str, **options: Any) -> float:
-    """How far from the goal the honest are in the end, as a share of the way."""
+    """The honest workers' final distance from the goal, relative to the initial one."""
 
     def make(context: Context) -> Mixing:
         world = context.world

@@ -73,7 +73,7 @@ def test_the_other_orders_of_gossip_are_their_recurrences(order: str, topology: 
 
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_with_gradients_after_mixing_the_complete_graph_is_all_reduce(n: int) -> None:
-    """Paper 5: identity elements collapse to the same trajectory. Here, adapt-while-combine is the odd one out."""
+    """Adapt-while-combine is the only order that does not reduce to the same trajectory."""
     problem = Problem(n, seed=n, equal_start=True)
     want = train(problem, Setting(mixing=AllReduce, topology=None)).xs
     for order in ORDERS:
@@ -108,7 +108,7 @@ def test_local_sgd_every_step_is_gossip_that_adapts_then_combines() -> None:
 
 
 def test_local_sgd_every_step_is_all_reduce() -> None:
-    """Paper 5: H = 1."""
+    """With H = 1."""
     problem = Problem(4, equal_start=True)
     local = train(problem, setting("local-sgd", steps=6, options={"period": 1})).xs
     assert_close(local, train(problem, Setting(mixing=AllReduce, topology=None)).xs)
@@ -137,7 +137,6 @@ def test_oldsgd_is_its_recurrence_and_keeps_the_mean(topology: str, n: int, peri
 
 
 def test_oldsgd_in_rounds_of_one_is_gossip_to_the_bit() -> None:
-    """Facts 21.3."""
     for topology in TOPOLOGIES[1:]:
         problem, one = Problem(6, seed=1), {"period": 1}
         old = train(problem, setting("oldsgd", topology=topology, options=one, optimizer=adamw)).xs
@@ -202,7 +201,6 @@ def test_shared_momentum_on_a_changing_topology_drives_workers_apart() -> None:
 
 
 def test_dmsgd_without_momentum_is_gossip() -> None:
-    """Facts 21.3."""
     problem = Problem(5, seed=4)
     for omega in (0.0, 1.0):
         s = setting("dmsgd", topology="ring", options={"momentum": 0.0, "shared": omega})
@@ -234,7 +232,7 @@ def test_shared_momentum_on_the_complete_graph_keeps_workers_identical_and_local
 
 
 def column_stochastic(n: int, seed: int) -> tuple[tuple[float, ...], ...]:
-    """Everybody divides what it has unevenly among some; rows sum to anything."""
+    """Each worker splits its mass unevenly among some peers; rows have arbitrary sums."""
     rng = np.random.default_rng(seed)
     p = np.where(rng.random((n, n)) < 0.5, rng.random((n, n)), 0.0) + np.diag(rng.uniform(0.2, 1, n))
     p += np.roll(np.eye(n), 1, axis=0) * 0.1
@@ -313,7 +311,7 @@ def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit(name: str
 
 @pytest.mark.parametrize(("name", "topology", "options"), CASES)
 def test_a_resumed_run_has_the_same_bits(name: str, topology: Any, options: Any) -> None:
-    """Test T.8 h: cut within a round, at its end, and while something travels; with 16-bit parameters, too."""
+    """Resuming within a round, at its end and with messages in flight; also with 16-bit parameters."""
     problem = Problem(4, equal_start=name == "diloco")
     for dtype, cuts in ((torch.float64, (1, 3, 5)), (torch.bfloat16, (4,))):
         s = setting(name, topology=topology, options=options, optimizer=adamw, dtype=dtype)

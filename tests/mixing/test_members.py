@@ -1,4 +1,4 @@
-"""A mixing lives as long as nobody leaves; the next one goes on with the state that is still right."""
+"""After a worker leaves, the rebuilt algorithm continues with the state that is still valid."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def left(problem: Problem, used: Setting, gone: int = GONE) -> Trained:
 @pytest.mark.parametrize("name", ["gossip", "choco", "dcd", "ecd"])
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
 def test_gossip_goes_on_among_the_rest(name: str, topology: str) -> None:
-    """Without loss all are one recurrence; estimates of other neighbours than before would not follow it."""
+    """Without compression all follow one recurrence, which stale estimates of former neighbours would break."""
     options = {"gamma": 1.0} if name == "choco" else {}
     problem, used = Problem(N), setting(name, options, topology)
     X, want = train(problem, replace(used, steps=AT)).xs[-1][STAY], []
@@ -46,7 +46,7 @@ def test_gossip_goes_on_among_the_rest(name: str, topology: str) -> None:
 
 
 def test_estimates_of_the_same_owners_are_gone_on_with() -> None:
-    """Also where they do not say whose they are, as in checkpoints of earlier versions."""
+    """Also if they do not record their owners, as in checkpoints of earlier versions."""
     problem, used = Problem(4), setting("choco", {"codec": "top-k/0.25"}, "one-peer-exponential")
     first = train(problem, replace(used, steps=AT))
     unmarked = [({k: v for k, v in t.items() if "choco.among" not in k}, s) for t, s in first.saved]
@@ -56,7 +56,7 @@ def test_estimates_of_the_same_owners_are_gone_on_with() -> None:
 
 
 def test_what_a_codec_has_left_out_is_still_owed() -> None:
-    """Chunks have other owners among fewer workers. Sums and memories together stay what was to be summed."""
+    """Chunks change owners with fewer workers. Results plus residuals still equal the inputs."""
     used = setting("all-reduce", {"codec": "int4/4"}, steps=AT + 1)
     problem = Problem(N, equal_start=True)
     before, after = train(problem, replace(used, steps=AT)), left(problem, used)
@@ -95,7 +95,7 @@ def test_what_a_codec_has_left_out_is_still_owed() -> None:
 def test_every_kind_goes_on_without_who_leaves(
     name: str, options: dict[str, Any], topology: str | None, gone: int
 ) -> None:
-    """Also without the first, who decides, serves or heads an island; and roles by turns are dealt anew."""
+    """Also if the first peer leaves, which leads, serves or heads an island; rotating roles are reassigned."""
     used = setting(name, options, topology, optimizer=adamw, island_size=2)
     xs = left(Problem(N, equal_start=True), used, gone).xs
     assert len(xs) == used.steps + 1 and xs[-1].shape[0] == N - 1 and np.isfinite(xs[-1]).all()

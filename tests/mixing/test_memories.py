@@ -1,4 +1,4 @@
-"""What a codec has left out, when a worker is lost in the midst of an exchange: it was as if nothing had been sent."""
+"""When a worker fails during an exchange, error-feedback residuals are as if nothing had been sent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MIXINGS: dict[str, tuple[dict[str, Any], float]] = {
     "diloco": ({"codec": "int4/4", "period": 2, **ROUNDS}, -1.0),
     "sparse-loco": ({"codec": "top-signs/2/8", "period": 2, "decay": 1.0, **ROUNDS}, -1.0),
 }
-"""Options, and by how much of what is owed the parameters will move."""
+"""Options, and the share of the residual by which the parameters will move."""
 
 
 def slope(peer: Peer) -> Tensor:
@@ -38,7 +38,7 @@ def slope(peer: Peer) -> Tensor:
 
 
 async def trained(world: World, name: str) -> tuple[int, Block]:
-    """The steps in which somebody was lost, and what there is in the end."""
+    """The steps in which a worker failed, and the final state."""
     model, kind = nn.Linear(SIZE, 1, bias=False), load("mixing", name)
     nn.init.zeros_(model.weight)
     (block,) = make_blocks(
@@ -73,7 +73,7 @@ async def trained(world: World, name: str) -> tuple[int, Block]:
 
 @pytest.mark.parametrize("name", MIXINGS)
 def test_a_sum_that_came_to_nothing_changes_no_memory(name: str) -> None:
-    """All that the two who are left have learnt is in what they agree on, or still owed; each part once."""
+    """All progress of the two survivors is in the shared model or in a residual, exactly once."""
     options, unit = MIXINGS[name]
     ends = options.get("period", 1)
     crash = Crash(LOST, (ends + 0.5) * STEP_S)  # the others have sent it what they had, and wait
@@ -88,7 +88,7 @@ def test_a_sum_that_came_to_nothing_changes_no_memory(name: str) -> None:
 
 
 def _owed(block: Block) -> Tensor:
-    """What the last exchange has left out, of the sum too."""
+    """The residuals of the last exchange, including that of the sum."""
     state = block.mixing_state
     names = [key for key in state if key.startswith(("error.", "sparse-loco.memory"))]
     return sum((state.get(WAITS + name, state[name]) for name in names), torch.zeros(SIZE))

@@ -1,4 +1,4 @@
-"""Without mixing every worker trains alone."""
+"""Without synchronisation every worker trains alone."""
 
 from __future__ import annotations
 

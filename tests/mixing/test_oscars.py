@@ -74,7 +74,7 @@ def test_the_order_of_the_workers_does_not_matter() -> None:
 
 @pytest.mark.parametrize("slowdown", [1.5, 3.0, 20.0])
 def test_measured_speeds_keep_everybody_busy(slowdown: float) -> None:
-    """From the second round on: nobody waits for longer than a step of the slowest."""
+    """From the second round on, no worker waits longer than one step of the slowest."""
     period, rounds = 8, 4
     simulation: dict[str, Any] = {"jitter": Jitter(straggler="p0001", slowdown=slowdown)}
     cluster = {"latency": 1e-4, "bandwidth": 1e9}

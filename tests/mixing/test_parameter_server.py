@@ -1,4 +1,4 @@
-"""BSP against all-reduce; SSP and ASP replayed from who came first; bounds, bytes and waiting."""
+"""BSP against all-reduce; SSP and ASP replayed from the arrival order; bounds, bytes and waiting."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def setting(staleness: Staleness = 0, servers: int = 1, **more: Any) -> Setting:
 
 @pytest.mark.parametrize(("n", "servers"), [(2, 1), (4, 1), (5, 2), (5, 3), (6, 4)])
 def test_in_step_it_is_all_reduce_over_the_workers(n: int, servers: int) -> None:
-    """Paper 5: SSP with s = 0 and BSP are the synchronous trajectory; samples weigh what they are."""
+    """SSP with s = 0 and BSP follow the synchronous trajectory, weighted by samples."""
     samples = [0.0] * servers + [float(1 + (3 * i) % 4) for i in range(n - servers)]
     for seed, (factory, optimizer, lr) in enumerate(
         [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]
@@ -53,7 +53,7 @@ def parts() -> dict[str, slice]:
 
 
 def replayed(problem: Problem, run: Trained, slack: int | None) -> tuple[Array, int]:
-    """The final parameters of all, from the log of who came first at the one server; and the largest gap seen.
+    """All final parameters, from the arrival order logged by the single server; and the largest gap seen.
 
     Each parameter is a block: block-0 is c, block-1 is b, block-2 is a.
     """
@@ -122,7 +122,7 @@ def test_a_straggler_holds_up_who_may_not_leave_it_behind() -> None:
 
 
 def test_bytes_at_the_server() -> None:
-    """Paper 5: 2 n M at the server, with a weight per block and parameter and the learning rate behind a gradient."""
+    """2 n M bytes at the server, plus the weight, use counts and learning rate that follow each gradient."""
     n, steps = 4, 6
     run = train(Problem(n), setting(steps=steps))
     received = sum(
@@ -167,7 +167,7 @@ def test_out_of_step_settling_brings_all_together(staleness: Staleness) -> None:
 
 @pytest.mark.parametrize("staleness", [0, 1])
 def test_one_workers_infinite_gradient_is_left_out(staleness: Staleness) -> None:
-    """Case D14: the others go on, and parameters stay finite."""
+    """The others continue, and parameters stay finite."""
     problem = Problem(3, equal_start=True, broken={2: 1})
     xs = train(problem, setting(staleness)).xs
     assert all(np.isfinite(x).all() for x in xs)

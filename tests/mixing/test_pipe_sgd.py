@@ -86,7 +86,7 @@ def test_resumed_settled_and_stormy_runs_have_the_same_bits() -> None:
 
 
 def test_one_peers_infinite_gradient_is_skipped_by_all_one_step_later() -> None:
-    """Case D14: the log names who was at fault, though that worker's gradient is fine again by then."""
+    """The log names the worker at fault, although its gradient is finite again by then."""
     run = train(Problem(3, equal_start=True, broken={2: 1}), SETTING)
     stood = [t for t, (a, b) in enumerate(pairwise(run.xs)) if np.array_equal(a, b)]
     assert stood == [0, 3] and all(np.isfinite(x).all() for x in run.xs)

@@ -1,4 +1,4 @@
-"""PowerSGD against its algorithm on whole matrices, for tall and wide ones, and what it leaves out."""
+"""PowerSGD against its algorithm on whole matrices, tall and wide, and its residuals."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def starts_of(rank: int) -> dict[str, Array]:
 
 
 def reference(problem: Problem, rank: int, steps: int) -> tuple[list[Array], Array]:
-    """X(t), and the sum of all that is left out at the end, [D]."""
+    """X(t), and the sum of the final residuals, [D]."""
     n, Q = problem.n, starts_of(rank)
     cuts = np.cumsum(SIZES)[:-1]
     x, E, out = problem.start(0), np.zeros((n, sum(SIZES))), []
@@ -89,7 +89,7 @@ def test_it_is_the_algorithm(n: int, rank: int) -> None:
 
 
 def test_what_is_left_out_is_kept() -> None:
-    """Arrived + kept = all gradients."""
+    """Applied + residual = all gradients."""
     with matrices():
         problem = Problem(3, equal_start=True)
         run = train(problem, setting(1, steps=15))
@@ -135,14 +135,14 @@ _first = power_sgd.PowerSGD._first
 
 
 def _forgetful(self: power_sgd.PowerSGD, block: Block, *pieces: list[power_sgd.Piece]) -> Tensor:
-    """As the real one, without what was left out before."""
+    """The real method without error feedback."""
     if power_sgd.ERROR in block.mixing_state:
         block.mixing_state[power_sgd.ERROR].zero_()
     return _first(self, block, *pieces)
 
 
 def test_resumed_and_stormy_runs_have_the_same_bits() -> None:
-    """The error memory and the factors are in the checkpoint (case F2)."""
+    """The residual and the factors are in the checkpoint."""
     with matrices():
         problem, used = Problem(3, equal_start=True), setting(2, steps=7, optimizer=adamw, clip=2.0)
         whole = train(problem, used)

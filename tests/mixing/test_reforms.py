@@ -1,4 +1,4 @@
-"""Which mixings can go on when a worker is lost in mid-step, and how much of its work the others have then."""
+"""Which algorithms survive a worker's failure in mid-step, and how much of its work the others then have."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SparseLoCo against its recurrence, and what its memory promises."""
+"""SparseLoCo against its recurrence, and the bound on its residual."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def setting(**options: Any) -> Setting:
 
 
 def by_its_algorithm(problem: Problem, s: Setting) -> tuple[list[Array], Array]:
-    """X(0), X(1), … and what each worker remembers at the end."""
+    """X(0), X(1), … and each worker's final residual."""
     o = s.options
     assert isinstance(o, sparse_loco.Options)
     optimizers = [reference.AdamW(weight_decay=0.1) for _ in range(problem.n)]

@@ -89,7 +89,7 @@ def test_only_the_window_mean_reaches_the_moments(ours: Any, loop: Any, torchs: 
 
 @OURS
 def test_the_values_do_not_depend_on_where_a_vector_is_cut(ours: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither on the size of the pieces it is worked on in, nor on the block it lies in; to the bit, in float32."""
+    """Bit-identical in float32 for any chunk size and any position in a bucket."""
     grads, start = gradients(9, (1000,), dtype=torch.float32), gradients(1, (1000,), 5, torch.float32)[0]
     p = nn.Parameter(start.clone())
     whole = train(ours([p], weight_decay=0.1), p, grads)[-1]

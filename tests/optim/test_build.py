@@ -50,7 +50,7 @@ def test_the_registry_lists_the_optimizers_each_with_a_line() -> None:
 def test_follows_the_reference_at_the_learning_rate_of_each_step(
     name: str, options: dict[str, Any], oracle: Any
 ) -> None:
-    """Case D12: the rate is what the caller writes for the step, whatever the optimizer was made with."""
+    """The rate is what the caller writes for the step, whatever the optimizer was made with."""
     p = flat()
     optimizer = make(name, p, decay=0.1, **options)
     x, rng = p.detach().numpy().copy(), np.random.default_rng(0)
@@ -90,7 +90,7 @@ def test_torchs_own_use_the_fused_kernel_where_there_is_one(name: str) -> None:
 @pytest.mark.parametrize("name", OURS)
 @pytest.mark.parametrize("seed", range(3))
 def test_in_vectors_padded_to_64_bytes_the_bits_do_not_depend_on_the_layout(name: str, seed: int) -> None:
-    """Blocks are padded so: another bucket size is the same training to the bit."""
+    """Buckets are padded in this way, so the bucket size does not change the result."""
     draw = torch.Generator().manual_seed(seed)
     start, grads = torch.randn(1280, generator=draw), torch.randn(5, 1280, generator=draw)
     ends = []
@@ -131,7 +131,7 @@ def test_optimizers_that_are_wrong_on_flat_vectors_are_refused_with_the_reason(n
     ],
 )
 def test_an_unknown_option_is_refused_with_the_nearest(name: str, options: dict[str, Any], key: str, hint: str) -> None:
-    """Case B2: a misspelt key is never a default in silence."""
+    """A misspelt key never silently falls back to the default."""
     with pytest.raises(UserError) as caught:
         make(name, **options)
     assert caught.value.key == key and hint in caught.value.hint

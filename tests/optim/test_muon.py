@@ -1,4 +1,4 @@
-"""Muon: torch's own steps for hidden matrices, torch's AdamW for the rest, however parameters lie in blocks."""
+"""Muon equals torch's Muon for hidden matrices and torch's AdamW for the rest, for any bucket layout."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LR, DECAY = 0.01, 0.1
 
 
 class Net(nn.Module):
-    """All kinds: a table, a layer that uses it, hidden matrices of both shapes, vectors, an output."""
+    """An embedding, a layer tied to it, tall and wide hidden matrices, vectors and an output layer."""
 
     def __init__(self) -> None:
         super().__init__()

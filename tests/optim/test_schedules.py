@@ -57,7 +57,7 @@ def test_it_rises_then_falls_between_the_floor_and_the_base(
 
 @given(name=some_name, t=st.integers(0, 500))
 def test_it_is_a_function_of_the_step_alone(name: str, t: int) -> None:
-    """Cases D12 and D13: a worker that joins or resumes at step t has the rate of all others; nothing is kept."""
+    """A worker that joins or resumes at step t has the same rate as all others; there is no state."""
     table: dict[str, Any] = {"base": 1e-3, "steps": 400, "warmup": 20, "floor": 0.1}
     walked = learning_rate(name, **table)
     for earlier in range(t):

@@ -1,4 +1,4 @@
-"""`check` accepts what is sound and says, with step and row, what is not, in topologies as users may write them."""
+"""`check` accepts valid custom topologies, and names the step and row at fault in invalid ones."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ISLAND: dict[str, int] = {}
 
 
 class FromRows:
-    """A topology written down as matrices, one per step of the period. Lies where a test makes it."""
+    """A topology given as one matrix per step of the period. Tests override its methods to make it inconsistent."""
 
     fixed = False
     directed = True
@@ -136,7 +136,7 @@ def test_a_row_out_of_order_or_with_strangers() -> None:
 
 
 def test_a_sender_without_a_receiver_and_a_receiver_without_a_sender() -> None:
-    """Case B4: an exchange that only one side believes in would wait for ever."""
+    """An exchange that only one side expects would wait for ever."""
     text = refused(lie(FromRows(PAIRS), gives=lambda p, i, t, me: []))
     assert "step 0, row 'a'" in text and "gives to []" in text and "['b']" in text
     assert "gives to" in refused(lie(FromRows(PAIRS), gives=lambda p, i, t, me: [q for q in p if q != me]))
@@ -161,7 +161,6 @@ def test_claims_that_do_not_hold() -> None:
 
 
 def test_a_graph_in_pieces_is_refused_with_its_pieces() -> None:
-    """Case B4: two pieces are an error that lists the components."""
     text = refused(FromRows(PAIRS))
     assert "2 disconnected components: a, b | c, d" in text
 

@@ -1,4 +1,4 @@
-"""Designed graphs: weights that agree fastest, links chosen one by one, and what the network says about them."""
+"""Designed graphs: optimised weights, link selection, and their cost on the underlay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Graphs, matrices and random matchings of one's own, and how a job names them."""
+"""Explicit graphs and matrices, random matchings, and how a job names them."""
 
 from __future__ import annotations
 

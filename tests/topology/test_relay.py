@@ -1,4 +1,4 @@
-"""Relaying: trees that reach all who want it, never slower than straight messages, near the best on small ones."""
+"""Relay trees reach every receiver, are never slower than direct messages, and are near optimal when small."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def shared(n: int, seed: int) -> Underlay:
 
 
 def sites(count: int, each: int, slow: float) -> Underlay:
-    """The workers of a site share a way out and a way in."""
+    """The workers of a site share an uplink and a downlink."""
     peers = peers_of(count * each)
     on = {peer: k // each for k, peer in enumerate(peers)}
     ways = [
@@ -75,7 +75,7 @@ def test_relaying_reaches_everybody_and_never_takes_longer(n: int, seed: int) ->
         assert set(takers) <= set(found[source]) and source not in found[source]
         for child in found[source]:
             seen = {child}
-            while child != source:  # every way leads back to the source
+            while child != source:  # every path leads back to the source
                 child = found[source][child]
                 assert child not in seen
                 seen.add(child)
@@ -116,8 +116,8 @@ def test_brute_force_on_four_workers_bounds_the_search() -> None:
 @pytest.mark.system
 @pytest.mark.parametrize(("count", "each"), [(2, 3), (3, 3), (4, 4)])
 def test_one_copy_leaves_a_site_for_each_of_the_others(count: int, each: int) -> None:
-    """All to all, behind slow ways out: straight it is a copy for each worker beyond, at best one for each site, or one
-    in all that the other sites hand on."""
+    """All-to-all behind slow uplinks: direct messages send a copy per remote worker, relays at best one per site, or a
+    single one that the other sites forward."""
     peers = peers_of(count * each)
     underlay, wanted = sites(count, each, 0.01), {p: [q for q in peers if q != p] for p in peers}
     before, after = (underlay.seconds(flows_of(trees)) for trees in (straight(wanted), relays(underlay, wanted)))

@@ -295,7 +295,7 @@ def test_aer_without_islands_is_one_island() -> None:
 
 
 def test_aer_answers_for_many_owner_sets_in_turn() -> None:
-    """What it remembers never mixes one set of owners up with another, however many there are."""
+    """Its cache never confuses two sets of owners, however many there are."""
     topology = make("alternating-exponential-ring")
     sets = [(peers_of(n), scattered(n, 4, seed)) for n in (1, 2, 5, 9) for seed in range(25)]
     for _ in range(2):
