@@ -7,10 +7,14 @@ them, and all query heads that share a key head in one product. It saves neither
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch._subclasses.fake_tensor import is_fake
+
+from shoal.utils import placeholders
 
 LONGEST = 1024
 """Of a segment. Beyond it the scores leave the cache, and torch's kernel is as fast."""
@@ -31,35 +35,47 @@ class _Causal(torch.autograd.Function):
         q, k, v = _grouped(query, heads), _grouped(key, heads) * scale, _grouped(value, heads)
         ctx.save_for_backward(q, k, v)
         ctx.lengths, ctx.scale, ctx.batch = lengths, scale, len(query)
-        parts = [weights @ v[:, keys] for _, keys, weights in _weights(q, k, lengths)]
-        return _ungrouped(torch.cat(parts, 1), ctx.batch, k.shape[1])
+        y = q.new_empty((*q.shape[:2], v.shape[-1]))
+        for rows, keys, weights in _weights(q, k, lengths):
+            y[:, rows] = weights @ v[:, keys]
+        return _ungrouped(y, ctx.batch, k.shape[1])
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
         q, k, v = ctx.saved_tensors
-        dy, dq, dk, dv = _grouped(gradients[0].transpose(1, 2), len(k)), [], torch.zeros_like(k), torch.zeros_like(v)
+        dy = _grouped(gradients[0].transpose(1, 2), len(k))
+        dq, dk, dv = q.new_empty(q.shape), torch.zeros_like(k), torch.zeros_like(v)
         for rows, keys, weights in _weights(q, k, ctx.lengths):
             dv[:, keys].add_(weights.mT @ dy[:, rows])
             scores = torch.ops.aten._softmax_backward_data(dy[:, rows] @ v[:, keys].mT, weights, -1, weights.dtype)
-            dq.append(scores @ k[:, keys])
+            dq[:, rows] = scores @ k[:, keys]
             dk[:, keys].add_(scores.mT @ q[:, rows])
-        grouped = (torch.cat(dq, 1), dk.mul_(ctx.scale), dv)
+        grouped = (dq, dk.mul_(ctx.scale), dv)
         return *(_ungrouped(t, ctx.batch, k.shape[1]).transpose(1, 2) for t in grouped), None, None
 
 
 def _weights(q: Tensor, k: Tensor, lengths: Sequence[int]) -> Iterator[tuple[slice, slice, Tensor]]:
     """Rows of `q`, the keys that they see, and their attention weights."""
-    group, start = q.shape[1] // k.shape[1], 0
+    group, blocks, times = q.shape[1] // k.shape[1], [*_blocks(lengths)], 1.0
     future = q.new_full((_QUERIES, _QUERIES), -torch.inf).triu_(1).repeat_interleave(group, 0)
-    for length in lengths:
-        for first in range(start, start + length, _QUERIES):
-            stop = min(first + _QUERIES, start + length)
+    if is_fake(q):  # operators on fake tensors are slow, and the two largest blocks show the peak memory
+        scores_of = {(start, first, stop): (stop - first) * (stop - start) for start, first, stop in blocks}
+        blocks = sorted(blocks, key=scores_of.__getitem__)[-2:]
+        times = sum(scores_of.values()) / sum(scores_of[block] for block in blocks)
+    for start, first, stop in blocks:
+        with placeholders.counted(times):
             rows, keys = slice(first * group, stop * group), slice(start, stop)
             scores = q[:, rows] @ k[:, keys].mT
             scores[:, :, first - start :].add_(future[: (stop - first) * group, : stop - first])
             yield rows, keys, torch.threshold_(scores.softmax(-1), 1e-20, 0.0)  # subnormal numbers are slow
-        start += length
+
+
+def _blocks(lengths: Sequence[int]) -> Iterator[tuple[int, int, int]]:
+    """For each block of queries: the start of its segment, its first position, and its end."""
+    for start, end in pairwise(accumulate(lengths, initial=0)):
+        for first in range(start, end, _QUERIES):
+            yield start, first, min(first + _QUERIES, end)
 
 
 def _grouped(x: Tensor, heads: int) -> Tensor:
