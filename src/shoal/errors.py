@@ -58,6 +58,10 @@ class UserError(ShoalError):
         super().__init__(f"{text}; {hint}" if hint else text)
 
 
+FINISHED = "has finished"
+"""The beginning of `PeerError.why` for a peer whose program has returned normally."""
+
+
 class PeerError(ShoalError):
     """Communication with `peer` failed. `step` is the training step at which the failure was noticed."""
 

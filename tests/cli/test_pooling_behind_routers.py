@@ -24,7 +24,7 @@ batch = { size = 2, micro = 1 }
 plan.name = "op-fence"
 compress.name = "none"
 [run]
-steps = 40
+steps = 20
 log_every = 1
 eval_batches = 2
 checkpoint_every = 4

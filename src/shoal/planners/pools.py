@@ -44,7 +44,9 @@ def pools(problem: Problem, options: Options, score: Callable[[Draft], Score]) -
     if most < 1 or (options.stages or 1) > most:
         why = f"{count} layers between those of the data nodes, and {devices} devices"
         hint = f"write {most} or less" if most > 0 else 'write plan.name = "data-parallel"'
-        raise UserError(f"{why} are too few for this many stages", key="plan.stages", value=options.stages or 1, hint=hint)
+        raise UserError(
+            f"{why} are too few for this many stages", key="plan.stages", value=options.stages or 1, hint=hint
+        )
     estimator = Estimator(problem)
     safe = [n for n in range(1, min(most, MOST) + 1) if LEAST * (n + 1) <= devices] or [1]
     tried = [options.stages] if options.stages else safe

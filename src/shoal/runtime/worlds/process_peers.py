@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from shoal.core.world import Peer, Tag
-from shoal.errors import Late, PeerError, PeerLost, ShoalError
+from shoal.errors import FINISHED, Late, PeerError, PeerLost, ShoalError
 from shoal.transport import URGENT, Frame
 
 TICKS = 10
@@ -47,6 +47,7 @@ class Peers:
         self._who = who
         self._me, self._transport, self._deadline, self._on_gone = me, transport, deadline, on_gone
         self._gone: dict[Peer, bool] = {}  # whether it failed
+        self._silent = Counter[Peer]()  # ticks since the last byte
         self._signs: dict[Peer, asyncio.Task[None]] = {}
         self._parting: list[asyncio.Task[None]] = []  # ``abort`` frames to failed peers
 
@@ -58,7 +59,7 @@ class Peers:
     def take(self, peer: Peer, frame: Frame) -> None:
         """Handle a control frame."""
         if frame.purpose == "bye":
-            self.gone(peer, "has finished", failed=False)
+            self.gone(peer, FINISHED, failed=False)
         elif frame.purpose == "abort":
             said = [str(item) for item in frame.tag.part]
             culprit, why = said if len(said) == 2 else (peer, "has failed")
@@ -72,6 +73,7 @@ class Peers:
     def back(self, peer: Peer) -> None:
         """Record that `peer` has reconnected."""
         self._gone.pop(peer, None)
+        self._silent[peer] = 0
 
     def gone(self, peer: Peer, why: str, *, failed: bool = True) -> None:
         if peer in self._gone:
@@ -85,7 +87,7 @@ class Peers:
         Silence is counted in ticks of this process's own loop, so a process that was itself suspended does not declare
         all others dead when it wakes. The bytes of a large message in flight count as heartbeats.
         """
-        heard, silent = {peer: self._transport.heard(peer) for peer in self.alive}, Counter[Peer]()
+        heard, silent = {peer: self._transport.heard(peer) for peer in self.alive}, self._silent
         tick = 0
         try:
             while True:

@@ -26,7 +26,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from shoal.core.world import Members, Peer
-from shoal.errors import Late, PeerLost
+from shoal.errors import FINISHED, Late, PeerLost
 from shoal.runtime.worlds.ballot import Ask, Ballot, Notifier, listed, mark_of, members_of
 from shoal.runtime.worlds.peer_view import NoteChannel, PeerView
 
@@ -200,7 +200,7 @@ class Roster:
     def _give_up_run(self, peer: Peer) -> None:
         """Fail a newcomer that arrived just as the run ended."""
         if self.members is None and len(self.here) == 1 and not self._over:
-            self._changed.ring(PeerLost(peer, 0, "has finished, and nobody else is in the run"))
+            self._changed.ring(PeerLost(peer, 0, f"{FINISHED}, and nobody else is in the run"))
 
     def take(self, peer: Peer, text: str) -> None:
         """Handle a protocol message from `peer`.

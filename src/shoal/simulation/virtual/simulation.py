@@ -25,7 +25,7 @@ import torch
 
 from shoal.cluster import Cluster
 from shoal.core.world import Members, Peer, World
-from shoal.errors import Deadlock, PeerLost, ShoalError
+from shoal.errors import FINISHED, Deadlock, PeerLost, ShoalError
 from shoal.runtime.worlds.inbox import Inbox
 from shoal.runtime.worlds.peer import Replay, Take, replay_of
 from shoal.runtime.worlds.seeds import derive
@@ -308,7 +308,7 @@ class _Run(Shared, Generic[T]):
         if worker.world.roster is not None:
             worker.world.roster.close()
         if not worker.crashed and not (error is None and worker.left and not self.simulation.open):
-            why = "has finished" if error is None else f"has failed: {type(error).__name__}: {error}"
+            why = FINISHED if error is None else f"has failed: {type(error).__name__}: {error}"
             self._announce(worker, why)
         self._left -= 1
         if self._left == 0 and not self._finished.done():

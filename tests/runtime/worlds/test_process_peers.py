@@ -1,0 +1,35 @@
+"""Failure detection, on a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+
+from shoal.runtime.worlds.process_peers import Peers
+from shoal.simulation.virtual.clock import VirtualLoop
+
+
+class Mute:
+    """A transport on which nothing ever arrives."""
+
+    async def send(self, peer, frame, *, priority=0):
+        pass
+
+    def heard(self, peer):
+        return 0
+
+
+def test_a_peer_that_reconnects_gets_a_whole_deadline_again() -> None:
+    loop, gone = VirtualLoop(), list[float]()
+
+    async def watch() -> None:
+        peers = Peers("a", lambda: "ab", Mute(), deadline=10.0, on_gone=lambda *_: gone.append(loop.time()))
+        task = loop.create_task(peers.watch())
+        await asyncio.sleep(20.5)
+        peers.back("b")
+        await asyncio.sleep(20.0)
+        task.cancel()
+        await asyncio.wait([task])
+
+    loop.run_until_complete(watch())
+    loop.close()
+    assert gone == [9.0, 29.0]
