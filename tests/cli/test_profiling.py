@@ -23,7 +23,7 @@ def test_a_profile_is_written_added_to_and_followed(shoal: Shoal, tiny_job: Path
     ran = shoal("profile", tiny_job, "--device", "cpu", "--repeats", "1")
     assert ran.status == 0, ran.err
     assert "cpu, float32, micro-batches of 2" in ran.out and "forward ms  backward ms  efficiency" in ran.out
-    assert ran.out.endswith('write into job.toml:\n\n[plan]\nprofile = "profile.json"\n')
+    assert ran.out.endswith('add to job.toml:\n\n[plan]\nprofile = "profile.json"\n')
     first = read(Path("profile.json")).entries
     rows = {line.split()[0]: line.split()[1:] for line in ran.out.splitlines() if len(line.split()) == 4}
     for timing in first:

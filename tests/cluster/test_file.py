@@ -195,7 +195,7 @@ def test_names_used_twice_are_refused_with_both_lines(text: str, said: str) -> N
         ),
         (
             A.replace('"a"', '"a/b"'),
-            "cluster.toml:2: device[0].name: not of the right form, got 'a/b'; "
+            "cluster.toml:2: device[0].name: invalid format, got 'a/b'; "
             'write e.g. name = "gpu" (The worker\'s name: letters, digits, dots, dashes and underscores.)',
         ),
         ('name = "x"\n', "cluster.toml: device: the key is missing; write e.g. [[device]]"),

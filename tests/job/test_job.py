@@ -74,7 +74,7 @@ def test_keys_of_strategies_stay_raw(tmp_path: Path) -> None:
         ("[optimizer]\nlr = inf", "job.toml:2: optimizer.lr: must be finite, got inf; write e.g. lr = 0.001"),
         (
             'name = "a/b"',
-            "job.toml:1: name: not of the right form, got 'a/b'; "
+            "job.toml:1: name: invalid format, got 'a/b'; "
             'write e.g. name = "job" '
             "(Names the folder of the runs: letters, digits, dots, dashes and underscores.)",
         ),
