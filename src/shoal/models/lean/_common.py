@@ -1,4 +1,4 @@
-"""What the fused kernels ask before they run, and how they look at a module's own forward pass."""
+"""Preconditions of the fused kernels, and helpers to probe a module's own forward pass."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal.models.stored import Stored
 
 
 def is_observed(*modules: nn.Module) -> bool:
-    """Would somebody miss the call of one of them: a hook, or a replacement of its forward pass?"""
+    """Whether any of `modules` has a hook or a replaced forward pass, which a fused kernel would bypass."""
     everywhere: Any = nn.modules.module
     return bool(everywhere._global_forward_hooks or everywhere._global_forward_pre_hooks) or any(
         m._forward_hooks or m._forward_pre_hooks or m._backward_hooks or m._backward_pre_hooks or "forward" in vars(m)
@@ -24,7 +24,7 @@ def is_plain_linear(module: nn.Module) -> bool:
 
 
 def weight_of(layer: Any) -> Stored:
-    """The present weight, [out, in], of a layer for which `is_plain_linear` held."""
+    """The current weight, [out, in], of a layer that satisfies `is_plain_linear`."""
     if isinstance(layer, Matrix):
         return layer.stored()
     weight: Tensor = layer.weight
@@ -32,7 +32,7 @@ def weight_of(layer: Any) -> Stored:
 
 
 def twin(module: nn.Module, **replaced: Any) -> Any:
-    """A shallow copy of `module` with some other attributes."""
+    """A shallow copy of `module` with some attributes replaced."""
     made = object.__new__(type(module))
     vars(made).update(vars(module), **replaced)
     return made

@@ -14,7 +14,7 @@ from shoal.models.swapping import swap
 
 
 def install(module: Any) -> None:
-    """For peft's own linear layer around a layer that is known."""
+    """Fuse `module` if it is peft's LoRA layer around a plain linear layer."""
     kind = type(module)
     if (kind.__module__, kind.__name__) == ("peft.tuners.lora.layer", "Linear") and is_plain_linear(module.base_layer):
         swap(module, _Fused)
@@ -32,7 +32,7 @@ class _Fused(nn.Module):
 
 
 def _only_adapter(layer: Any) -> str | None:
-    """Its name, if the layer adds one ordinary adapter to frozen weights."""
+    """The adapter's name, if the layer adds exactly one ordinary adapter to frozen weights."""
     names, base = layer.active_adapters, layer.base_layer
     if len(names) != 1 or layer.disable_adapters or layer.merged or layer.lora_variant or names[0] not in layer.lora_A:
         return None

@@ -22,7 +22,7 @@ from shoal.models.lean._common import twin
 from shoal.models.stored import compute_dtype
 
 _LEAST_MEAN_LENGTH = 16
-"""Of the samples of a window. With shorter ones the calls cost more than the masked scores."""
+"""Minimum mean length of a window's samples. Below it, the extra calls cost more than the masked scores."""
 
 
 def install(model: nn.Module, *, by_segments: bool) -> None:
@@ -34,7 +34,7 @@ def install(model: nn.Module, *, by_segments: bool) -> None:
 
 @cache
 def _register() -> None:
-    """Under the library's own name, which models compare with. Modules that are not marked are served as before."""
+    """Register as "sdpa", the name that models test for. Unmarked modules keep the library's implementation."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
     ALL_ATTENTION_FUNCTIONS["sdpa"] = partial(_attend, ALL_ATTENTION_FUNCTIONS["sdpa"])
@@ -69,14 +69,14 @@ def _attend(
 
 
 def _is_causal(module: nn.Module, query: Tensor, key: Tensor, kwargs: dict[str, Any]) -> bool:
-    """Is it causal self-attention without a cache, where no mask is given?"""
+    """Whether a call without a mask is causal self-attention without a cache."""
     asked = kwargs.get("is_causal")
     alike = len(query) == len(key) and query.shape[2] == key.shape[2]
     return alike and (getattr(module, "is_causal", False) if asked is None else asked)
 
 
 def shares_keys(query: Tensor) -> bool:
-    """Can a fused kernel serve several heads of `query` with one head of keys?"""
+    """Whether a fused kernel supports grouped-query attention for `query`."""
     if not query.is_cuda:
         return True
     in_16_bits = compute_dtype(query) in (torch.bfloat16, torch.float16)
@@ -101,11 +101,11 @@ def _lengths(mask: Any, query: Tensor, key: Tensor, window: int | None) -> list[
     batch, _, tokens, _ = query.shape
     if mask.shape != (batch, 1, tokens, tokens) or len(key) != batch:
         return None
-    if is_fake(mask):  # a planner's pass: the most work that packed samples can be
+    if is_fake(mask):  # planning on fake tensors: assume the worst case for packed samples
         return [tokens] * batch if window is None or window >= tokens else None
     if not hasattr(mask, "shoal_lengths"):
         place = torch.arange(tokens, device=mask.device)
-        begins = F.pad(~mask[:, 0].diagonal(-1, 1, 2), (1, 0), value=True)  # who does not see its predecessor
+        begins = F.pad(~mask[:, 0].diagonal(-1, 1, 2), (1, 0), value=True)  # tokens masked from their predecessor
         segment = begins.cumsum(1)
         wanted = (segment[:, :, None] == segment[:, None, :]) & (place[:, None] >= place)
         starts = begins.flatten().nonzero().flatten().tolist()
@@ -115,7 +115,7 @@ def _lengths(mask: Any, query: Tensor, key: Tensor, window: int | None) -> list[
 
 
 def _additive(mask: Any, dtype: torch.dtype) -> Tensor:
-    """The mask as the kernels take it, made once: torch would make and save a copy in every layer."""
+    """The additive form of the mask, cached: torch would create and save a copy in every layer."""
     if getattr(getattr(mask, "shoal_additive", None), "dtype", None) != dtype:
         mask.shoal_additive = torch.zeros(mask.shape, dtype=dtype, device=mask.device).masked_fill_(~mask, -torch.inf)
     return mask.shoal_additive

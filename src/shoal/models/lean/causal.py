@@ -17,12 +17,12 @@ from torch._subclasses.fake_tensor import is_fake
 from shoal.utils import placeholders
 
 LONGEST = 1024
-"""Of a segment. Beyond it the scores leave the cache, and torch's kernel is as fast."""
+"""Maximum segment length. Beyond it the scores do not fit the cache, and torch's kernel is as fast."""
 _QUERIES = 96
 
 
 def attend(query: Tensor, key: Tensor, value: Tensor, lengths: Sequence[int], scale: float) -> Tensor:
-    """Of inputs [batch, heads, tokens, width], whose batch is cut into `lengths`: [batch, tokens, heads, width]."""
+    """Attend within segments of `lengths`: [batch, heads, tokens, width] → [batch, tokens, heads, width]."""
     return _Causal.apply(query, key, value, lengths, scale)  # type: ignore[return-value]
 
 

@@ -35,7 +35,7 @@ def install(module: Any) -> None:
 
 
 def recipe(x: Tensor) -> tuple[Callable[..., Tensor], tuple[Tensor, ...]]:
-    """A function and the tensors from which it gives `x` again. Those of a gated product are saved anyway."""
+    """A function and the tensors from which it recomputes `x`. Those of a gated product are saved anyway."""
     version, activation, gate, up = getattr(x, "shoal_gated", (None,) * 4)
     if version is None or version != x._version:
         return _same, (x,)
@@ -92,7 +92,7 @@ class _Term:
 
 
 def _is_gated(module: nn.Module) -> bool:
-    """Is its forward pass exactly that formula? It is run on symbols, so a clamp or a dropout cannot hide."""
+    """Whether the forward pass is exactly the gated formula. Running it on symbols exposes any clamp or dropout."""
     parts: Any = {part: lambda x, part=part: _Term((part, x)) for part in _PARTS}
     (gate, up, down, act), x = parts.values(), _Term("x")
     if type(module).forward.__code__.co_argcount != 2:

@@ -40,7 +40,7 @@ def install(model: nn.Module, labelled: float) -> None:
 
 @contextmanager
 def deferring(model: nn.Module) -> Iterator[None]:
-    """Meanwhile the head of `model`, if `install` has taken it, returns `Logits` in place of a tensor."""
+    """While entered, a head patched by `install` returns lazy `Logits` instead of a tensor."""
     head = None if torch.compiler.is_exporting() else _head_of(model)
     if not isinstance(head, _Deferring) or _is_read(head) or model._forward_hooks or head._backward_hooks:
         yield
@@ -53,7 +53,7 @@ def deferring(model: nn.Module) -> Iterator[None]:
 
 
 def _is_read(head: nn.Module) -> bool:
-    """By a hook. Those with which stages and the planner follow the calls of layers do not look at the logits."""
+    """Whether a hook reads the logits. The passive hooks of stages and the planner only track calls."""
     return any(not getattr(hook, "shoal_passive", False) for hook in head._forward_hooks.values())
 
 
@@ -76,11 +76,11 @@ class _Deferring(nn.Module):
 class Logits(LazyTensor):
     """Logits that are not computed yet. Of the head's output z: after · tanh(before · z) if `capped`, else before · z.
 
-    It follows the model's own scaling and soft-capping. Anything else that is done with it computes the tensor.
+    It tracks the model's own scaling and soft-capping. Any other operation materialises the tensor.
 
     Args:
-        compute: gives the tensor by the model's own operators.
-        labelled: the share of positions with a label, for a pass without values.
+        compute: computes the tensor with the model's own operators.
+        labelled: the share of positions with a label, for a pass on fake tensors.
     """
 
     hidden: Tensor
@@ -137,7 +137,7 @@ class Logits(LazyTensor):
 
     @property
     def is_computed(self) -> bool:
-        """Then the model may have written to the tensor, and only that is right."""
+        """Once computed, the tensor is authoritative: the model may have modified it in place."""
         return "_computed" in vars(self)
 
     @classmethod
@@ -151,7 +151,7 @@ class Logits(LazyTensor):
 
 @dataclass(frozen=True)
 class _Curve:
-    """What the model does to the head's output; see `Logits`."""
+    """The model's transformation of the head's output; see `Logits`."""
 
     before: float
     capped: bool
@@ -167,8 +167,8 @@ class _Curve:
 
 
 def _slices(x: Tensor, words: int, labelled: float) -> Iterator[tuple[slice, float]]:
-    """Slices of the vocabulary, and how many each stands for. Without values two show the memory of all, and the work
-    is that of the `labelled` share of the positions."""
+    """Slices of the vocabulary, and how many each represents. On fake tensors two slices suffice to show peak memory,
+    and the work is scaled to the `labelled` share of the positions."""
     most = stored.CPU_TILE if x.is_cpu else stored.GPU_TILE
     step = max(_LEAST_WORDS, most // max(x.shape) // 64 * 64)
     starts, times = range(0, words, step), 1.0
@@ -178,7 +178,7 @@ def _slices(x: Tensor, words: int, labelled: float) -> Iterator[tuple[slice, flo
 
 
 def _logits(x: Tensor, tile: Tensor, bias: Tensor | None, words: slice, curve: _Curve) -> tuple[Tensor, Tensor | None]:
-    """Of a slice of the vocabulary, in at least float32, and their slopes."""
+    """The logits of a vocabulary slice, in at least float32, and their slopes."""
     z = (x @ tile.T).to(torch.promote_types(x.dtype, torch.float32))
     return curve(z if bias is None else z.add_(bias[words]))
 
@@ -188,7 +188,7 @@ def _exp_(z: Tensor, shift: Tensor) -> Tensor:
 
 
 def _add_product(total: Tensor, left: Tensor, right: Tensor) -> Tensor:
-    """In the dtype of `right`, added in that of `total`."""
+    """Add `left @ right`, computed in the dtype of `right`, to `total`."""
     return accumulate(total, left, right) if right.dtype == total.dtype else total.add_(left.to(right.dtype) @ right)
 
 

@@ -27,7 +27,7 @@ def install(module: Any) -> None:
 
 
 def _offset(module: nn.Module, width: int, eps: float) -> float | None:
-    """What the module adds to its weight (Gemma's add 1); None if it computes anything but an RMS norm."""
+    """The offset that the module adds to its weight (1 in Gemma); None if it is not an RMS norm."""
     with unset_fake_temporarily(), torch.no_grad():
         x, weight = _trial(width)
         try:
@@ -41,7 +41,7 @@ def _offset(module: nn.Module, width: int, eps: float) -> float | None:
 
 @cache
 def _trial(width: int) -> tuple[Tensor, Tensor]:
-    """Inputs, from those for which epsilon decides to large ones, and a weight."""
+    """Test inputs, ranging from epsilon-dominated to large, and a weight."""
     values = torch.randn(6, width, generator=torch.Generator().manual_seed(0))
     return (values[:5] * torch.tensor([1e-5, 1e-3, 0.1, 1.0, 1e4])[:, None])[None], values[5]
 
