@@ -1,4 +1,4 @@
-"""A stranger's job runs nothing here that nobody has allowed."""
+"""A received job runs no code that the user has not allowed."""
 
 from __future__ import annotations
 

@@ -29,12 +29,12 @@ def test_a_run_keeps_its_charter_for_its_user(folder: RunFolder) -> None:
     assert network.charter == CHARTER == Network(folder.root).make(RunCredentials.new()).charter
     assert network.root.stat().st_mode & 0o777 == 0o700
     network.root.chmod(0o750)
-    with pytest.raises(UserError, match=f"network: others may look into it; type: chmod 700 {network.root}"):
+    with pytest.raises(UserError, match=f"network: other users have access to it; type: chmod 700 {network.root}"):
         network.charter  # noqa: B018
 
 
 def test_a_closed_run_has_none(folder: RunFolder) -> None:
-    with pytest.raises(UserError, match="job-open/1: this is no open run; `shoal host` begins an open run"):
+    with pytest.raises(UserError, match="job-open/1: this is not an elastic run; `shoal host` starts an elastic run"):
         Network(folder.root).charter  # noqa: B018
 
 
@@ -50,7 +50,7 @@ def test_what_a_worker_sees_is_read_until_it_is_old(folder: RunFolder) -> None:
 
 def test_an_invitation_names_who_is_easily_reached(folder: RunFolder) -> None:
     network = Network(folder.root).make(CHARTER)
-    with pytest.raises(UserError, match="nobody here takes part in this run"):
+    with pytest.raises(UserError, match="this machine is not in the run"):
         network.invite(0)
     others = [
         Seen(peer="far", part="member", address="at far", round_trip_s=0.2),
@@ -103,7 +103,7 @@ def test_what_is_revoked_is_noted_once(folder: RunFolder) -> None:
 
 def test_runs_that_go_on_are_found_from_anywhere(folder: RunFolder, tmp_path: Path) -> None:
     other = RunFolder.fresh(tmp_path / "runs", "job-open")
-    with pytest.raises(UserError, match="no such open run goes on here; `shoal host JOB` begins one"):
+    with pytest.raises(UserError, match="no such elastic run is active here; `shoal host JOB` starts one"):
         find(None)
     with noted(folder.root):
         assert going() == []  # nobody has claimed it: it was killed
@@ -112,6 +112,6 @@ def test_runs_that_go_on_are_found_from_anywhere(folder: RunFolder, tmp_path: Pa
         # A killed launcher of the same folder, whose process number still exists: a zombie, or another process.
         note.with_name(f"{os.getppid()}.json").write_text(note.read_text())
         assert find(None).folder == find(folder.root).folder == find(folder.root.parent).folder == folder.root
-        with pytest.raises(UserError, match=r"no such open run goes on here, got '.*2'"):
+        with pytest.raises(UserError, match=r"no such elastic run is active here, got '.*2'"):
             find(other.root)
     assert going() == []

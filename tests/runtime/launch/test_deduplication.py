@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shoal.runtime.launch import deduplication
-from shoal.runtime.launch.deduplication import Voices
+from shoal.runtime.launch.deduplication import ErrorDeduplicator
 from shoal.transport.engines import HashStore
 
 Failed = tuple[str, str, bool]
@@ -25,14 +25,14 @@ Failed = tuple[str, str, bool]
 def test_what_several_processes_would_say_is_said_once(
     failures: list[Failed | None], heard: list[bool | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deduplication, "WORD_SECONDS", 0.3)
+    monkeypatch.setattr(deduplication, "WAIT_SECONDS", 0.3)
     store = HashStore()
 
     def fail(number: int, failed: Failed | None) -> bool | None:
         if failed is None:
             return None
         terminal, text, consequence = failed
-        return Voices(store, terminal, leads=number == 0).may_say(text, consequence=consequence)
+        return ErrorDeduplicator(store, terminal, leads=number == 0).should_print(text, consequence=consequence)
 
     with ThreadPoolExecutor(3) as pool:
         found = list(pool.map(fail, range(3), failures))

@@ -157,15 +157,15 @@ def assert_same_values(member: Member, host: Member, *layers: int) -> None:
 def test_a_partial_copy_has_its_share_and_the_same_digests(pool: Pool, overrides: tuple[str, ...]) -> None:
     async def test() -> None:
         host = await pool.host(*overrides)
-        bob = await pool.join("bob", host.catalogue)
-        assert bob.weights.missing_bytes(bob.names(1)) > 0 == host.weights.missing_bytes(bob.names(1))
-        await bob.fetch(1)
-        assert bob.weights.missing_bytes([*bob.names(1), "unknown"]) == 0
-        assert_same_values(bob, host, 1)
+        joiner = await pool.join("joiner", host.catalogue)
+        assert joiner.weights.missing_bytes(joiner.names(1)) > 0 == host.weights.missing_bytes(joiner.names(1))
+        await joiner.fetch(1)
+        assert joiner.weights.missing_bytes([*joiner.names(1), "unknown"]) == 0
+        assert_same_values(joiner, host, 1)
         with pytest.raises(UserError, match=r"holds only a part of the model: bytes .* have not been downloaded"):
-            assert_same_values(bob, host, 0)
-        mine, theirs = (loading.skeleton(each.job) for each in (bob, host))
-        assert loading.checkpoint_digest(bob.job) == loading.checkpoint_digest(host.job)
+            assert_same_values(joiner, host, 0)
+        mine, theirs = (loading.skeleton(each.job) for each in (joiner, host))
+        assert loading.checkpoint_digest(joiner.job) == loading.checkpoint_digest(host.job)
         assert loading.describe(mine.model) == loading.describe(theirs.model)
         assert mine.frozen == theirs.frozen
         await pool.run.close()
@@ -176,18 +176,20 @@ def test_a_partial_copy_has_its_share_and_the_same_digests(pool: Pool, overrides
 def test_a_joiner_downloads_little_more_than_its_share_and_can_plan(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
-        bob = await pool.join("bob", host.catalogue)
-        joining, seen = bob.lobby.downloader.received_bytes, list[tuple[int, int]]()
-        await bob.weights.fetch(bob.names(1, 2), lambda done, of: seen.append((done, of)))
-        share = sum(2 * p.numel() for n, p in bob.parameters().items() if n in bob.names(1, 2) and "lora" not in n)
-        total = bob.lobby.downloader.received_bytes
+        joiner = await pool.join("joiner", host.catalogue)
+        joining, seen = joiner.lobby.downloader.received_bytes, list[tuple[int, int]]()
+        await joiner.weights.fetch(joiner.names(1, 2), lambda done, of: seen.append((done, of)))
+        share = sum(
+            2 * p.numel() for n, p in joiner.parameters().items() if n in joiner.names(1, 2) and "lora" not in n
+        )
+        total = joiner.lobby.downloader.received_bytes
         assert share < total <= 1.1 * share
-        assert bob.events == [{"kind": "fetched", "bytes": total - joining, "hub_bytes": 0, "background": False}]
+        assert joiner.events == [{"kind": "fetched", "bytes": total - joining, "hub_bytes": 0, "background": False}]
         assert seen[0] == (0, total - joining) and seen[-1] == (total - joining, total - joining)
-        model: Any = loading.skeleton(bob.job).model
+        model: Any = loading.skeleton(joiner.job).model
         assert model.get_input_embeddings().weight is model.get_output_embeddings().weight
-        assert not [*(pool.root / "bob").rglob("*.safetensors")]  # nobody reads its holes as zeros
-        planned = planning.plan(bob.job, pool.prepared.cluster)
+        assert not [*(pool.root / "joiner").rglob("*.safetensors")]  # nobody reads its holes as zeros
+        planned = planning.plan(joiner.job, pool.prepared.cluster)
         assert (planned.model_digest, planned.blocks) == (pool.prepared.plan.model_digest, pool.prepared.plan.blocks)
         await pool.run.close()
 
@@ -197,24 +199,24 @@ def test_a_joiner_downloads_little_more_than_its_share_and_can_plan(pool: Pool) 
 def test_members_with_parts_replace_the_host(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
-        bob, clara = [await pool.join(name, host.catalogue) for name in ("bob", "clara")]
-        await bob.fetch(0)
-        await clara.fetch(1)
+        joiner, second = [await pool.join(name, host.catalogue) for name in ("joiner", "second")]
+        await joiner.fetch(0)
+        await second.fetch(1)
         pool.kill(host)
-        dora = await pool.join("dora", clara.catalogue)
+        third = await pool.join("third", second.catalogue)
         with pytest.raises(WeightsUnavailable, match=r"no connected member has 3\.\d+ MB of \S*layers\.3\..*OFFLINE"):
-            await dora.fetch(0, 1, 3)
-        assert dora.weights.missing_bytes(dora.names(0, 1)) == 0
-        assert_same_values(dora, host, 0, 1)
+            await third.fetch(0, 1, 3)
+        assert third.weights.missing_bytes(third.names(0, 1)) == 0
+        assert_same_values(third, host, 0, 1)
 
         pool.offline(False)
         pool.patch.setenv("HF_TOKEN", "made-up")
         pool.patch.setattr(library.constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
-        lacking = dora.weights.missing_bytes(dora.names(3))
-        await dora.fetch(0, 1, 3)
-        assert pool.hub.range_bytes == lacking == dora.events[-1]["hub_bytes"] == dora.events[-1]["bytes"]
+        lacking = third.weights.missing_bytes(third.names(3))
+        await third.fetch(0, 1, 3)
+        assert pool.hub.range_bytes == lacking == third.events[-1]["hub_bytes"] == third.events[-1]["bytes"]
         assert pool.hub.tokens == {"Bearer made-up"}
-        assert_same_values(dora, host, 3)
+        assert_same_values(third, host, 3)
         await pool.run.close()
 
     asyncio.run(test())
@@ -223,16 +225,16 @@ def test_members_with_parts_replace_the_host(pool: Pool) -> None:
 def test_other_bytes_on_the_hub_are_refused(pool: Pool, tmp_path: Path) -> None:
     async def test() -> None:
         host = await pool.host()
-        bob = await pool.join("bob", host.catalogue)
+        joiner = await pool.join("joiner", host.catalogue)
         pool.kill(host)
         pool.offline(False)
         (tmp_path / "other").mkdir()
         (tmp_path / "other" / "model.safetensors").write_bytes(bytes(20_000_000))
         pool.hub.commits = {FIRST: tmp_path / "other"}
-        lacking = bob.weights.missing_bytes(bob.names(2))
+        lacking = joiner.weights.missing_bytes(joiner.names(2))
         with pytest.raises(WeightsUnavailable, match="on the Hub differs from the run's"):
-            await bob.fetch(2)
-        assert bob.weights.missing_bytes(bob.names(2)) == lacking
+            await joiner.fetch(2)
+        assert joiner.weights.missing_bytes(joiner.names(2)) == lacking
         await pool.run.close()
 
     asyncio.run(test())
@@ -241,13 +243,13 @@ def test_other_bytes_on_the_hub_are_refused(pool: Pool, tmp_path: Path) -> None:
 def test_a_cancelled_fetch_resumes_and_a_lost_source_is_replaced(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
-        bob, clara = [await pool.join(name, host.catalogue) for name in ("bob", "clara")]
-        names = bob.names(0, 1, 2, 3)
-        total = bob.weights.missing_bytes(names)
-        task = asyncio.create_task(bob.weights.fetch(names, lambda done, of: done > of / 4 and task.cancel()))
+        joiner, second = [await pool.join(name, host.catalogue) for name in ("joiner", "second")]
+        names = joiner.names(0, 1, 2, 3)
+        total = joiner.weights.missing_bytes(names)
+        task = asyncio.create_task(joiner.weights.fetch(names, lambda done, of: done > of / 4 and task.cancel()))
         await asyncio.wait([task])
-        assert task.cancelled() and 0 < (rest := bob.weights.missing_bytes(names)) < 0.75 * total
-        again = manifest.weights(pool.root / "bob" / "run", bob.lobby.downloader, lambda kind, **fields: None)
+        assert task.cancelled() and 0 < (rest := joiner.weights.missing_bytes(names)) < 0.75 * total
+        again = manifest.weights(pool.root / "joiner" / "run", joiner.lobby.downloader, lambda kind, **fields: None)
         seen = set[int]()
         await again.fetch(names, lambda done, of: seen.add(of))
         assert seen == {rest}
@@ -256,8 +258,8 @@ def test_a_cancelled_fetch_resumes_and_a_lost_source_is_replaced(pool: Pool) -> 
             if done and host.lobby.me in pool.run.lobbies:
                 pool.kill(host)
 
-        await clara.weights.fetch(names, lose)
-        assert_same_values(clara, host, 0, 1, 2, 3)
+        await second.weights.fetch(names, lose)
+        assert_same_values(second, host, 0, 1, 2, 3)
         await pool.run.close()
 
     asyncio.run(test())
@@ -266,19 +268,19 @@ def test_a_cancelled_fetch_resumes_and_a_lost_source_is_replaced(pool: Pool) -> 
 def test_the_hugging_face_cache_is_used_first(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
-        shutil.copytree(pool.root / "host" / "hf", pool.root / "bob" / "hf", symlinks=True)
-        bob = await pool.join("bob", host.catalogue)
-        assert bob.weights.missing_bytes(bob.parameters()) == 0
-        assert bob.lobby.downloader.received_bytes < pieces.PIECE_BYTES
-        assert digests(Path(bob.job.model.pretrained or "")) == digests(Path(host.job.model.pretrained or ""))
+        shutil.copytree(pool.root / "host" / "hf", pool.root / "joiner" / "hf", symlinks=True)
+        joiner = await pool.join("joiner", host.catalogue)
+        assert joiner.weights.missing_bytes(joiner.parameters()) == 0
+        assert joiner.lobby.downloader.received_bytes < pieces.PIECE_BYTES
+        assert digests(Path(joiner.job.model.pretrained or "")) == digests(Path(host.job.model.pretrained or ""))
 
-        shutil.copytree(pool.root / "host" / "hf", pool.root / "clara" / "hf", symlinks=True)
-        with next((pool.root / "clara" / "hf").rglob("model.safetensors")).open("r+b") as damaged:
+        shutil.copytree(pool.root / "host" / "hf", pool.root / "second" / "hf", symlinks=True)
+        with next((pool.root / "second" / "hf").rglob("model.safetensors")).open("r+b") as damaged:
             damaged.seek(5_000_000)
             damaged.write(b"damaged")
-        clara = await pool.join("clara", host.catalogue)
-        await clara.fetch(0, 1, 2, 3)
-        assert_same_values(clara, host, 0, 1, 2, 3)
+        second = await pool.join("second", host.catalogue)
+        await second.fetch(0, 1, 2, 3)
+        assert_same_values(second, host, 0, 1, 2, 3)
         await pool.run.close()
 
     asyncio.run(test())
@@ -292,17 +294,17 @@ def with_free_bytes(patch: pytest.MonkeyPatch, free: float) -> None:
 def test_a_prefetch_yields_to_a_fetch_and_keeps_the_reserve(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
-        bob = await pool.join("bob", host.catalogue)
-        own, near, far = bob.names(0), bob.names(2), bob.names(3)
-        with_free_bytes(pool.patch, pieces.RESERVE_BYTES + bob.weights.missing_bytes(near) + 1e6)
-        bob.weights.prefetch(bob.names(1))
-        bob.weights.prefetch([*near, *far])
-        await bob.weights.fetch(own, lambda done, of: None)
-        assert [event["background"] for event in bob.events] == [False]
-        assert isinstance(bob.weights, fetching.Fetcher) and bob.weights._background is not None
-        await bob.weights._background
-        assert bob.weights.missing_bytes(near) == 0
-        assert min(bob.weights.missing_bytes(far), bob.weights.missing_bytes(bob.names(1))) > 2e6
+        joiner = await pool.join("joiner", host.catalogue)
+        own, near, far = joiner.names(0), joiner.names(2), joiner.names(3)
+        with_free_bytes(pool.patch, pieces.RESERVE_BYTES + joiner.weights.missing_bytes(near) + 1e6)
+        joiner.weights.prefetch(joiner.names(1))
+        joiner.weights.prefetch([*near, *far])
+        await joiner.weights.fetch(own, lambda done, of: None)
+        assert [event["background"] for event in joiner.events] == [False]
+        assert isinstance(joiner.weights, fetching.Fetcher) and joiner.weights._background is not None
+        await joiner.weights._background
+        assert joiner.weights.missing_bytes(near) == 0
+        assert min(joiner.weights.missing_bytes(far), joiner.weights.missing_bytes(joiner.names(1))) > 2e6
         await pool.run.close()
 
     asyncio.run(test())
@@ -310,27 +312,27 @@ def test_a_prefetch_yields_to_a_fetch_and_keeps_the_reserve(pool: Pool) -> None:
 
 def test_a_partial_copy_exports_its_adapter_and_completes_itself_to_merge(pool: Pool, tmp_path: Path) -> None:
     async def joined() -> Member:
-        bob = await pool.join("bob", (await pool.host()).catalogue)
+        joiner = await pool.join("joiner", (await pool.host()).catalogue)
         await pool.run.close()
-        return bob
+        return joiner
 
-    bob, made = asyncio.run(joined()), pool.prepared
+    joiner, made = asyncio.run(joined()), pool.prepared
     pool.use("host")
     rehearse(made.job, made.cluster, made.plan, folder=made.folder).or_raise()
     found = newest(made.folder.checkpoints, None)
     export(made.job, found, tmp_path / "expected", layout="huggingface", merge_adapter=True)
-    pool.use("bob")
-    export(bob.job, found, tmp_path / "adapter", layout="huggingface")
+    pool.use("joiner")
+    export(joiner.job, found, tmp_path / "adapter", layout="huggingface")
     about = json.loads((tmp_path / "adapter" / "adapter_config.json").read_bytes())
     assert (about["base_model_name_or_path"], about["revision"]) == ("owner/model", FIRST)
     assert (tmp_path / "adapter" / "tokenizer.json").read_bytes() == (
         pool.hub.commits[FIRST] / "tokenizer.json"
     ).read_bytes()
     with pytest.raises(UserError, match=r"lacks 14\.\d MB of the base model's model\.safetensors \(HF_HUB_OFFLINE"):
-        export(bob.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+        export(joiner.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
     assert not (tmp_path / "merged").exists()
     pool.offline(False)
-    export(bob.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+    export(joiner.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
     merged, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("merged", "expected"))
     assert merged.keys() == expected.keys() and all(torch.equal(merged[name], expected[name]) for name in merged)
 
@@ -338,13 +340,13 @@ def test_a_partial_copy_exports_its_adapter_and_completes_itself_to_merge(pool: 
 def test_a_member_with_a_partial_copy_can_host_the_run_again(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
-        bob = await pool.join("bob", host.catalogue)
-        await bob.fetch(2)
+        joiner = await pool.join("joiner", host.catalogue)
+        await joiner.fetch(2)
         pool.kill(host)
-        manifest.pack(replace(pool.prepared, job=bob.job), folder := pool.root / "bob" / "run")
-        clara = await pool.join("clara", pool.seated(bob.lobby, bob.job, folder).catalogue)
-        await clara.fetch(2)
-        assert_same_values(clara, host, 2)
+        manifest.pack(replace(pool.prepared, job=joiner.job), folder := pool.root / "joiner" / "run")
+        second = await pool.join("second", pool.seated(joiner.lobby, joiner.job, folder).catalogue)
+        await second.fetch(2)
+        assert_same_values(second, host, 2)
         await pool.run.close()
 
     asyncio.run(test())
@@ -358,8 +360,8 @@ def test_a_missing_library_is_reported_before_the_download(pool: Pool, missing: 
         with pytest.raises(
             UserError, match=rf"not installed here: {missing}; pip install 'shoal\[hf\]', then .*shoal join"
         ):
-            await pool.join("bob", host.catalogue)
-        assert [path.suffix for path in (pool.root / "bob" / "cache" / "shoal").iterdir()] == [".job"]
+            await pool.join("joiner", host.catalogue)
+        assert [path.suffix for path in (pool.root / "joiner" / "cache" / "shoal").iterdir()] == [".job"]
         await pool.run.close()
 
     asyncio.run(test())
@@ -369,25 +371,25 @@ def test_a_small_disk_suffices_for_a_small_run_and_a_full_one_is_named(pool: Poo
     async def test() -> None:
         host = await pool.host("plan.name=data-parallel")
         with_free_bytes(pool.patch, 20e6)
-        said = r"bob/cache/shoal: the disk has 20 MB free and needs 14\.\d MB .* reserve of 14\.\d MB; .*shoal join"
+        said = r"joiner/cache/shoal: the disk has 20 MB free and needs 14\.\d MB .* reserve of 14\.\d MB; .*shoal join"
         with pytest.raises(UserError, match=said):
-            await pool.join("bob", host.catalogue)
-        assert not [*(pool.root / "bob").rglob("*.safetensors*"), *(pool.root / "bob").rglob("*.tokens")]
+            await pool.join("joiner", host.catalogue)
+        assert not [*(pool.root / "joiner").rglob("*.safetensors*"), *(pool.root / "joiner").rglob("*.tokens")]
         with_free_bytes(pool.patch, 900 * 2**20)
-        assert_same_values(await pool.join("clara", host.catalogue), host, 0, 1, 2, 3)
+        assert_same_values(await pool.join("second", host.catalogue), host, 0, 1, 2, 3)
         await pool.run.close()
 
     asyncio.run(test())
 
 
 def test_too_little_memory_is_reported_before_the_weights_are_downloaded(pool: Pool) -> None:
-    (device,) = (cluster := here(["bob"])).devices
+    (device,) = (cluster := here(["joiner"])).devices
     fit = partial(fitted, cluster=replace(cluster, devices=(replace(device, memory_bytes=5e6),)))
 
     async def test() -> None:
         host = await pool.host("plan.name=data-parallel", "memory.name=resident")
         with pytest.raises(UserError, match=r"needs [\d.]+ MB more memory than the 5 MB of a worker .*shoal join"):
-            await pool.join("bob", host.catalogue, fit=fit)
+            await pool.join("joiner", host.catalogue, fit=fit)
         assert sum(lobby.downloader.received_bytes for lobby in pool.run.lobbies.values()) < 1e6
         await pool.run.close()
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
 import pytest
+
+from shoal.runtime.launch import heap
 
 PROGRAM = """
 import ctypes, sys, time
@@ -33,3 +36,30 @@ def test_holes_are_returned_only_near_a_budget(budget: float, seconds: float, tr
     command = [sys.executable, "-c", PROGRAM, str(budget), str(seconds)]
     grown = float(subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout)
     assert grown <= 60e6 if trimmed else grown > 90e6
+
+
+LIMITED = """
+import os, resource, sys, threading
+from shoal.runtime.launch import heap
+
+resource.setrlimit(resource.RLIMIT_DATA, (int(sys.argv[1]), resource.RLIM_INFINITY))
+heap.reserve_less()
+print(heap.usable_bytes(), os.environ.get("OPENBLAS_NUM_THREADS"), threading.stack_size())
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Linux's data limit")
+@pytest.mark.parametrize(
+    ("limit", "settings", "expected"),
+    [
+        (10**9, {}, f"{1e9 - heap.RESERVED_BYTES} 1 {heap.STACK_BYTES}"),
+        (10**9, {"OPENBLAS_NUM_THREADS": "3"}, f"{1e9 - heap.RESERVED_BYTES} 3 {heap.STACK_BYTES}"),
+        (-1, {}, "inf None 0"),
+    ],
+    ids=["limited", "the user's threads stay", "unlimited"],
+)
+def test_reservations_shrink_only_under_a_data_limit(limit: int, settings: dict[str, str], expected: str) -> None:
+    environment = {key: value for key, value in os.environ.items() if key != "OPENBLAS_NUM_THREADS"} | settings
+    command = [sys.executable, "-c", LIMITED, str(limit)]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=120)
+    assert done.stdout.strip() == expected

@@ -1,4 +1,4 @@
-"""What an open run cannot be is said before anybody is invited."""
+"""Defaults of an elastic run, and jobs that are refused before any invitation is made."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_job_that_names_no_mixing_gets_one_for_far_machines(job: Path) -> None:
-    made = begin(job, label="Anna", workers=2, runs=job.parent / "runs")
+    made = begin(job, label="Host", workers=2, runs=job.parent / "runs")
     assert made.job.mixing.name == "adaptive"
     assert made.folder.root == job.parent / "runs" / "tiny-open" / "1"
-    assert [name.partition("-")[0] for name in made.workers] == ["anna", "anna"]
-    named = begin(job, label="anna", overrides=["mixing.name=diloco"], runs=job.parent / "runs")
+    assert [name.partition("-")[0] for name in made.workers] == ["host", "host"]
+    named = begin(job, label="host", overrides=["mixing.name=diloco"], runs=job.parent / "runs")
     assert named.job.mixing.name == "diloco"
     assert len(named.workers) == 1
 
 
 def test_an_open_simulation_runs_what_the_host_would(job: Path) -> None:
     runs = job.parent / "runs"
-    hosted = begin(job, label="anna", runs=runs).job
+    hosted = begin(job, label="host", runs=runs).job
     words = ["simulate", str(job), "--open", "--timing", "--steps", "2", "--runs", str(runs), "--json"]
     assert CliRunner().invoke(app, words).exit_code == 0
     simulated = read(RunFolder(runs / "tiny-virtual" / "1")).job
@@ -56,16 +56,16 @@ def test_an_open_simulation_runs_what_the_host_would(job: Path) -> None:
 
 def test_a_resumed_run_keeps_the_synchronisation_that_it_had(job: Path) -> None:
     runs, before = job.parent / "runs", ["mixing.name=decoupled-diloco"]
-    first = begin(job, label="anna", runs=runs, overrides=before)
-    assert begin(job, label="anna", runs=runs, resume=True).job.mixing == first.job.mixing
+    first = begin(job, label="host", runs=runs, overrides=before)
+    assert begin(job, label="host", runs=runs, resume=True).job.mixing == first.job.mixing
 
 
 @pytest.mark.system
 def test_a_run_that_goes_on_keeps_its_charter_and_its_names(job: Path) -> None:
-    first = begin(job, label="anna", runs=job.parent / "runs")
-    again = begin(job, label="anna", runs=job.parent / "runs", resume=True)
+    first = begin(job, label="host", runs=job.parent / "runs")
+    again = begin(job, label="host", runs=job.parent / "runs", resume=True)
     assert (again.folder, again.workers) == (first.folder, first.workers)
-    other = begin(job, label="anna", runs=job.parent / "runs")
+    other = begin(job, label="host", runs=job.parent / "runs")
     assert Network(other.folder.root).charter != Network(first.folder.root).charter
     assert other.workers != first.workers
 
@@ -82,12 +82,12 @@ def test_a_table_of_positions_is_not_taken_for_a_table_of_tokens(job: Path) -> N
         'model = { pretrained = "model", adapt.name = "lora" }\n'
         'data = { source = "records", files = ["records.jsonl"], sequence = 16, pack = true }\n'
     )
-    assert len(begin(job, label="anna", runs=job.parent / "runs").workers) == 1
+    assert len(begin(job, label="host", runs=job.parent / "runs").workers) == 1
 
 
 def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:
     with pytest.warns(Notice, match=r"far\.toml is not used"):
-        begin(job, label="anna", overrides=["cluster=far.toml"], runs=job.parent / "runs")
+        begin(job, label="host", overrides=["cluster=far.toml"], runs=job.parent / "runs")
 
 
 @pytest.mark.parametrize(
@@ -104,5 +104,5 @@ def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:
 )
 def test_what_cannot_come_and_go_is_refused(job: Path, overrides: list[str], problem: str) -> None:
     with pytest.raises(UserError, match=problem):
-        begin(job, label="anna", overrides=overrides, runs=job.parent / "runs")
+        begin(job, label="host", overrides=overrides, runs=job.parent / "runs")
     assert not (job.parent / "runs").exists()

@@ -1,4 +1,4 @@
-"""With real connections on this machine: a newcomer is let in, takes what it needs, and lays out a run of its own."""
+"""With real local connections: a joining machine is admitted, downloads the run and creates its run folder."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from shoal.runtime.launch.manifest import shelf
 from shoal.runtime.launch.prepare import Prepared, read
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.relaying import serve
-from shoal.runtime.launch.visit import Guest
+from shoal.runtime.launch.visit import GuestConnection
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
@@ -151,7 +151,7 @@ def test_an_invitation_that_does_not_hold_is_refused_on_both_sides(
 
 
 async def _visit(to: Invitation) -> None:
-    async with Guest(to, "guest"):
+    async with GuestConnection(to, "guest"):
         pytest.fail("it was let in")
 
 

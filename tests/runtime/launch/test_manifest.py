@@ -1,4 +1,4 @@
-"""What a newcomer takes over, and what it refuses."""
+"""The artifacts that a joining machine downloads, and those that it refuses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import BadMessage, UserError
 from shoal.models.gpt import GPT
-from shoal.runtime.launch.manifest import RunManifest, Taken, pack, shelf, take
+from shoal.runtime.launch.manifest import DownloadedRun, RunManifest, pack, shelf, take
 from shoal.runtime.launch.prepare import Prepared, prepare
 from shoal.runtime.launch.published_files import name_of
 from shoal.utils.pieces import Artifact
@@ -53,14 +53,14 @@ def prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., P
 
 def hand_over(
     made: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any] | None = None, **how: Any
-) -> Taken:
+) -> DownloadedRun:
     """What another machine has then."""
     pack(made, made.folder.root)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "guest-cache"))
     home = tmp_path / "guest"
     home.mkdir(exist_ok=True)
 
-    async def meet() -> Taken:
+    async def meet() -> DownloadedRun:
         run = Run()
         host = await run.peer("host")
         found, catalogue = shelf(made.folder.root)
@@ -170,7 +170,10 @@ def test_another_version_with_the_same_protocol_is_taken(
             {"shoal": "9.9", "protocol": 99, "parcels": "in a form that is yet to come"},
             rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); in .* 'shoal==9\.9'",
         ),
-        ({"torch": "1.13"}, r"this run is of torch 1\.13, and here is 2\.\d+; .* pip install 'torch==1\.13\.\*'"),
+        (
+            {"torch": "1.13"},
+            r"this run uses torch 1\.13, but this machine has 2\.\d+; .* pip install 'torch==1\.13\.\*'",
+        ),
     ],
 )
 def test_another_version_is_refused(
@@ -197,7 +200,7 @@ def test_another_version_is_refused(
 def test_luggage_that_makes_no_sense_names_who_gave_it(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any]
 ) -> None:
-    with pytest.raises(BadMessage, match="'host-7gjkuamh' at step 0: has given something that makes no sense"):
+    with pytest.raises(BadMessage, match="'host-7gjkuamh' at step 0: sent invalid data"):
         hand_over(prepared(), tmp_path, monkeypatch, change)
 
 
@@ -220,4 +223,4 @@ def test_no_parcel_is_listed_with_hashes_of_another_size() -> None:
     artifact = Artifact.of(b"abc").model_copy(update={"size": 10**9})
     with pytest.raises(ValueError, match="bytes of hashes"):
         artifact.hashes  # noqa: B018
-    assert RunManifest(shoal="", torch="", corpus="", parcels={"job": artifact}).parcels["job"] == artifact
+    assert RunManifest(shoal="", torch="", corpus="", parcels={"job": artifact}).artifacts["job"] == artifact

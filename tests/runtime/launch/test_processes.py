@@ -112,7 +112,7 @@ def test_survivor_that_does_not_notice_is_ended(
         wait()
     """)
     ending = launch(folder, PEERS, command=command)
-    assert ending.failures[0].text == "ended with exit status 7; its last words: cannot open the data"
+    assert ending.failures[0].text == "ended with exit status 7; its last output: cannot open the data"
     assert [(f.peer, f.code) for f in ending.failures[1:]] == [("b", "ended"), ("c", "ended")]
     assert ending.exit_status == 3
 

@@ -43,5 +43,5 @@ def test_an_address_needs_a_port_and_has_to_be_one(tmp_path: Path, monkeypatch: 
         raise socket.gaierror(-2, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
-    with pytest.raises(UserError, match=r"--address: nobody knows it .*, got 'me.example'; write the IP address"):
+    with pytest.raises(UserError, match=r"--address: it cannot be resolved .*, got 'me.example'; write the IP address"):
         Reach(port=1, address="me.example").note(tmp_path / "reach.json")

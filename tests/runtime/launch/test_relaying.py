@@ -14,8 +14,8 @@ from offline import offline
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import Network
 from shoal.runtime.launch.hosting import begin
-from shoal.runtime.launch.relaying import Serving
-from shoal.runtime.launch.visit import Guest
+from shoal.runtime.launch.relaying import RelayServer
+from shoal.runtime.launch.visit import GuestConnection
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.downloads import Shelf
 from shoal.transport.peering.endpoint import Endpoint
@@ -46,7 +46,7 @@ def _at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 async def relay(folder: Path) -> AsyncIterator[Invitation]:
     """Yields the line that it prints."""
     lines, over = asyncio.Queue[Invitation](), asyncio.Event()
-    serving = Serving(Network(folder).make(OWN), "hub", say=unheard)
+    serving = RelayServer(Network(folder).make(OWN), "hub", say=unheard)
     task = asyncio.create_task(serving.until(over.is_set, lambda line, where: lines.put_nowait(line)))
     try:
         yield await asyncio.wait_for(lines.get(), 30)
@@ -78,7 +78,7 @@ async def until(holds: Callable[[], object]) -> None:
 
 
 async def registered(line: Invitation) -> RunCredentials:
-    async with Guest(line, "host", charter=(charter := RunCredentials.new())):
+    async with GuestConnection(line, "host", charter=(charter := RunCredentials.new())):
         return charter
 
 
@@ -100,9 +100,9 @@ def test_an_invitation_opens_no_later_run_on_the_same_relay(tmp_path: Path) -> N
             first, second = [await asyncio.to_thread(host, line) for _ in range(2)]
             assert len({first, second, OWN}) == 3
             async with member("second", second, line.contacts[0]) as there:
-                async with Guest(invite(second, line), "friend") as guest:
+                async with GuestConnection(invite(second, line), "friend") as guest:
                     assert await guest.catalogue() == Artifact.of(b"second")
-                async with Guest(invite(first, line), "former", patience=2.0) as guest:
+                async with GuestConnection(invite(first, line), "former", patience=2.0) as guest:
                     with pytest.raises(UserError, match=r"the relay hub-\w+ answers, but none of them is connected"):
                         await guest.catalogue()
                     assert guest.charter == first and guest.contacts == line.contacts
@@ -111,7 +111,7 @@ def test_an_invitation_opens_no_later_run_on_the_same_relay(tmp_path: Path) -> N
                 )
                 for word, why in ((direct, "this invitation is to another run"), (line, "this line is a relay's")):
                     with pytest.raises(UserError, match=why):
-                        await Guest(word, "former").__aenter__()
+                        await GuestConnection(word, "former").__aenter__()
 
     asyncio.run(test())
 
@@ -134,7 +134,7 @@ def test_a_relay_keeps_each_runs_expulsions_apart_and_across_a_restart(tmp_path:
 def test_a_run_and_a_line_from_when_all_runs_shared_the_relays_secret_still_work(tmp_path: Path) -> None:
     async def test() -> None:
         async with relay(tmp_path) as line, member("old", OWN, line.contacts[0]):
-            async with Guest(old := invite(OWN, line), "friend") as guest:
+            async with GuestConnection(old := invite(OWN, line), "friend") as guest:
                 assert await guest.catalogue() == Artifact.of(b"old")
             async with member("new", await registered(old), line.contacts[0]) as new:
                 assert not new._door.heard_of

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from lobbies import CHARTER, Run
 from shoal.runtime.launch.credentials import Network
-from shoal.runtime.launch.status import Doing, Home
+from shoal.runtime.launch.status import StatusLobby, WorkerStatus
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.transport.peering.invitation import Contact
 from shoal.utils.trace import Event
@@ -17,7 +17,7 @@ def step(t: int, at: float, tokens: float = 64.0) -> Event:
 
 
 def test_what_a_worker_does_follows_from_its_events() -> None:
-    doing = Doing(steps=40)
+    doing = WorkerStatus(steps=40)
     doing(Event("me", "start", 0.0, {"step": 7}))
     assert doing.told() == {"doing": "joining"}
     doing(step(7, 1.0))
@@ -36,7 +36,7 @@ def test_how_others_spend_their_time_is_kept_when_they_have_gone(tmp_path: Path)
         told = Spent(steps=9, step_s=2.0, computing_s=1.0, waiting_s={"x": 0.5}, sent_bytes={"x": 7.0})
         one.say({"doing": "training", "spent": told.told()})
         odd.say({"doing": "training", "spent": ["<b>"]})
-        two = await run.peer("two", make=partial(Home, network=network, doing=Doing(9)))
+        two = await run.peer("two", make=partial(StatusLobby, network=network, doing=WorkerStatus(9)))
         await asyncio.sleep(0.01)
         two._write()
         run.cables.cut(one.me, two.me)
@@ -56,7 +56,7 @@ def test_a_user_sees_all_who_are_connected_and_revokes_by_a_file(tmp_path: Path)
         one.say({"doing": "training", "step": 3})
         network.revoke(["aaaaaaaa"])
         network.know([Contact(peer=one.me, address="there")])
-        two = await run.peer("two", make=partial(Home, network=network, doing=Doing(9)))
+        two = await run.peer("two", make=partial(StatusLobby, network=network, doing=WorkerStatus(9)))
         await asyncio.sleep(0.01)
         two._write()
         (view,) = network.views()
@@ -77,7 +77,7 @@ def test_a_user_sees_all_who_are_connected_and_revokes_by_a_file(tmp_path: Path)
         run.cables.heal(one.me, two.me)
         await asyncio.sleep(0.01)
 
-        three = await run.peer("three", make=partial(Home, network=network, doing=Doing(9)))
+        three = await run.peer("three", make=partial(StatusLobby, network=network, doing=WorkerStatus(9)))
         assert three.addresses[two.me] == two.address  # they are on one machine
         one.revoke(["bbbbbbbb"])
         await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""How a worker says what it spends its time on."""
+"""A worker's time breakdown."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from lobbies import CHARTER
 from shoal.runtime.launch.credentials import Network
-from shoal.runtime.launch.status import Doing
+from shoal.runtime.launch.status import WorkerStatus
 from shoal.runtime.launch.time_accounting import spent
 from shoal.runtime.launch.time_breakdown import MOST, Spent
 from shoal.utils.trace import Event, Span, Trace
@@ -63,7 +63,7 @@ def test_what_makes_no_sense_is_not_heard(said: object) -> None:
 
 
 def test_a_worker_tells_of_its_newest_steps(tmp_path: Path) -> None:
-    made = Doing(steps=100)
+    made = WorkerStatus(steps=100)
     trace = Trace(on_event=made)
     made.trace = trace
     for n in range(30):
@@ -72,6 +72,6 @@ def test_a_worker_tells_of_its_newest_steps(tmp_path: Path) -> None:
     heard = Spent.heard(made.told()["spent"])
     assert heard == Spent(steps=20, step_s=1.0, computing_s=0.75, waiting_s={}, sent_bytes={})
     network = Network(tmp_path).make(CHARTER)
-    network.note_spent("anna", {"bob": heard})
-    network.note_spent("ada", {"carl": heard})
-    assert network.spent() == {"bob": heard, "carl": heard}
+    network.note_spent("host", {"joiner": heard})
+    network.note_spent("ada", {"other": heard})
+    assert network.spent() == {"joiner": heard, "other": heard}

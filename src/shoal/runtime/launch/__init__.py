@@ -1,4 +1,4 @@
-"""From a job file to running workers: prepare the run, start its processes, watch them, and leave nothing behind.
+"""Launching a run: prepare its folder, start its worker processes, supervise them and clean up.
 
-Modules are imported one by one, because the command line needs some of them before torch is loaded.
+The package re-exports nothing, because the command line needs some of its modules before torch is loaded.
 """

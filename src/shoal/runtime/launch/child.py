@@ -1,10 +1,9 @@
-"""The process of one worker: ``python -m shoal.runtime.launch.child RUNFOLDER PEER [--resume] [--paced] [--played]
-[--open]``,
-started by the launcher.
+"""A worker process, as started by the launcher.
 
-Standard output is the pipe on which reports, the outcome or the failure go back; what the model's own code prints goes
-to the log with everything else. TERM, USR1 and USR2 ask for a stop at the next step. When the launcher is gone, so is
-the worker.
+    python -m shoal.runtime.launch.child RUNFOLDER PEER [--resume] [--paced] [--played] [--open]
+
+Standard output is the pipe for reports and for the outcome or failure; anything the model prints goes to the log.
+TERM, USR1 and USR2 request a stop at the next step. The worker exits when the launcher does.
 """
 
 # ruff: noqa: E402 - signals must be caught before the seconds that importing torch takes
@@ -19,7 +18,7 @@ _asked: list[int] = []
 if __name__ == "__main__":
     for number in FROM_SYSTEM:
         signal.signal(number, lambda number, frame: _asked.append(number))
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the launcher's to pass on
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher forwards Ctrl-C
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FROM_SYSTEM)
 
 import os
@@ -40,14 +39,14 @@ Say = Callable[[Message], None]
 
 
 def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
-    """Be the worker `peer` of the run in the folder `root`."""
+    """Run the worker `peer` of the run in the folder `root`."""
     from shoal.runtime.launch.devices import torch_device
     from shoal.runtime.launch.prepare import read
     from shoal.runtime.launch.session import run_session
     from shoal.runtime.worker import RunFolder
     from shoal.runtime.worlds.rendezvous import from_environment
 
-    kernel.call_process(peer)
+    kernel.set_process_name(peer)
     prepared = replace(read(RunFolder(Path(root))), resume="--resume" in options)
     device = torch_device(prepared.cluster, peer, played="--played" in options)
     member = None
@@ -67,7 +66,7 @@ def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
 
 
 def live(peer: str, program: Callable[[Say], Outcome]) -> NoReturn:
-    """Be a child of the launcher: run `program`, which may say more on the way, tell how it ended, and end."""
+    """Run `program`, send its messages and its outcome or failure to the launcher, and exit."""
     pipe = os.fdopen(os.dup(sys.stdout.fileno()), "wb", buffering=0)
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # from now on what is printed goes to the log
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
@@ -88,13 +87,13 @@ def live(peer: str, program: Callable[[Say], Outcome]) -> NoReturn:
     with suppress(OSError):
         sys.stdout.flush()
         sys.stderr.flush()
-    os._exit(status)  # all has been said; an engine that was broken off in a call would abort an ordinary exit
+    os._exit(status)  # all output is flushed; an interrupted engine call would abort a normal exit
 
 
 def _die_with_the_launcher() -> None:
-    """End this process when the launcher has ended, even by kill -9: there is nobody left to report to or to stop it.
+    """Exit when the launcher does, even after kill -9, since nothing else would stop this process.
 
-    The kernel does it on Linux; elsewhere, or if the launcher was gone already, the end of standard input says so.
+    On Linux the kernel sees to it. Elsewhere, or if the launcher has already exited, end of standard input signals it.
     """
     kernel.end_with_parent()
     threading.Thread(target=_await_end_of_input, name="launcher", daemon=True).start()

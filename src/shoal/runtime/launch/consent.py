@@ -1,8 +1,7 @@
-"""What somebody else's job may run here.
+"""Controls which code a job received from another machine may run.
 
-A job names callables, and Python has some that delete files. What belongs to Shoal, and torch's optimizers, are
-harmless; anything else runs only if the person who joins has allowed that very name. Code never comes from a peer: it
-has to be here already.
+A job names callables, and some Python callables delete files. Shoal's own and torch's optimizers are harmless; any
+other runs only if the joining user has allowed that exact name. Code is never downloaded: it must already be here.
 """
 
 from __future__ import annotations
@@ -38,12 +37,14 @@ _OPTIMIZER = re.compile(r"torch\.optim:[A-Z]\w*")
 
 
 def check(job: Job, allowed: Collection[str], folder: Path) -> None:
-    """Args:
-    allowed: what ``--allow`` names.
-    folder: where the person's own modules are.
+    """Check the callables and paths that `job` names.
+
+    Args:
+        allowed: the values of ``--allow``.
+        folder: contains the user's own modules.
 
     Raises:
-        UserError: the job names something else, or what is allowed is not here.
+        UserError: a name is not allowed, or is allowed but not on this machine.
     """
     named = dict(_names(job.model_dump(mode="json", exclude={"folder", "cluster"})))
     named |= dict.fromkeys(job.data.files if job.data.source in ("files", "records") else (), "data.files")
@@ -51,12 +52,12 @@ def check(job: Job, allowed: Collection[str], folder: Path) -> None:
 
 
 def named_in(job: Job) -> set[str]:
-    """What `job` names outside Shoal."""
+    """The callables and paths outside Shoal that `job` names."""
     return {name for name, _ in _names(job.model_dump(mode="json", exclude={"folder", "cluster"}))}
 
 
 def check_plan(plan: Plan, allowed: Collection[str], folder: Path) -> None:
-    """A plan names strategies, too, and need not keep to its job. As `check`."""
+    """Like `check`, for a plan: it also names strategies, which may differ from its job's."""
     named = {
         "mixing": [sync.mixing for sync in plan.sync],
         "mixing.topology": [sync.topology for sync in plan.sync],
@@ -67,7 +68,7 @@ def check_plan(plan: Plan, allowed: Collection[str], folder: Path) -> None:
 
 
 def _refuse(named: Mapping[str, str], allowed: Collection[str], folder: Path) -> None:
-    """Args: named: with the key that names it."""
+    """Raise for any name that is not allowed or not importable. `named` maps each name to its job key."""
     if asked := {name: key for name, key in named.items() if name not in allowed}:
         flags = " ".join(f"--allow {shlex.quote(name)}" for name in asked)
         missing = [file for name in asked if (file := _missing(name, folder))]
@@ -82,7 +83,7 @@ def _refuse(named: Mapping[str, str], allowed: Collection[str], folder: Path) ->
 
 
 def _names(table: Any, key: str = "") -> Iterator[tuple[str, str]]:
-    """All that a job names outside Shoal, callables and paths, with the key that names it."""
+    """Yield (name, key) for each callable or path outside Shoal."""
     if isinstance(table, Mapping):
         for name, value in table.items():
             yield from _names(value, f"{key}.{name}" if key else str(name))
@@ -94,7 +95,7 @@ def _names(table: Any, key: str = "") -> Iterator[tuple[str, str]]:
 
 
 def _missing(name: str, folder: Path) -> str:
-    """The file that would be there if ``module:callable`` could be imported; empty if it can, or is no such name."""
+    """The missing file that ``module:callable`` needs; empty if it is importable or `name` has another form."""
     module, colon, _ = name.rpartition(":")
     top = module.partition(".")[0]
     if not colon or not all(part.isidentifier() for part in module.split(".")):

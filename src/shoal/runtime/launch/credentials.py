@@ -1,21 +1,21 @@
-"""What an open run keeps beside its plan, for its user's eyes alone: who may take part, and who is there.
+"""The private ``network`` folder of an elastic run: credentials, invitations and the current membership.
 
     runs/NAME-open/1/network/
-      charter          the secret that makes a member
-      invitations      those that were made here: a name and an end each
+      charter          the run's secret, which proves membership
+      invitations      name and expiry of each invitation created here
       reach.json       port, address and relays: see `shoal.runtime.launch.reachability`
-      contacts.json    the last known addresses of members and relays, those who have left included
+      contacts.json    last known addresses of members and relays, including former ones
       joined           present if this machine's workers last entered a run in progress, absent if they began alone
       clock            seconds by which the run's clock is ahead of this machine's
-      revoked          names of those that were ended, whoever did it
-      came-with        the name of the one with which this machine has come
-      expelled         who is let in no more, and why
-      luggage.json  held.json  job.toml  plan.json   what newcomers are given: see `shoal.runtime.launch.manifest`
-      peers/PEER.json  what a worker of this machine sees of the others, written about once a second
-      spent/PEER.json  what it has heard of how each of them spends its time, those who have left included
+      revoked          names of invitations revoked by any member
+      came-with        name of the invitation that this machine joined with
+      expelled         expelled members, with reasons
+      luggage.json  held.json  job.toml  plan.json   served to joining machines: see `shoal.runtime.launch.manifest`
+      peers/PEER.json  a local worker's view of its peers, written about once a second
+      spent/PEER.json  the time breakdowns that it has received from peers, including former ones
 
-The run's worker reads `revoked` and `expelled` as often as it writes, so any process of the user can revoke and expel,
-and invite by itself.
+A worker rereads `revoked` and `expelled` whenever it writes its view, so any of the user's processes can invite,
+revoke and expel through these files.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from shoal.utils.files import locked, write_whole
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """One of the others, as a worker of this machine sees it.
+    """The status of a connected peer, as a local worker sees it.
 
     Args:
         part: "member", "guest" (about to join) or "relay".
-        through: who forwards what is sent; None where the way is direct.
-        doing: what it says of itself: step, steps, tokens_per_s, doing.
-        came_with: the name of the invitation with which it has come, as it says.
+        through: the peer that relays the traffic; None for a direct link.
+        doing: the status that it reports: step, steps, tokens_per_s, doing.
+        came_with: the name of the invitation that it reports having joined with.
     """
 
     peer: str
@@ -60,7 +60,7 @@ class Seen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """What a worker of this machine sees. `at` in seconds since 1970."""
+    """A local worker's status and that of its peers at Unix time `at`."""
 
     me: str
     address: str
@@ -70,15 +70,15 @@ class View:
 
 
 STALE_S = 20.0
-"""A worker that has shown nothing for so long was killed, or its machine sleeps."""
+"""A view older than this belongs to a worker that was killed or whose machine is asleep."""
 MOST_KNOWN = 32
-"""Contacts that are remembered."""
+"""Maximum number of stored contacts."""
 SKEW_S = 60.0
 """Clocks that differ by less count as equal."""
 
 
 class Network:
-    """Args: run: its folder."""
+    """Reads and writes the ``network`` folder in the run folder `run`."""
 
     def __init__(self, run: Path) -> None:
         self.root = run / "network"
@@ -86,7 +86,7 @@ class Network:
         self._views = self.root / "peers"
 
     def make(self, charter: RunCredentials) -> Network:
-        """Create the folder, unless it is there."""
+        """Create the folder if it does not exist."""
         self.root.mkdir(mode=0o700, exist_ok=True)
         self._views.mkdir(exist_ok=True)
         if not (self.root / "charter").exists():
@@ -95,20 +95,24 @@ class Network:
 
     @property
     def charter(self) -> RunCredentials:
-        """Raises:
-        UserError: this is no open run, or others may read its secrets.
+        """The run's credentials.
+
+        Raises:
+            UserError: the run is not elastic, or other users can read its secrets.
         """
         path = self.root / "charter"
         try:
             if self.root.stat().st_mode & 0o077:
-                raise UserError("others may look into it", file=str(self.root), hint=f"type: chmod 700 {self.root}")
+                raise UserError(
+                    "other users have access to it", file=str(self.root), hint=f"type: chmod 700 {self.root}"
+                )
             return RunCredentials(bytes.fromhex(path.read_text(encoding="ascii")))
         except (OSError, ValueError):
-            hint = "`shoal host` begins an open run, `shoal join` joins one"
-            raise UserError("this is no open run", file=str(self.root.parent), hint=hint) from None
+            hint = "`shoal host` starts an elastic run, `shoal join` joins one"
+            raise UserError("this is not an elastic run", file=str(self.root.parent), hint=hint) from None
 
     def know(self, contacts: Iterable[Contact]) -> None:
-        """Remember where others are, ahead of those known before. The workers of this machine keep seeking them."""
+        """Store `contacts` ahead of the older ones. Local workers keep trying to connect to them."""
         known = dict[str, Contact]()
         for each in (*contacts, *self.contacts()):
             known.setdefault(key_part(each.peer), each)
@@ -124,11 +128,11 @@ class Network:
 
     @property
     def joined(self) -> bool:
-        """Whether the workers of this machine enter a run in progress, rather than begin by themselves."""
+        """Whether the local workers enter a run in progress rather than begin alone."""
         return (self.root / "joined").exists()
 
     def start(self, *, joined: bool) -> None:
-        """Workers are about to start. Removes the views that killed ones have left behind."""
+        """Record how the workers are about to start, and remove the views left by killed ones."""
         if joined:
             write_whole(self.root / "joined", "")
         else:
@@ -146,20 +150,20 @@ class Network:
             write_whole(self.root / "clock", f"{offset if abs(offset) > SKEW_S else 0:.0f}\n")
 
     def now(self) -> float:
-        """Seconds since 1970 on the run's clock."""
+        """Unix time on the run's clock."""
         return time.time() + self.clock_offset
 
     # -------------------------------------------------------------------------------------------------- invitations
 
     def _hosts(self) -> list[Contact]:
-        """Who can let a newcomer in: this machine, relays, and the others, the nearest first.
+        """Contacts that can admit a joining machine: this machine, relays, then other members, nearest first.
 
         Raises:
-            UserError: no worker of this machine takes part, so nobody knows where to send the newcomer.
+            UserError: no local worker is in the run, so no current address is known.
         """
         views = self.views()
         if not views:
-            raise UserError("nobody here takes part in this run", file=str(self.root.parent), hint="join it again")
+            raise UserError("this machine is not in the run", file=str(self.root.parent), hint="join it again")
         contacts = [Contact(peer=view.me, address=view.address) for view in views]
         others = {seen.peer: seen for view in views for seen in view.others if seen.part != "guest" and seen.address}
         ordered = sorted(others.values(), key=lambda seen: (seen.part != "relay", seen.round_trip_s or 0.0, seen.peer))
@@ -170,21 +174,21 @@ class Network:
         return [*told.values()]
 
     def invite(self, expires: float) -> Invitation:
-        """An invitation that holds until `expires`, in seconds since 1970 on this machine's clock.
+        """Create an invitation that is valid until `expires`, a Unix time on this machine's clock.
 
         Raises:
-            UserError: no worker of this machine takes part, so nobody knows where to send the newcomer.
+            UserError: no local worker is in the run, so no current address is known.
         """
         made = self.charter.invite(expires=expires + self.clock_offset, contacts=self._hosts())
         self._append("invitations", [f"{made.admits.name} {int(made.admits.expires - self.clock_offset)}"])
         return made
 
     def renewed(self, invitation: Invitation) -> Invitation:
-        """The same one, which names those who are there by now. Raises as `invite`."""
+        """`invitation` with the current contacts. Raises as `invite`."""
         return replace(invitation, contacts=tuple(self._hosts()[:MOST_CONTACTS]))
 
     def invitations(self) -> dict[str, int]:
-        """Those that were made here: name → end, in seconds since 1970."""
+        """The invitations created here: name → expiry as Unix time."""
         return {name: int(end) for name, end in (line.split() for line in self._lines("invitations"))}
 
     def revoked(self) -> list[str]:
@@ -196,31 +200,31 @@ class Network:
 
     @property
     def came_with(self) -> str:
-        """The name of the invitation with which this machine has come; empty if it began the run."""
+        """The name of the invitation that this machine joined with; empty if it began the run."""
         return "".join(self._lines("came-with"))
 
     def note_invitation(self, name: str) -> None:
         write_whole(self.root / "came-with", f"{name}\n")
 
     def expelled(self) -> dict[str, str]:
-        """Who is let in no more, by the part of the name that follows from the key → why."""
+        """Expelled members: the key-derived part of the name → the reason."""
         return {part: why for part, _, why in (line.partition(" ") for line in self._lines("expelled"))}
 
     def expel(self, whom: Mapping[str, str]) -> None:
         known = self.expelled()
         self._append("expelled", [f"{part} {' '.join(why.split())}" for part, why in whom.items() if part not in known])
 
-    # ----------------------------------------------------------------------------------------------------- who is there
+    # -------------------------------------------------------------------------------------------------- peer status
 
     def show(self, view: View) -> None:
         write_whole(self._views / f"{view.me}.json", json.dumps(asdict(view)))
 
     def hide(self, peer: str) -> None:
-        """`peer` takes part no more."""
+        """Remove the view of `peer`, which has left."""
         (self._views / f"{peer}.json").unlink(missing_ok=True)
 
     def views(self) -> list[View]:
-        """What each worker of this machine sees; none where none takes part."""
+        """The current view of each local worker in the run."""
         found = []
         for path in sorted(self._views.glob("[!.]*.json")):
             with suppress(OSError, ValueError):
@@ -229,13 +233,13 @@ class Network:
         return [view for view in found if time.time() - view.at < STALE_S]
 
     def note_spent(self, me: str, others: Mapping[str, Spent]) -> None:
-        """Write down what the worker `me` has heard of the `others`."""
+        """Store the time breakdowns that the worker `me` has received."""
         (self.root / "spent").mkdir(exist_ok=True)
         told = {peer: spent.told() for peer, spent in others.items()}
         write_whole(self.root / "spent" / f"{me}.json", json.dumps(told))
 
     def spent(self) -> dict[str, Spent]:
-        """What the workers of this machine have heard of others, by the last one that has heard of them."""
+        """The most recent time breakdown that any local worker has received from each peer."""
         found: dict[str, Spent] = {}
         for path in sorted((self.root / "spent").glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns):
             with suppress(OSError, ValueError):
@@ -254,8 +258,8 @@ class Network:
 
 
 @dataclass(frozen=True, slots=True)
-class Going:
-    """An open run that goes on here, and the process that a signal asks to leave it."""
+class ActiveRun:
+    """An elastic run that is active on this machine, and the process to signal in order to leave it."""
 
     folder: Path
     process: int
@@ -263,13 +267,13 @@ class Going:
 
 @contextmanager
 def noted(folder: Path) -> Iterator[None]:
-    """While it is entered, this process takes part in the run, and `going` finds it from any folder."""
+    """Register this process as a participant of the run while entered, so that `going` finds it from any folder."""
     place = state_folder() / "open"
     place.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = place / f"{os.getpid()}.json"
     aside = path.with_name(f".{path.name}")
     write_whole(aside, json.dumps({"folder": str(folder.resolve())}))
-    with locked(aside):  # the lock ends with the process, whereas its number may pass to another one
+    with locked(aside):  # the lock ends with the process, whereas its PID may be reused
         aside.replace(path)
         try:
             yield
@@ -277,24 +281,24 @@ def noted(folder: Path) -> Iterator[None]:
             path.unlink(missing_ok=True)
 
 
-def going() -> list[Going]:
-    """The open runs that this user's processes take part in, by their folders."""
+def going() -> list[ActiveRun]:
+    """The elastic runs that this user's processes take part in, sorted by folder."""
     found = []
     for path in (state_folder() / "open").glob("[!.]*.json"):
         with suppress(OSError, ValueError, LookupError):
             folder, process = Path(json.loads(path.read_bytes())["folder"]), int(path.stem)
             if is_going_on(path) and is_going_on(folder):
-                found.append(Going(folder, process))
+                found.append(ActiveRun(folder, process))
             else:  # it was killed
                 path.unlink()
     return sorted(found, key=lambda run: run.folder)
 
 
 def refuse_twice(run: bytes) -> None:
-    """A machine has one identity in a run, so only one command of it can take part.
+    """A machine has one identity in a run, so only one of its commands can take part.
 
     Raises:
-        UserError: this machine is in the run with the id `run`.
+        UserError: this machine is already in the run with the ID `run`.
     """
     for each in going():
         try:
@@ -307,16 +311,16 @@ def refuse_twice(run: bytes) -> None:
 
 
 def is_going_on(run: Path) -> bool:
-    """Whether a process of this machine works on the run in this folder."""
+    """Whether a local process is working on the run in this folder."""
     with locked(run) as ours:
         return not ours
 
 
-def find(run: Path | None) -> Going:
-    """The one in the folder `run`; where none is named, the only one.
+def find(run: Path | None) -> ActiveRun:
+    """The active run in the folder `run`, or the only active run if `run` is None.
 
     Raises:
-        UserError: it does not go on, or there are several, or none.
+        UserError: no active run matches, or several do.
     """
     there = going()
     if run is not None:
@@ -326,9 +330,9 @@ def find(run: Path | None) -> Going:
         return there[0]
     names = ", ".join(str(each.folder) for each in there)
     if there:
-        raise UserError(f"several open runs go on here: {names}", key="RUN", hint="name one of them")
-    hint = "`shoal host JOB` begins one, `shoal join INVITATION` joins one"
-    raise UserError("no such open run goes on here", key="RUN", value=run and str(run), hint=hint)
+        raise UserError(f"several elastic runs are active here: {names}", key="RUN", hint="name one of them")
+    hint = "`shoal host JOB` starts one, `shoal join INVITATION` joins one"
+    raise UserError("no such elastic run is active here", key="RUN", value=run and str(run), hint=hint)
 
 
 def state_folder() -> Path:

@@ -1,4 +1,4 @@
-"""One message, once: where several processes write to one terminal, and the same has gone wrong in all of them."""
+"""Prints an error only once when several processes share a terminal and fail in the same way."""
 
 from __future__ import annotations
 
@@ -9,38 +9,40 @@ from torch.distributed import DistError
 from shoal.runtime.worlds.rounds import heard
 from shoal.transport.engines import Store
 
-WORD_SECONDS = 3.0
-"""How long a process that failed waits for the first one's word."""
+WAIT_SECONDS = 3.0
+"""How long a failed process waits for rank 0's error message."""
 
 
-class Voices:
-    """Args:
-    store: a corner for this start alone.
-    terminal: equal for processes that write to one terminal.
-    leads: this is the first process, which always speaks: its summary says why it failed.
+class ErrorDeduplicator:
+    """Decides which process prints an error.
+
+    Args:
+        store: a key space for this launch only.
+        terminal: equal for processes that write to one terminal.
+        leads: this is rank 0, which always prints: its summary gives the reason for its failure.
     """
 
     def __init__(self, store: Store, terminal: str, *, leads: bool) -> None:
         self._store, self._terminal, self._leads = store, terminal, leads
 
-    def may_say(self, text: str, *, consequence: bool = False) -> bool:
-        """Whether nobody else at this terminal says it.
+    def should_print(self, text: str, *, consequence: bool = False) -> bool:
+        """Whether this process should print `text`, because no other process on its terminal does.
 
         Args:
-            consequence: of another process's failure, which the first one names if it has failed, too.
+            consequence: the error follows from another process's failure, which rank 0 reports if it has also failed.
         """
         try:
             if self._leads:
                 self._store.set("failed", json.dumps([self._terminal, text]))
                 return True
-            terminal, word = self._first_word()
-            if terminal == self._terminal and (word == text or consequence):
+            terminal, error = self._leader_error()
+            if terminal == self._terminal and (error == text or consequence):
                 return False
             return self._store.add(f"said/{self._terminal}/{text}", 1) == 1
-        except DistError:  # the store has gone, and the first process with it
+        except DistError:  # the store is gone, and rank 0 with it
             return True
 
-    def _first_word(self) -> tuple[str, str]:
-        """The first process's terminal and why it failed, if it did."""
-        terminal, word = json.loads(heard(self._store, "failed", WORD_SECONDS) or '["nobody\'s", ""]')
-        return terminal, word
+    def _leader_error(self) -> tuple[str, str]:
+        """Rank 0's terminal and error message, if it has failed."""
+        terminal, error = json.loads(heard(self._store, "failed", WAIT_SECONDS) or '["nobody\'s", ""]')
+        return terminal, error

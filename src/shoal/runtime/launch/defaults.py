@@ -1,4 +1,4 @@
-"""What an elastic run gets where its job says nothing: the same for `shoal host` and `shoal simulate --open`."""
+"""Default settings of an elastic run, shared by `shoal host` and `shoal simulate --open`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.tuning import ADAPTIVE, LOCAL
 
 MIXINGS = {"data-parallel": ADAPTIVE, "experts": LOCAL}
-"""Planner → its mixing. Replicas of a pipeline stage sum exact gradients, as in a fixed-membership run."""
+"""Planner → synchronisation algorithm. Pipeline replicas sum exact gradients, as in a fixed-membership run."""
 POOLING = "op-fence"
 """The planner for a model that the host cannot hold. It weighs pipelines against replicas."""
 SILENCE_S = 4.0
-"""After which a member counts as failed: one that was killed does not close its connections."""
+"""Silence after which a member counts as failed: a killed process does not close its connections."""
 BUCKETS = [128 << 10] * 4 + [512 << 10] * 4 + [4 << 20]
 """Small ones first, so that the gradients of an adapter or a small model also travel during the backward pass."""
 
@@ -29,31 +29,30 @@ def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | Non
 
     Args:
         fit: plans for the host.
-        stored: the job of the run that is resumed; it stays what it was.
+        stored: the job of the run being resumed, which keeps its choice.
     """
-    chooses = job.source.value(("plan", "name")) is None and (stored is None or stored.plan.name == POOLING)
-    if chooses and stored is None and not is_pooled(open_defaults(job)):
-        try:
-            return fit(job) if job.source.value(("memory", "name")) else _resident_or_fail(fit(job))
-        except UserError as error:
-            if not isinstance(error, DoesNotFit | _Offloads) and not isinstance(error.__cause__, DoesNotFit):
-                raise
-        job = _with(job, "plan", POOLING)
-    elif chooses and stored is not None:
-        job = _with(job, "plan", POOLING)
+    if job.source.value(("plan", "name")) is None:
+        if stored is None and not is_pooled(open_defaults(job)):
+            if (whole := _fit_whole(job, fit)) is not None:
+                return whole
+            job = _with(job, "plan", POOLING)
+        elif stored is not None and stored.plan.name == POOLING:
+            job = _with(job, "plan", POOLING)
     if is_pooled(open_defaults(job)) and job.source.value(("memory", "name")) is None:
-        job = _with(job, "memory", "resident")  # wait for friends rather than train from disk
+        job = _with(job, "memory", "resident")  # wait for more members rather than train from disk
     return fit(job)
 
 
-class _Offloads(UserError):
-    """The model fits only with offloading."""
-
-
-def _resident_or_fail(fitted: Fitted) -> Fitted:
-    if any(segment.memory != "resident" for route in fitted.plan.routes for segment in route.segments):
-        raise _Offloads("the model does not fit")
-    return fitted
+def _fit_whole(job: Job, fit: Callable[[Job], Fitted]) -> Fitted | None:
+    """Plan for the host alone. None if the model does not fit, or needs offloading that the job does not ask for."""
+    try:
+        fitted = fit(job)
+    except UserError as error:
+        if isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit):
+            return None
+        raise
+    resident = all(segment.memory == "resident" for route in fitted.plan.routes for segment in route.segments)
+    return fitted if resident or job.source.value(("memory", "name")) else None
 
 
 def _with(job: Job, table: str, name: str) -> Job:
@@ -61,14 +60,14 @@ def _with(job: Job, table: str, name: str) -> Job:
 
 
 def ample_pool(job: Job) -> Cluster:
-    """Imagined members with any amount of memory. Planning for them finds a job's mistakes before anybody joins."""
+    """A nominal cluster with unlimited memory. Planning for it finds a job's mistakes before any machine joins."""
     found = local(max(2, min(4, job.batch.size)))
     devices = tuple(replace(device, memory_bytes=1e15) for device in found.devices)
     return replace(found, devices=devices, hosts={n: replace(h, memory_bytes=4e15) for n, h in found.hosts.items()})
 
 
 def open_defaults(job: Job) -> Job:
-    """`job` with a synchronisation, a way to average LoRA factors and a deadline for silent members."""
+    """`job` with defaults for the synchronisation algorithm, LoRA factor averaging and the peer deadline."""
 
     def unset(*path: str) -> bool:
         return job.source.value(path) in (None, AUTO)
@@ -79,7 +78,7 @@ def open_defaults(job: Job) -> Job:
         job = job.model_copy(update={"mixing": job.mixing.model_copy(update=mixing)})
     exact = all(traits_of(part).replicas_equal for part in job.by_mixing)
     if unset("model", "adapt", "average") and job.model.adapt.name != "none" and not exact:
-        adapt = job.model.adapt.model_copy(update={"average": "frozen-a"})  # in turns all would wait for all
+        adapt = job.model.adapt.model_copy(update={"average": "frozen-a"})  # alternating phases need a barrier
         job = job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt})})
     if unset("run", "peer_deadline"):
         job = job.model_copy(update={"run": job.run.model_copy(update={"peer_deadline": SILENCE_S})})

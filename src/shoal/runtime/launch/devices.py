@@ -1,4 +1,4 @@
-"""On which of this machine's devices a worker computes."""
+"""Detects this machine's GPUs and assigns a torch device to each worker."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _DRIVERS = ("/dev/nvidiactl", "/dev/dxg", "/dev/nvmap", "/dev/kfd")  # NVIDIA, i
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """A GPU that torch can use. `name` is no other's, whatever number it has in a process.
+    """A GPU that torch can use. `name` is unique and independent of its index in a process.
 
     Args:
-        bfloat16: it computes in that natively.
+        bfloat16: it supports bfloat16 natively.
     """
 
     name: str
@@ -37,7 +37,7 @@ def has_gpu_driver() -> bool:
 
 
 def gpus() -> tuple[Card, ...]:
-    """Those that this process can use. Without a driver there are none, and torch is not imported to say so."""
+    """The GPUs that this process can use. Avoids importing torch when there is no driver."""
     if "torch" not in sys.modules and not has_gpu_driver():
         return ()
     import torch
@@ -53,7 +53,7 @@ def gpus() -> tuple[Card, ...]:
 
 
 def cpu_has_bfloat16() -> bool:
-    """Has the CPU instructions for bfloat16 products? ``SHOAL_CPU_BFLOAT16`` = 0 or 1 overrides what Linux says."""
+    """Whether the CPU has bfloat16 matrix instructions. ``SHOAL_CPU_BFLOAT16`` = 0 or 1 overrides the detection."""
     if (said := os.environ.get("SHOAL_CPU_BFLOAT16")) in ("0", "1"):
         return said == "1"
     try:
@@ -63,12 +63,12 @@ def cpu_has_bfloat16() -> bool:
 
 
 def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, played: bool = False) -> torch.device:
-    """Where `peer` computes.
+    """The device on which `peer` computes.
 
     Args:
-        number: of the worker on this machine; None counts the peers of its kind before it. It takes the GPU with that
-            number among those that this process sees, which may be its own one alone; after the last they begin anew.
-        played: compute on the CPU what this machine has no device for.
+        number: the worker's local index; by default, its position among the peers of its device kind. It selects one
+            of the visible GPUs, modulo their count.
+        played: fall back to the CPU if this machine lacks the device.
 
     Raises:
         UserError: this machine has no such device.
@@ -89,8 +89,7 @@ def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, play
 
 
 def check_devices(cluster: Cluster) -> None:
-    """Raises:
-    UserError: this machine has not all devices of `cluster`; names the first one."""
+    """Raise a `UserError` for the first device of `cluster` that this machine lacks."""
     wanted = [device for device in cluster.devices if device.kind != "cpu"]
     available = len(gpus()) if any(device.kind == "cuda" for device in wanted) else 0
     for device in [device for device in wanted if device.kind != "cuda"] + wanted[available:]:
@@ -99,7 +98,7 @@ def check_devices(cluster: Cluster) -> None:
 
 def _missing(device: Device, available: int) -> UserError:
     if device.kind not in KINDS:
-        hint = f"write {one_of(KINDS)}, or rehearse it with shoal simulate"
+        hint = f"write {one_of(KINDS)}, or simulate it with shoal simulate"
         return UserError(f"no worker trains on device {device.name!r}", key="device.kind", value=device.kind, hint=hint)
     return UserError(
         f"device {device.name!r} is of kind {device.kind!r}, and this machine has {available} of those",

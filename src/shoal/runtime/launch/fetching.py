@@ -1,4 +1,4 @@
-"""Downloads the weights that a member needs: from other members, and from the Hub what none of them has."""
+"""Downloads the weights that a member needs from other members, falling back to the Hub."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from shoal.utils import pieces
 from shoal.utils.text import size
 
 COMMIT_S = 2.0
-"""A download that is killed loses the pieces of at most this time."""
+"""Interval between commits of downloaded pieces, which bounds what a killed download loses."""
 BACKGROUND_WINDOW = 2
 """Pieces that a prefetch requests from a member at a time. Few, so that they fill no router's queue."""
 RETRY_S = 30.0
-"""Between attempts to prefetch what no source had."""
+"""Interval between attempts to prefetch weights that no source had."""
 SHOWN = 3
 
 
@@ -29,7 +29,7 @@ class Fetcher:
     """The `shoal.runtime.worker.weights.Weights` of a member.
 
     Args:
-        tensors: where in the files each parameter's values are.
+        tensors: the byte ranges of each parameter in the weight files.
         log: called as `World.event` after each download.
     """
 
@@ -40,9 +40,9 @@ class Fetcher:
         downloader: Downloader,
         log: Callable[..., Any] = lambda kind, **fields: None,
     ) -> None:
-        self._copy, self._tensors, self._porter, self._log = copy, tensors, downloader, log
-        self._turn = asyncio.Lock()  # one download at a time
-        self._wish: tuple[str, ...] = ()
+        self._copy, self._tensors, self._downloader, self._log = copy, tensors, downloader, log
+        self._lock = asyncio.Lock()  # one download at a time
+        self._to_prefetch: tuple[str, ...] = ()
         self._background: asyncio.Task[None] | None = None
         self._fetching = 0
         self.hub_bytes = 0
@@ -52,31 +52,31 @@ class Fetcher:
 
     async def fetch(self, parameters: Collection[str], progress: Progress) -> None:
         self._fetching += 1
-        self.prefetch(self._wish)  # stops it
+        self.prefetch(self._to_prefetch)  # pauses the prefetch
         try:
             await self.download(self._extents(parameters), progress)
         finally:
             self._fetching -= 1
-            self.prefetch(self._wish)
+            self.prefetch(self._to_prefetch)
 
     def prefetch(self, parameters: Collection[str]) -> None:
-        self._wish = tuple(parameters)
+        self._to_prefetch = tuple(parameters)
         if self._background is not None:
             self._background.cancel()
-        if self._wish and not self._fetching:
+        if self._to_prefetch and not self._fetching:
             self._background = asyncio.get_running_loop().create_task(self._prefetch(), name="prefetch")
 
     async def download(
         self, extents: Sequence[Extent], progress: Progress, *, background: bool = False, patient: bool = False
     ) -> None:
-        """Errors as for `fetch`. `patient`: when no member is connected, wait a while for one."""
-        async with self._turn:
+        """Download `extents`; raises as `fetch`. With `patient`, wait a while if no member is connected."""
+        async with self._lock:
             wanted = self._copy.missing(extents)
             if not wanted:
                 return
             total, done = self._copy.bytes_of(wanted), 0
             pieces.check_room(self._copy.folder, total)
-            members_before, hub_before = self._porter.received_bytes, self.hub_bytes
+            members_before, hub_before = self._downloader.received_bytes, self.hub_bytes
 
             def arrived(nbytes: int) -> None:
                 nonlocal done
@@ -87,14 +87,14 @@ class Fetcher:
                 arrived(0)
                 for name, numbers in wanted.items():
                     await self._from_members(name, numbers, arrived, background=background, patient=patient)
-                    patient = patient and bool(self._porter.sources)
+                    patient = patient and bool(self._downloader.sources)
                 why = await self._from_hub(wanted, arrived) if (wanted := self._copy.missing(extents)) else ""
             except OSError as error:
                 problem, hint = f"weights cannot be stored: {error.strerror}", "free some space, then join again"
                 raise UserError(problem, file=str(self._copy.folder), hint=hint) from error
             finally:
                 hub = self.hub_bytes - hub_before
-                if nbytes := self._porter.received_bytes - members_before + hub:
+                if nbytes := self._downloader.received_bytes - members_before + hub:
                     self._log("fetched", bytes=nbytes, hub_bytes=hub, background=background)
             if wanted := self._copy.missing(extents):
                 raise self._unavailable(wanted, extents, why)
@@ -118,7 +118,7 @@ class Fetcher:
         committing = asyncio.create_task(commit(), name="commit pieces")
         try:
             window = BACKGROUND_WINDOW if background else WINDOW
-            await self._porter.fetch_pieces(artifact, numbers, put, window=window, patient=patient)
+            await self._downloader.fetch_pieces(artifact, numbers, put, window=window, patient=patient)
         finally:
             committing.cancel()
             await asyncio.to_thread(writer.commit)
@@ -137,11 +137,11 @@ class Fetcher:
             stop.set()
 
     async def _prefetch(self) -> None:
-        """The first of the wished parameters, as many as leave the disk's reserve free."""
-        with suppress(UserError, OSError):  # a full disk ends no run
+        """Download the requested parameters in order, as far as the disk's reserve allows."""
+        with suppress(UserError, OSError):  # a full disk must not end the run
             while True:
                 room, extents = shutil.disk_usage(self._copy.folder).free - pieces.RESERVE_BYTES, list[Extent]()
-                for name, numbers in self._copy.missing(self._extents(self._wish)).items():
+                for name, numbers in self._copy.missing(self._extents(self._to_prefetch)).items():
                     for number in numbers:
                         if (room := room - pieces.PIECE_BYTES) >= 0:
                             extents.append((name, number * pieces.PIECE_BYTES, number * pieces.PIECE_BYTES + 1))

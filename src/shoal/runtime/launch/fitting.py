@@ -32,9 +32,7 @@ class TooSmall(UserError):
 
 
 def check_extras(job: Job) -> None:
-    """Raises:
-    UserError: an optional library that `job` needs is not installed.
-    """
+    """Raise a `UserError` if an optional library that `job` needs is not installed."""
     needs = {
         "transformers": job.model.factory.startswith("shoal.models.hugging_face:"),
         "peft": job.model.adapt.name == "lora",
@@ -49,14 +47,14 @@ def check_extras(job: Job) -> None:
 
 
 def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
-    """`plan`, in which everyone holds the whole model, with the micro-batch size, checkpointing and offloading that fit
-    into the memory of `cluster`, which is this machine.
+    """Adapt the micro-batch size, activation checkpointing and offloading of a data-parallel `plan` to the memory of
+    `cluster`, which is this machine.
 
     Raises:
         TooSmall: none fit.
         UserError: the model cannot be built.
     """
-    if plan.experts is not None:  # its share of them is not known yet
+    if plan.experts is not None:  # this machine's share of the experts is not known yet
         return plan
     usable = heap.usable_bytes()
     if usable < math.inf and loading.look(job, lambda found: is_miniature(found.model)):

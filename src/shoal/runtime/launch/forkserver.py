@@ -1,9 +1,9 @@
-"""Worker processes that start at once: forked from one that imports torch while the launcher still plans.
+"""Starts workers quickly by forking them from a process that imports torch while the launcher is still planning.
 
-Importing torch takes seconds of a core, and as much again when the first optimizer is made. Here one process does it
-for all workers of a run, which then share that memory, too: four workers on two slow cores take their first step after
-9 to 11 s instead of 21 to 26 s. The launcher itself cannot be the one to fork: by the time it knows its workers,
-torch's threads run in it, and they do not survive a fork.
+Importing torch takes seconds, and creating the first optimizer as long again. One process pays this for all workers,
+which also share that memory: four workers on two slow cores take their first step after 9 to 11 s instead of 21 to
+26 s. The launcher cannot fork them itself: once it has a plan, torch's threads are running, and they do not survive a
+fork.
 """
 
 from __future__ import annotations
@@ -30,9 +30,12 @@ from shoal.runtime.launch.devices import has_gpu_driver
 from shoal.runtime.launch.signals import FROM_SYSTEM
 from shoal.utils.imports import is_module, run_module
 
-OF_BOTH, OF_WORKERS = ("torch", "shoal.runtime.launch.prepare", "shoal.runtime.launch.session"), ("torch._dynamo",)
-"""What the launcher and its workers import anyway, and what only workers do: torch, with the first optimizer."""
-OF_PRETRAINED = ("transformers", "peft")
+SHARED_MODULES, WORKER_MODULES = (
+    ("torch", "shoal.runtime.launch.prepare", "shoal.runtime.launch.session"),
+    ("torch._dynamo",),
+)
+"""Modules that the launcher and the workers both import, and those that torch imports with the first optimizer."""
+PRETRAINED_MODULES = ("transformers", "peft")
 _REQUEST_BYTES = 1 << 20
 
 
@@ -46,14 +49,14 @@ class Forked:
     returncode: int | None = None
 
     def wait(self) -> int:
-        """The exit status, or minus the signal that ended it. Only once the fork server is closed."""
+        """The exit status, or the negated signal number. Call it only after the fork server is closed."""
         if self.returncode is None:
             self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         return self.returncode
 
 
 class ForkServer(AbstractContextManager["ForkServer"]):
-    """The process from which others are forked. When it is closed, they are this process's own children."""
+    """The process that forks the workers. Closing it makes them children of this process."""
 
     def __init__(self, pid: int, connection: socket.socket) -> None:
         self._pid, self._connection = pid, connection
@@ -62,9 +65,9 @@ class ForkServer(AbstractContextManager["ForkServer"]):
     def start(
         cls, importing: AbstractContextManager[object] | None = None, preload: Sequence[str] = ()
     ) -> ForkServer | None:
-        """Import torch and fork the server, unless that is not safe here; then workers start as any program does.
+        """Import torch and fork the server. Returns None where that is unsafe; workers then start normally.
 
-        It is safe on Linux in a process that has not imported torch before, and so has never computed with it.
+        It is safe on Linux, in a process that has not yet imported torch.
 
         Args:
             importing: entered for the imports, and left before the fork.
@@ -94,8 +97,8 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         self.close()
 
     def fork(self, argv: Sequence[str], *, environment: Mapping[str, str], stderr: int) -> Forked | None:
-        """Start ``python -m module …``, with signals of the system held back; None if the server is gone or `argv`
-        is another program.
+        """Start ``python -m module …`` with stop signals blocked. None if the server is gone or `argv` is another
+        kind of command.
 
         Args:
             stderr: a descriptor; standard input and output are pipes.
@@ -119,7 +122,7 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         return Forked(int(pid), os.fdopen(stdin, "wb", buffering=0), os.fdopen(stdout, "rb", buffering=0))
 
     def close(self) -> None:
-        """End the server; this process becomes the parent of what it has forked."""
+        """Kill the server; this process adopts the forked workers."""
         with suppress(ProcessLookupError, ChildProcessError):
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
@@ -127,30 +130,30 @@ class ForkServer(AbstractContextManager["ForkServer"]):
 
 
 def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
-    """What the workers of a job will probably import. A guess from its text: the server starts before it is read.
+    """The modules that a job's workers will probably import, guessed from its text before it is parsed.
 
-    Nothing on a machine with a GPU: these libraries may initialise CUDA, which does not survive a fork.
+    Empty on a machine with a GPU: these libraries may initialise CUDA, which does not survive a fork.
     """
     with suppress(OSError):
         texts = [job.read_text(errors="replace") if job.is_file() else "", *(overrides or ())]
         if any(re.search(r"^[^#\n]*\bpretrained\s*=", text, re.MULTILINE) for text in texts) and not has_gpu_driver():
-            return OF_PRETRAINED
+            return PRETRAINED_MODULES
     return ()
 
 
 def import_libraries(more: Sequence[str] = ()) -> None:
-    """Import what a command plans with, quickly, unless this process has torch already."""
+    """Import the libraries needed for planning, unless torch is already imported."""
     if "torch" not in sys.modules:
-        _import_for_good(OF_BOTH)
+        _import_without_gc(SHARED_MODULES)
         if "transformers" in more:
             os.environ.setdefault("USE_HUB_KERNELS", "NO")  # it is read on import
-        with suppress(ImportError):  # whoever needs them says what is missing
-            _import_for_good(more)
+        with suppress(ImportError):  # reported where they are used
+            _import_without_gc(more)
 
 
-def _import_for_good(names: Sequence[str]) -> None:
-    """Without garbage collection, which takes a fifth of an import's time, and would later make every forked process
-    copy the memory that they share."""
+def _import_without_gc(names: Sequence[str]) -> None:
+    """Import without garbage collection, which takes a fifth of the import time and would later make every forked
+    process copy the shared pages."""
     gc.disable()
     try:
         for name in names:
@@ -161,14 +164,14 @@ def _import_for_good(names: Sequence[str]) -> None:
 
 
 def serve(connection: socket.socket, parent: int) -> NoReturn:
-    """Be the server until the launcher closes it or `parent`, who started this process, is gone."""
+    """Serve fork requests until the launcher closes the connection or the process `parent` exits."""
     try:
-        os.setsid()  # Ctrl-C is the launcher's
-        signal.pthread_sigmask(signal.SIG_BLOCK, FROM_SYSTEM)  # a worker lets them through once it can save
+        os.setsid()  # only the launcher receives Ctrl-C
+        signal.pthread_sigmask(signal.SIG_BLOCK, FROM_SYSTEM)  # a worker unblocks them once it can save
         kernel.end_with_parent()
         if os.getppid() != parent:
             os._exit(0)
-        _import_for_good(OF_WORKERS)
+        _import_without_gc(WORKER_MODULES)
         while True:
             request, descriptors, _, _ = socket.recv_fds(connection, _REQUEST_BYTES, 3)
             if not request:
@@ -176,7 +179,7 @@ def serve(connection: socket.socket, parent: int) -> NoReturn:
             server = os.getpid()
             if (pid := os.fork()) == 0:
                 connection.close()
-                _become(json.loads(request), descriptors, server)
+                _run_child(json.loads(request), descriptors, server)
             for descriptor in descriptors:
                 os.close(descriptor)
             connection.send(str(pid).encode())
@@ -184,8 +187,8 @@ def serve(connection: socket.socket, parent: int) -> NoReturn:
         os._exit(0)
 
 
-def _become(request: tuple[list[str], dict[str, str]], descriptors: Sequence[int], server: int) -> NoReturn:
-    """Be the program that was asked for, once the launcher is this process's parent."""
+def _run_child(request: tuple[list[str], dict[str, str]], descriptors: Sequence[int], server: int) -> NoReturn:
+    """Run the requested module once the launcher has adopted this process."""
     argv, environment = request
     os.setsid()
     for number, descriptor in enumerate(descriptors):
@@ -193,7 +196,7 @@ def _become(request: tuple[list[str], dict[str, str]], descriptors: Sequence[int
         os.close(descriptor)
     os.environ.clear()
     os.environ.update(environment)
-    while os.getppid() == server:  # until then the launcher can neither wait for this process nor take it along
+    while os.getppid() == server:  # until then the launcher cannot wait for this process, nor kill it by exiting
         time.sleep(0.001)
     status = 1
     try:

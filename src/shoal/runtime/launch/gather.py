@@ -1,4 +1,4 @@
-"""How processes that somebody else has started come together, before any of them knows what the run is."""
+"""The rendezvous of externally launched processes, before the run is prepared."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from shoal.transport.engines import PrefixStore, Store, TCPStore
 START_SECONDS = 300.0
 """How long the processes of one run wait for one another to be started."""
 LEAVE_SECONDS, FIRST_LEAVES_SECONDS = 5.0, 30.0
-"""How long the process that keeps the store waits at the end for the others, and they for the first one, which writes
-the summary. Some may have died."""
-LAST_WORD_SECONDS = 0.3
-"""What the first one needs to say its last word, when it has left."""
+"""How long, on exit, the store's host waits for the other ranks, and they wait for rank 0, which writes the summary.
+Some may have died."""
+LAST_OUTPUT_SECONDS = 0.3
+"""Time for rank 0 to print its last message after leaving."""
 _PAUSE = 0.02
 
 
 @contextmanager
 def gathered(here: RankInfo, mine: str = "") -> Iterator[tuple[Coordinator, Round]]:
-    """Meet all processes of this start. While it is entered, one of them keeps the store if no launcher does.
+    """Meet all processes of this launch. While entered, one of them hosts the store if the launcher does not.
 
     Args:
-        mine: what the first process is to hear of this one.
+        mine: this process's message to rank 0.
 
     Raises:
-        UserError: the environment does not say where to meet, or the store's port is taken.
-        PeerLost: some have not come in time.
+        UserError: the environment names no rendezvous address, or the store's port is in use.
+        PeerLost: a process did not arrive in time.
     """
     where = from_environment()
     keeps = here.keeps_store and not where.kept
@@ -50,10 +50,10 @@ def gathered(here: RankInfo, mine: str = "") -> Iterator[tuple[Coordinator, Roun
 
 
 def _leave(store: Store, here: RankInfo, *, keeps: bool) -> None:
-    """Leave in an order in which nobody loses anything.
+    """Leave in an order that loses no output.
 
-    The first process goes first: when one has failed, torchrun ends all others at once, and the first one's summary
-    says what has happened. Who keeps the store goes last.
+    Rank 0 goes first: torchrun kills all processes as soon as one fails, and rank 0's summary explains the failure.
+    The store's host goes last.
     """
     if here.leads:
         store.set("first left", "")
@@ -63,7 +63,7 @@ def _leave(store: Store, here: RankInfo, *, keeps: bool) -> None:
     if keeps:
         _wait(lambda: store.add("left", 0) >= here.size, LEAVE_SECONDS)
     if not here.leads:
-        time.sleep(LAST_WORD_SECONDS)
+        time.sleep(LAST_OUTPUT_SECONDS)
 
 
 def _wait(until: Callable[[], bool], seconds: float) -> None:
@@ -73,10 +73,10 @@ def _wait(until: Callable[[], bool], seconds: float) -> None:
 
 
 def join(where: Coordinator, number: int, size: int, *, mine: str = "", deadline: float, corner: str = "") -> Round:
-    """The round of the `size` processes that meet at `where` in this `corner`, of which this one has that `number`.
+    """Join, as rank `number`, the rendezvous of `size` processes at `where` under the key prefix `corner`.
 
     Raises:
-        PeerLost: the store does not answer, or some have not come within `deadline` seconds.
+        PeerLost: the store does not answer, or a process did not arrive within `deadline` seconds.
     """
     ask_again_soon()
     try:

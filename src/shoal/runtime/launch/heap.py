@@ -19,11 +19,11 @@ from typing import Any
 MARGIN_BYTES = 40e6
 """Trimming begins this far below the budget."""
 GROWTH_BYTES = 12e6
-"""Between two trims, so that a process whose tensors fill the budget does not trim all the time."""
+"""Minimum growth between trims, so that a process whose tensors fill the budget does not trim constantly."""
 RESERVED_BYTES = 220e6
 """Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
 MEMBER_BYTES = 110e6
-"""What a member of an open run needs beyond a worker's planned memory: connections, downloads and the planner."""
+"""Overhead of an elastic run's member beyond its planned memory: connections, downloads and the planner."""
 STACK_BYTES = 2 << 20
 POLL_S = 0.01
 _STATM = Path("/proc/self/statm")
@@ -33,7 +33,8 @@ _MMAP_THRESHOLD, _MAPPED_BYTES = -3, 128 * 1024
 
 @contextmanager
 def within(budget_bytes: float) -> Iterator[None]:
-    """Does nothing without glibc, or for a budget that the process exceeds already: one that counts tensors alone."""
+    """Trim the heap near the budget. A no-op without glibc, or if the budget is already exceeded (it then counts only
+    tensors)."""
     libc = _glibc()
     if libc is None or budget_bytes <= private_bytes():
         yield

@@ -1,4 +1,4 @@
-"""An open run begins on this machine, and others are invited."""
+"""Starts or resumes an elastic run on this machine (`shoal host`)."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def begin(
     reach: Reach = Reach(),  # noqa: B008 - it is frozen
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Prepared:
-    """Prepare an open run that begins with the workers of this machine, and what newcomers are given of it.
+    """Prepare an elastic run that starts with this machine's workers, and the manifest for joining machines.
 
     Args:
-        label: what a person calls this machine; see `names_here`.
-        resume: go on with the newest one of this job, if there is one. Its invitations hold as before. If other members
-            are training, this machine joins them and takes their settings.
-        relay: what `shoal relay` has printed on another machine. It is told this run's secret, and serves the run.
+        label: this machine's display name; see `names_here`.
+        resume: continue the job's newest run, if there is one. Its invitations stay valid. If other members are
+            training, this machine joins them and adopts their settings.
+        relay: the line printed by `shoal relay` on another machine, which receives the run's secret and serves it.
 
     Raises:
-        UserError: something a person wrote cannot be used, or nobody could join such a run.
+        UserError: the input is invalid, or the job cannot run with changing membership.
     """
     job = jobs.load(job_file, overrides)
     before = saved(runs, f"{job.name}-open") if resume else None
@@ -57,7 +57,9 @@ def begin(
             warnings.warn(said, Notice, stacklevel=2)
             return back
     if job.cluster is not None:
-        warnings.warn(f"{job.cluster} is not used: an open run has whoever comes", Notice, stacklevel=2)
+        warnings.warn(
+            f"{job.cluster} is not used: an elastic run trains on the machines that join", Notice, stacklevel=2
+        )
     prepared = prepare(
         job_file,
         overrides=overrides,

@@ -1,7 +1,7 @@
-"""Joining a run: the launcher visits a member, downloads what it needs, and lays out the run's folder here.
+"""Joins an elastic run: the launcher connects to a member, downloads what it needs and creates the run folder.
 
-The workers that it starts then connect by themselves, as members. A machine that returns uses the folder that it has:
-with its member name and its newest checkpoint it joins whoever is there, or goes on alone until somebody appears.
+The workers then connect on their own, as members. A returning machine reuses its folder, member name and newest
+checkpoint: it joins the members that it finds, or continues alone until one appears.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from shoal.job import Job
 from shoal.runtime.launch.credentials import Network, refuse_twice
 from shoal.runtime.launch.devices import gpus
 from shoal.runtime.launch.fitting import fitted
-from shoal.runtime.launch.manifest import Progress, Taken, keep, shelf
+from shoal.runtime.launch.manifest import DownloadedRun, Progress, keep, shelf
 from shoal.runtime.launch.prepare import Prepared, here, offered, read, texts, with_threads, write
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.slots import numbered, on_this_machine
-from shoal.runtime.launch.visit import Brought, Guest, UnreachableError, relays_of
+from shoal.runtime.launch.visit import GuestConnection, JoinResult, UnreachableError, relays_of
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
@@ -36,18 +36,18 @@ from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 
 RETURN_S = 6.0
-"""How long a machine that returns looks for members before it goes on alone."""
+"""How long a returning machine looks for members before it continues alone."""
 
 
 def names_here(
     charter: RunCredentials, label: str | None, workers: int | None, before: RunFolder | None = None
 ) -> tuple[str, ...]:
-    """What the workers of this machine are called in the run.
+    """The peer names of this machine's workers.
 
     Args:
-        label: what a person calls this machine; None: as `before`, or else its host name.
-        workers: None: as many as `before`, or else one for each GPU, or one.
-        before: the run's folder, if this machine has been in the run.
+        label: this machine's display name; by default the one in `before`, or else the host name.
+        workers: by default as many as in `before`, or else one per GPU, or one.
+        before: the run folder, if this machine has been in the run.
     """
     had = clusters.load(before.cluster).peers if before is not None and before.cluster.is_file() else ()
     label = label or (label_of(had[0]) if had else this_machine())
@@ -72,11 +72,11 @@ def bring(
     progress: Progress,
     workers: int | None = None,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
-) -> Brought:
-    """Be a guest, and take over what there is. Arguments and errors as of `Guest` and its `take`."""
+) -> JoinResult:
+    """Connect as a guest and download the run. Arguments and errors as for `GuestConnection` and `GuestConnection.take`."""
 
-    async def go() -> Brought:
-        async with Guest(invitation, label) as guest:
+    async def go() -> JoinResult:
+        async with GuestConnection(invitation, label) as guest:
             fit = partial(fitted, cluster=resources.cluster(here(names_here(guest.charter, label, workers))))
             return await guest.take(home, allowed, progress, fit=fit)
 
@@ -85,7 +85,7 @@ def bring(
 
 
 def move_in(
-    brought: Brought,
+    brought: JoinResult,
     *,
     label: str,
     workers: int | None,
@@ -93,9 +93,9 @@ def move_in(
     reach: Reach,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Prepared:
-    """Lay out the run's folder on this machine, for workers that join the others."""
+    """Create the run folder for workers that join a run in progress."""
     taken, names = brought.taken, names_here(brought.charter, label, workers)
-    prepared = _seated(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
+    prepared = _prepare_local(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
     write(prepared.folder, texts(prepared))
     network = Network(prepared.folder.root).make(brought.charter)
     keep(network.root, taken.manifest, taken.held, taken.downloaded_bytes)
@@ -118,12 +118,12 @@ def come_back(
     allowed: Collection[str] = (),
     progress: Progress = lambda done, of, what: None,
 ) -> Prepared | None:
-    """Look for the members of the run in `folder`, and prepare to join them. None: none of them answers.
+    """Look for the members of the run in `folder` and prepare to rejoin them. None if no member answers.
 
-    If they have resumed the run with other settings, these are taken over. Arguments as for `names_here` and `bring`.
+    If they have resumed the run with other settings, adopt those. Arguments as for `names_here` and `bring`.
 
     Raises:
-        UserError: this machine was expelled or is in the run already, or as for `bring`.
+        UserError: this machine was expelled or is already in the run, or as for `bring`.
     """
     network = Network(folder.root)
     charter = network.charter
@@ -131,8 +131,10 @@ def come_back(
     names = names_here(charter, label, workers, folder)
     contacts = [contact for contact in network.contacts() if contact.peer not in names]
 
-    async def visit() -> Brought | None:
-        async with Guest(None, label_of(names[0]), charter=charter, contacts=contacts, patience=RETURN_S) as guest:
+    async def visit() -> JoinResult | None:
+        async with GuestConnection(
+            None, label_of(names[0]), charter=charter, contacts=contacts, patience=RETURN_S
+        ) as guest:
             same = await guest.catalogue() == shelf(network.root)[1]
             network.know(guest.contacts)
             network.note_clock(guest.clock_offset)
@@ -147,14 +149,14 @@ def come_back(
         return None
     stored = read(folder)
     if brought is None:
-        return _reopened(_seated(stored.job, stored.plan, folder, names, resources), reach)
+        return _reopened(_prepare_local(stored.job, stored.plan, folder, names, resources), reach)
     if (job := _updated(stored, brought.taken)) is None:
         brought, runs = replace(brought, came_with=network.came_with), folder.root.resolve().parents[1]
         return move_in(
             brought, label=label_of(names[0]), workers=len(names), runs=runs, reach=reach, resources=resources
         )
     keep(network.root, brought.taken.manifest, brought.taken.held, brought.taken.downloaded_bytes)
-    return _reopened(_seated(job, brought.taken.plan, folder, names, resources), reach)
+    return _reopened(_prepare_local(job, brought.taken.plan, folder, names, resources), reach)
 
 
 def go_on_alone(
@@ -165,18 +167,18 @@ def go_on_alone(
     reach: Reach,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Prepared:
-    """Prepare to go on from the newest checkpoint in `folder`. The workers keep seeking the members that they knew.
+    """Prepare to continue from the newest checkpoint in `folder`. The workers keep looking for known members.
 
     Raises:
         UserError: the run is finished.
     """
     stored, names = read(folder), names_here(Network(folder.root).charter, label, workers, folder)
     refuse_to_resume(folder.checkpoints, stored.job)
-    return _reopened(replace(_seated(stored.job, stored.plan, folder, names, resources), joined=False), reach)
+    return _reopened(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), joined=False), reach)
 
 
-def _updated(stored: Prepared, taken: Taken) -> Job | None:
-    """The members' job with this machine's files; None if this machine's checkpoints are of no use for it."""
+def _updated(stored: Prepared, taken: DownloadedRun) -> Job | None:
+    """The members' job with this machine's files; None if the local checkpoints are incompatible with it."""
     mine = stored.job
     if json.loads(taken.manifest)["corpus"] == loading.load_corpus(mine).digest():
         run = taken.job.run.model_copy(update={"threads": mine.run.threads})
@@ -187,7 +189,7 @@ def _updated(stored: Prepared, taken: Taken) -> Job | None:
     return None
 
 
-def _seated(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
+def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
     if resources.memory_bytes is None and is_pooled(job) and folder.cluster.is_file():  # as much as last time
         resources = replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
     slots, cluster = on_this_machine(len(names)), resources.cluster(here(names))

@@ -1,4 +1,4 @@
-"""What the Linux kernel does for a process that asks (``prctl``). Elsewhere nothing happens."""
+"""Linux process controls (``prctl``); no-ops on other systems."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def adopt_orphans() -> None:
     _prctl(_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
 
 
-def call_process(name: str) -> None:
+def set_process_name(name: str) -> None:
     """Show `name`, cut to 15 bytes, in ``top`` and ``ps -o comm``."""
     _prctl(_SET_NAME, ctypes.c_char_p(name.encode()))
 

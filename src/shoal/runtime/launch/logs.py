@@ -1,8 +1,8 @@
-"""The logs that a peer leaves in the run folder: its events, written through, and its spans, about once a second.
+"""A peer's logs in the run folder: events, written unbuffered, and spans, flushed about once a second.
 
-Both are JSON lines. A worker that was killed leaves a last line that is torn; readers skip it, and a resumed run starts
-on a line of its own. A run folder that was resumed holds several *sessions* in one event log; each begins with a
-``session`` event, and `last_session` gives the events of the newest one.
+Both are JSON lines. A killed worker may leave a truncated last line; readers skip it, and a resumed run starts a new
+line. The event log of a resumed run holds several *sessions*; each begins with a ``session`` event, and `last_session`
+returns the events of the newest.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ FLUSH_SECONDS = 1.0
 
 
 class EventLog:
-    """Appends events to a file, one line each, handed to the operating system at once: a kill -9 loses nothing.
+    """Appends events to a file, one unbuffered line each, so that kill -9 loses nothing.
 
     Args:
         path: created if absent.
-        session: names this run of the folder; the same for all peers.
+        session: identifies this launch; the same for all peers.
     """
 
     def __init__(self, path: Path, *, session: str) -> None:
@@ -45,8 +45,8 @@ class EventLog:
 
 @contextmanager
 def span_file(path: Path, trace: Trace) -> Iterator[None]:
-    """Write the spans of `trace` to a file while it grows. The file holds the newest session only; when the trace is
-    thinned out, so is the file."""
+    """Stream the spans of `trace` to a file. It holds only the newest session, and is rewritten when the trace is
+    thinned."""
     done = threading.Event()
 
     def follow(file: Notes) -> None:
@@ -76,7 +76,7 @@ def span_file(path: Path, trace: Trace) -> Iterator[None]:
 
 
 def _append(file: Notes, spans: Sequence[Span], written: int) -> int:
-    """Write those after the first `written`; returns how many are written now."""
+    """Write the spans after the first `written`, and return the new total."""
     new = spans[written:]
     write_spans(file, new)
     return written + len(new)
@@ -99,12 +99,12 @@ def _span_line(s: Span) -> str:
 
 
 def read_events(path: Path) -> list[Event]:
-    """All events in a peer's log; lines that are torn or not ours are skipped. The peer is the file's name."""
+    """All events in a peer's log, skipping truncated and foreign lines. The file's stem names the peer."""
     return [event for raw in _objects(path) if (event := event_in(path.stem, raw))]
 
 
 def event_in(peer: str, raw: Mapping[str, Any]) -> Event | None:
-    """The event that a line of a log says, if it is one."""
+    """The event in a parsed log line, if any."""
     if isinstance(raw.get("kind"), str) and isinstance(raw.get("at"), int | float):
         fields = {key: value for key, value in raw.items() if key not in ("kind", "at")}
         return Event(peer, raw["kind"], float(raw["at"]), fields)
@@ -112,20 +112,20 @@ def event_in(peer: str, raw: Mapping[str, Any]) -> Event | None:
 
 
 def read_spans(path: Path) -> tuple[list[Span], int]:
-    """The spans in a peer's file, and how many were dropped for want of room."""
+    """The spans in a peer's file, and the number dropped because the trace was full."""
     lines = [*_objects(path)]
     return [span for raw in lines if (span := span_in(path.stem, raw))], sum(map(dropped_in, lines))
 
 
 def span_in(peer: str, raw: Mapping[str, Any]) -> Span | None:
-    """The span that a line says, if it is one."""
+    """The span in a parsed log line, if any."""
     if raw.keys() >= {"lane", "name", "start", "stop"}:
         return Span(peer, raw["lane"], raw["name"], raw["start"], raw["stop"], raw.get("args", {}))
     return None
 
 
 def dropped_in(raw: Mapping[str, Any]) -> int:
-    """How many spans were dropped, if a line says so."""
+    """The number of dropped spans that a parsed log line records."""
     return int(raw.get("dropped", 0))
 
 
@@ -157,10 +157,10 @@ def _objects(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def objects(lines: bytes) -> Iterator[dict[str, Any]]:
-    """What JSON lines hold; those that are torn are skipped."""
+    """Parse JSON lines, skipping truncated ones."""
     for line in lines.splitlines():
         try:
-            raw = json.loads(line.decode())  # of bytes it would look for the encoding, line by line
+            raw = json.loads(line.decode())  # given bytes, it would detect the encoding for every line
         except ValueError:
             continue
         if isinstance(raw, dict):
@@ -168,7 +168,7 @@ def objects(lines: bytes) -> Iterator[dict[str, Any]]:
 
 
 _ENCODER = json.JSONEncoder(default=str, separators=(",", ":"))
-"""One for all lines: to make it takes longer than a line."""
+"""Shared, since creating an encoder takes longer than encoding a line."""
 
 
 def _line(raw: Mapping[str, Any]) -> str:

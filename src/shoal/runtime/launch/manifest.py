@@ -1,10 +1,9 @@
-"""What a newcomer is given of a run: its job, its plan, its texts and the trained weights that it began with, as
-parcels, and the versions that they are for.
+"""The manifest of an elastic run: the artifacts that a joining machine downloads, and the versions that they require.
 
-The job that travels names no file of the machine that it comes from. Texts travel as tokens, and lie in everybody's
-token cache, where the same texts may have put them before. What has been learnt meanwhile is no parcel: those who
-train hand it over. The weights of a pretrained model are listed in its manifest (`shoal.models.partial`): the member of
-a pooled run downloads only those of its stages, when it knows them.
+The artifacts are the job, the plan, the tokenised text and the initial weights. The served job names no file of the
+host. Tokens go into each member's token cache, which may already hold them. Training state is not an artifact: members
+transfer it directly. A pretrained model's weights have a manifest of their own (`shoal.models.partial`), so a member of
+a pooled run downloads only those of its stages, once these are assigned.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 import shoal
 from shoal import job as jobs
@@ -44,15 +43,15 @@ from shoal.utils import pieces
 from shoal.utils.files import Source, write_whole
 from shoal.utils.pieces import Artifact
 
-MOST_BYTES = {"luggage": 64e6, "job": 1e6, "tokens": math.inf, published_files.WEIGHTS: math.inf}
-"""The largest that a newcomer accepts of each parcel, if it fits on the disk; of any other, `SETTINGS_BYTES`."""
+MOST_BYTES = {"manifest": 64e6, "job": 1e6, "tokens": math.inf, published_files.WEIGHTS: math.inf}
+"""Size limit for each downloaded artifact, disk space permitting. Others are limited to `SETTINGS_BYTES`."""
 SETTINGS_BYTES = 256e6
 T = TypeVar("T")
-_LUGGAGE, _HELD, _MANIFEST = "luggage.json", "held.json", f"{published_files.PRETRAINED}/{MANIFEST}"
+_RUN_MANIFEST, _HELD, _WEIGHTS_MANIFEST = "luggage.json", "held.json", f"{published_files.PRETRAINED}/{MANIFEST}"
 _DOWNLOADED = "downloaded"
 
 Progress = Callable[[int, int, str], None]
-"""``progress(bytes that are there, of so many, what)``."""
+"""``progress(bytes done, bytes in total, label)``."""
 
 
 class Versions(BaseModel):
@@ -65,24 +64,24 @@ class Versions(BaseModel):
 
 
 class RunManifest(Versions):
-    """The list of all parcels.
+    """Lists all artifacts of a run.
 
     Args:
         corpus: the digest of the data.
-        rows: the digest of the tokens, and how many of them are trained on; empty where data are no text.
-        skeleton: the parts of the pretrained weights that are read to build the model with placeholders.
-        tensors: those that each parameter reads.
+        rows: the digest of the tokens and the sizes of their splits; empty for data other than text.
+        skeleton: the byte ranges of the pretrained weights that are read to build the model with placeholders.
+        tensors: the byte ranges that each parameter reads.
     """
 
     corpus: str
     rows: str = ""
-    parcels: dict[str, Artifact]
+    artifacts: dict[str, Artifact] = Field(alias="parcels")
     skeleton: list[Extent] = []
     tensors: dict[str, list[Extent]] = {}
 
 
 def pack(prepared: Prepared, folder: Path) -> None:
-    """Lay ready in `folder` what newcomers are given of a run."""
+    """Write the manifest and the artifacts for joining machines to `folder`."""
     job, corpus = prepared.job, loading.load_corpus(prepared.job)
     held, changes, rows = {"job": folder / "job.toml", "plan": folder / "plan.json"}, dict[str, Any](), ""
     if isinstance(corpus, TextCorpus):
@@ -99,7 +98,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
     skeleton, tensors = list[Extent](), dict[str, list[Extent]]()
     if job.model.pretrained is not None:
         files = [held.pop(label) for label in [*held] if label.endswith(".safetensors")]
-        held[_MANIFEST], skeleton, tensors = published_files.survey(job, files, folder)
+        held[_WEIGHTS_MANIFEST], skeleton, tensors = published_files.survey(job, files, folder)
         held[published_files.PRETRAINED] = files[0].parent
     begun = {"pretrained": published_files.PRETRAINED, "weights": published_files.WEIGHTS}
     named_here = {key: name for key, name in begun.items() if getattr(job.model, key) is not None}
@@ -118,24 +117,24 @@ def pack(prepared: Prepared, folder: Path) -> None:
         skeleton=skeleton,
         tensors=tensors,
     )
-    keep(folder, found.model_dump_json().encode(), held)
+    keep(folder, found.model_dump_json(by_alias=True).encode(), held)
 
 
 def keep(folder: Path, manifest: bytes, held: Mapping[str, Path], downloaded_bytes: int = 0) -> None:
-    """Note in `folder` what there is to give, and where it lies; under ``pretrained``, the folder of the weights."""
+    """Store the manifest and its artifacts' local paths in `folder`. ``pretrained`` maps to the weights' folder."""
     write_whole(folder / _HELD, json.dumps({label: str(path.absolute()) for label, path in held.items()}))
-    write_whole(folder / _LUGGAGE, manifest)
+    write_whole(folder / _RUN_MANIFEST, manifest)
     if downloaded_bytes:
         write_whole(folder / _DOWNLOADED, str(downloaded_bytes))
 
 
 def shelf(folder: Path) -> tuple[Shelf, Artifact]:
-    """What `keep` has noted, for newcomers to take; and the parcel that lists all others."""
-    found, content = Shelf(), (folder / _LUGGAGE).read_bytes()
+    """The artifacts recorded by `keep`, ready to serve, and the manifest's own artifact."""
+    found, content = Shelf(), (folder / _RUN_MANIFEST).read_bytes()
     manifest = RunManifest.model_validate_json(content)
     held = _held(folder)
-    for label in held.keys() & manifest.parcels.keys():
-        found.put(held[label], manifest.parcels[label])
+    for label in held.keys() & manifest.artifacts.keys():
+        found.put(held[label], manifest.artifacts[label])
     if (copy := _copy(held)) is not None:
         for name, artifact in copy.files.items():
             found.put(copy.folder / name, artifact)
@@ -143,14 +142,16 @@ def shelf(folder: Path) -> tuple[Shelf, Artifact]:
 
 
 def weights(folder: Path, downloader: Downloader, log: Callable[..., None]) -> Weights:
-    """How a worker of the run whose luggage is in `folder` gets its weights. `log`: as `World.event`."""
+    """The weight source for a worker of the run whose manifest is in `folder`. `log`: as `World.event`."""
     with suppress(FileNotFoundError):  # one worker logs what the launcher has downloaded
         nbytes = int((folder / _DOWNLOADED).read_text(encoding="ascii"))
         (folder / _DOWNLOADED).unlink()
         log("fetched", bytes=nbytes, background=False)
     if (copy := _copy(_held(folder))) is None:
         return LocalWeights()
-    return Fetcher(copy, RunManifest.model_validate_json((folder / _LUGGAGE).read_bytes()).tensors, downloader, log)
+    return Fetcher(
+        copy, RunManifest.model_validate_json((folder / _RUN_MANIFEST).read_bytes()).tensors, downloader, log
+    )
 
 
 def _held(folder: Path) -> dict[str, Path]:
@@ -158,13 +159,13 @@ def _held(folder: Path) -> dict[str, Path]:
 
 
 def _copy(held: Mapping[str, Path]) -> Copy | None:
-    manifest = manifest_in(held[_MANIFEST].parent) if _MANIFEST in held else None
+    manifest = manifest_in(held[_WEIGHTS_MANIFEST].parent) if _WEIGHTS_MANIFEST in held else None
     return manifest and Copy(held[published_files.PRETRAINED], manifest)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Taken:
-    """What a newcomer has taken over: the job, for this machine, and the plan; and what it can give to others."""
+class DownloadedRun:
+    """A downloaded run: the job and plan for this machine, and the artifacts that it can now serve."""
 
     job: Job
     plan: Plan
@@ -182,51 +183,51 @@ async def take(
     home: Path,
     progress: Progress = lambda done, of, what: None,
     fit: Callable[[Job, Plan], Plan] = lambda job, plan: plan,
-) -> Taken:
-    """Download what this machine needs to join. What would keep it from training is reported before the weights come.
+) -> DownloadedRun:
+    """Download what this machine needs to join. Obstacles to training are reported before the weights are fetched.
 
     Args:
-        host: who let me in, for errors.
-        allowed: what the job may use beside Shoal; see `shoal.runtime.launch.consent`.
-        home: where the person's own modules are.
+        host: the admitting member, named in errors.
+        allowed: names outside Shoal that the job may use; see `shoal.runtime.launch.consent`.
+        home: contains the user's own modules.
         fit: adapts the plan of a run that is not pooled to this machine; see `shoal.runtime.launch.fitting`.
 
     Raises:
-        UserError: another version, something that is not here or not allowed, or too little disk or memory.
-        BadMessage: `host` has given what makes no sense.
-        PeerLost: nobody is there any more.
+        UserError: a version mismatch, a missing or disallowed module, or too little disk or memory.
+        BadMessage: `host` sent invalid data.
+        PeerLost: no member is connected any more.
     """
-    content = await downloader.fetch_bytes(catalogue, most=MOST_BYTES["luggage"])
-    _check_versions(_sense(host, lambda: Versions.model_validate_json(content)))
-    manifest = _sense(host, lambda: RunManifest.model_validate_json(content))
+    content = await downloader.fetch_bytes(catalogue, most=MOST_BYTES["manifest"])
+    _check_versions(_validated(host, lambda: Versions.model_validate_json(content)))
+    manifest = _validated(host, lambda: RunManifest.model_validate_json(content))
     cache, held = tokens.cache_folder(), dict[str, Path]()
     cache.mkdir(parents=True, exist_ok=True)
 
     def place(label: str) -> Path:
-        """Where a parcel is kept. Those labelled ``FOLDER/NAME`` share a folder that is named by all their contents."""
+        """An artifact's cache path. Those labelled ``FOLDER/NAME`` share a folder named by their joint hash."""
         group, _, name = label.partition("/")
         if not name:
-            return cache / f"{manifest.parcels[label].name}.{label}"
-        labels = sorted(other for other in manifest.parcels if other.startswith(f"{group}/"))
-        named = [(published_files.name_of(other), manifest.parcels[other].name) for other in labels]
+            return cache / f"{manifest.artifacts[label].name}.{label}"
+        labels = sorted(other for other in manifest.artifacts if other.startswith(f"{group}/"))
+        named = [(published_files.name_of(other), manifest.artifacts[other].name) for other in labels]
         return cache / f"{hashlib.sha256(repr(named).encode()).hexdigest()}.{group}" / published_files.name_of(label)
 
     def locate(label: str) -> Path:
-        _sense(host, lambda: manifest.parcels[label].hashes)
-        known = _known(cache, manifest.rows) if label == "tokens" else None
-        return held.setdefault(label, known or _sense(host, lambda: place(label)))
+        _validated(host, lambda: manifest.artifacts[label].hashes)
+        known = _cached_tokens(cache, manifest.rows) if label == "tokens" else None
+        return held.setdefault(label, known or _validated(host, lambda: place(label)))
 
     async def get(label: str) -> Path:
         if not (path := held.get(label) or locate(label)).exists():
-            artifact, most = manifest.parcels[label], MOST_BYTES.get(label, SETTINGS_BYTES)
+            artifact, most = manifest.artifacts[label], MOST_BYTES.get(label, SETTINGS_BYTES)
             pieces.check_room(cache, min(artifact.size, most))
             path.parent.mkdir(exist_ok=True)
             await downloader.fetch(artifact, path, most=most, progress=lambda done, of: progress(done, of, label))
         return path
 
     async def get_folder(group: str) -> Path:
-        paths = [await get(label) for label in manifest.parcels if label.startswith(f"{group}/")]
-        return _sense(host, lambda: paths[0].parent)
+        paths = [await get(label) for label in manifest.artifacts if label.startswith(f"{group}/")]
+        return _validated(host, lambda: paths[0].parent)
 
     async def get_weights(extents: list[Extent]) -> None:
         try:
@@ -236,29 +237,29 @@ async def take(
             raise PeerLost("every member", 0, f"{error}; repeat `shoal join` when more members are there") from error
 
     text = (await get("job")).read_text(encoding="utf-8")
-    job = _sense(host, lambda: Source.parse(text, file="the run's job").validate(Job))
+    job = _validated(host, lambda: Source.parse(text, file="the run's job").validate(Job))
     job = job.model_copy(update={"folder": str(home)})
     consent.check(job, allowed, home)
     check_extras(job)
     written = (await get("plan")).read_text(encoding="utf-8")
-    plan = _sense(host, lambda: Plan.from_json(written))
+    plan = _validated(host, lambda: Plan.from_json(written))
     consent.check_plan(plan, allowed, home)
 
     pooled, fetcher, wanted, coming_bytes = is_pooled(job), None, list[Extent](), 0
     if job.model.pretrained is not None:
         held[published_files.PRETRAINED] = await get_folder(published_files.PRETRAINED)
-        copy = _sense(host, lambda: _checked_copy(held, manifest))
+        copy = _validated(host, lambda: _checked_copy(held, manifest))
         await asyncio.to_thread(copy.link_cached)
         wanted = manifest.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
         fetcher, coming_bytes = Fetcher(copy, {}, downloader), copy.bytes_of(copy.missing(wanted))
         job = _changed(job, "model", pretrained=str(copy.folder))
     large = ["tokens"] * (job.data.source == "tokens") + [published_files.WEIGHTS] * (job.model.weights is not None)
     pieces.check_room(
-        cache, coming_bytes + sum(manifest.parcels[label].size for label in large if not locate(label).exists())
+        cache, coming_bytes + sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
     )
 
     if job.data.source == "tokens":
-        tokenizer, whole = job.data.tokenizer, "tokenizer" in manifest.parcels
+        tokenizer, whole = job.data.tokenizer, "tokenizer" in manifest.artifacts
         if tokenizer != "bytes":
             tokenizer = str(await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER)))
         job = _changed(job, "data", files=[str(await get("tokens"))], tokenizer=tokenizer)
@@ -279,7 +280,7 @@ async def take(
         job = _changed(job, "model", weights=str(await get(published_files.WEIGHTS)))
     own = own or await asyncio.to_thread(examine, job)
     downloaded = downloader.received_bytes + (fetcher.hub_bytes if fetcher else 0)
-    return Taken(job=job, plan=own, manifest=content, held=held, downloaded_bytes=downloaded)
+    return DownloadedRun(job=job, plan=own, manifest=content, held=held, downloaded_bytes=downloaded)
 
 
 def _changed(job: Job, table: str, **values: Any) -> Job:
@@ -287,11 +288,13 @@ def _changed(job: Job, table: str, **values: Any) -> Job:
 
 
 def _checked_copy(held: Mapping[str, Path], manifest: RunManifest) -> Copy:
-    """Raises:
-    LookupError, ValueError: manifest and luggage do not agree.
+    """The local copy of the pretrained weights.
+
+    Raises:
+        LookupError, ValueError: the weights' manifest and the run's manifest disagree.
     """
     if (copy := _copy(held)) is None:
-        raise LookupError(_MANIFEST)
+        raise LookupError(_WEIGHTS_MANIFEST)
     sizes = {name: artifact.size for name, artifact in copy.files.items() if artifact.hashes}
     for name, start, stop in chain(manifest.skeleton, *manifest.tensors.values()):
         if not 0 <= start <= stop <= sizes[name]:
@@ -302,36 +305,36 @@ def _checked_copy(held: Mapping[str, Path], manifest: RunManifest) -> Copy:
 def _check_versions(there: Versions) -> None:
     if there.protocol != shoal.PROTOCOL:
         problem = (
-            f"this run is of shoal {there.shoal} (protocol {there.protocol}),"
+            f"this run uses shoal {there.shoal} (protocol {there.protocol}),"
             f" and here is {shoal.__version__} (protocol {shoal.PROTOCOL})"
         )
         hint = f"in the environment of shoal: pip install 'shoal=={there.shoal}'"
         if there.protocol < shoal.PROTOCOL:
-            hint = f"ask the host to update Shoal and go on with --resume, or {hint}"
+            hint = f"ask the host to update Shoal and continue with --resume, or {hint}"
         raise UserError(problem, hint=hint)
     if there.torch != torch_release():
         hint = f"in the environment of shoal: pip install 'torch=={there.torch}.*'"
-        raise UserError(f"this run is of torch {there.torch}, and here is {torch_release()}", hint=hint)
+        raise UserError(f"this run uses torch {there.torch}, but this machine has {torch_release()}", hint=hint)
 
 
 def _check(job: Job, plan: Plan, manifest: RunManifest) -> None:
-    """Are model and data those of the run, where they are made by the person's own code?"""
+    """Check that the model and data built by the user's own code match those of the run."""
     if job.data.source != "tokens" and loading.load_corpus(job).digest() != manifest.corpus:
         hint = "ask for the same data, or its newest version"
-        raise UserError("what it gives here is not what the run is trained on", key="data.source", hint=hint)
+        raise UserError("its data on this machine differ from the run's", key="data.source", hint=hint)
     if job.model.factory in consent.HARMLESS:
         return
     here = loading.look(job, lambda found: {name: tuple(p.shape) for name, p in found.model.named_parameters()})
     for piece in (piece for spec in plan.blocks for piece in spec.slices):
         if (shape := here.get(piece.name)) != piece.shape:
             is_ = "is not in it" if shape is None else f"has shape {shape} in it"
-            problem = f"it makes another model here: {piece.name!r}, trained in shape {piece.shape}, {is_}"
+            problem = f"it builds a different model here: {piece.name!r}, trained in shape {piece.shape}, {is_}"
             hint = "ask for the newest version of the module"
             raise UserError(problem, key="model.factory", value=job.model.factory, hint=hint)
 
 
-def _known(cache: Path, rows: str) -> Path | None:
-    """A token file that the same texts have left here."""
+def _cached_tokens(cache: Path, rows: str) -> Path | None:
+    """A cached token file with the same contents, if any."""
     for path in sorted(cache.glob("*.tokens")):
         found = tokens.read(path)
         if found is not None and _rows(found) == rows:
@@ -343,10 +346,10 @@ def _rows(found: tokens.Tokens) -> str:
     return f"{found.digest}:{len(found.train)}:{len(found.held_out)}"
 
 
-def _sense(host: str, make: Callable[[], T]) -> T:
-    """What `make` makes of what `host` has given."""
+def _validated(host: str, make: Callable[[], T]) -> T:
+    """Call `make`, reporting any failure as invalid data from `host`."""
     try:
         return make()
     except (ValidationError, ShoalError, ValueError, TypeError, LookupError) as error:
         first = " ".join(str(error).split())[:200]
-        raise BadMessage(host, 0, f"has given something that makes no sense: {first}") from None
+        raise BadMessage(host, 0, f"sent invalid data: {first}") from None

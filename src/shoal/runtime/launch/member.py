@@ -1,4 +1,4 @@
-"""What the worker of an open run has instead of a rendezvous: its key, its door and its links."""
+"""How a worker of an elastic run connects without a rendezvous: its key, admission control and endpoint."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.errors import PeerLost
 from shoal.runtime.launch import manifest, reachability
 from shoal.runtime.launch.credentials import Network
 from shoal.runtime.launch.prepare import Prepared
-from shoal.runtime.launch.status import Doing, Home
+from shoal.runtime.launch.status import StatusLobby, WorkerStatus
 from shoal.runtime.worker.weights import Weights
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.endpoint import Endpoint
@@ -21,41 +21,41 @@ FIRST_S = 60.0
 
 
 class Member:
-    """`peer`'s way into the run. `known` are the members that it calls first; none, if it begins the run."""
+    """`peer`'s connection to the run. `known` are the members that it dials first; empty if it begins the run."""
 
     def __init__(self, prepared: Prepared, peer: str) -> None:
         self._network = network = Network(prepared.folder.root)
         self._peer, self._number = peer, prepared.workers.index(peer)
-        self._home: Home | None = None
-        self.doing = Doing(prepared.job.run.steps)
+        self._lobby: StatusLobby | None = None
+        self.doing = WorkerStatus(prepared.job.run.steps)
         self.known = {contact.peer: contact.address for contact in network.contacts()} if prepared.joined else {}
         if not prepared.joined and self._number:
             self.known = _first(network, prepared.workers[0])
 
-    def links(self) -> Home:
+    def links(self) -> StatusLobby:
         """Called once, on the event loop."""
         network, peer, charter = self._network, self._peer, self._network.charter
         secret = secret_of(peer, machine_secret(), charter.run)
-        things, catalogue = manifest.shelf(network.root)
-        door = Doorkeeper(
+        artifacts, catalogue = manifest.shelf(network.root)
+        admission = Doorkeeper(
             peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=network.came_with, now=network.now
         )
-        endpoint = Endpoint(peer, secret, door, note=_say, **reachability.links(network.reach, self._number))
-        self._home = Home(endpoint, door, things, network=network, doing=self.doing)
-        return self._home
+        endpoint = Endpoint(peer, secret, admission, note=_say, **reachability.links(network.reach, self._number))
+        self._lobby = StatusLobby(endpoint, admission, artifacts, network=network, doing=self.doing)
+        return self._lobby
 
     def weights(self, world: World) -> Weights:
-        assert self._home is not None
-        return manifest.weights(self._network.root, self._home.downloader, world.event)
+        assert self._lobby is not None
+        return manifest.weights(self._network.root, self._lobby.downloader, world.event)
 
     @property
     def turned_away(self) -> str:
-        """Why the others want no more of this machine; empty if they do."""
-        return "" if self._home is None else self._home.turned_away
+        """The reason why the other members reject this machine, or an empty string."""
+        return "" if self._lobby is None else self._lobby.turned_away
 
 
 def _first(network: Network, first: str) -> dict[str, str]:
-    """Where the first worker of this machine is, once it says so."""
+    """Wait for the address of this machine's first worker."""
     until = time.monotonic() + FIRST_S
     while time.monotonic() < until:
         for view in network.views():

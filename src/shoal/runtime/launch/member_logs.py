@@ -16,9 +16,9 @@ from shoal.utils.files import write_whole
 from shoal.utils.trace import Trace
 
 MOST_LINES = 20_000
-"""Of spans, and of events: about 300 kB after compression."""
+"""Limit on spans, and on events: about 300 kB after compression."""
 MOST_BYTES = 32_000_000
-"""Of a received log after decompression."""
+"""Limit on a received log after decompression."""
 _SEPARATOR = "\0"
 
 

@@ -1,4 +1,4 @@
-"""What a worker process tells its launcher: reports, its outcome or its failure, as JSON lines on a pipe."""
+"""Messages from a worker process to its launcher: reports, and its outcome or failure, as JSON lines on a pipe."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ class Failure:
 
     Args:
         peer: the worker that failed.
-        text: one line for a person.
-        code: of the `ShoalError`; ``"crash"`` for any other exception, ``"died"`` for a process that went without a
-            word, ``"ended"`` for one that the launcher had to end.
-        exit_status: what a command that meets this failure ends with.
-        lost: the peer that this failure is about, if it only passes on another one's loss.
-        step: the step at which it noticed.
+        text: a one-line message for the user.
+        code: of the `ShoalError`; ``"crash"`` for any other exception, ``"died"`` for a process that exited without a
+            message, ``"ended"`` for one that the launcher killed.
+        exit_status: the command's exit status for this failure.
+        lost: the peer whose failure caused this one, if any.
+        step: the step at which it was detected.
     """
 
     peer: str
@@ -32,7 +32,7 @@ class Failure:
 
     @property
     def cause(self) -> bool:
-        """Whether this failure can be the reason of the others, and is not only their consequence."""
+        """Whether this failure can be a root cause rather than a consequence of another."""
         return self.lost is None and self.code != "ended"
 
 
@@ -41,8 +41,8 @@ _KINDS = {kind.__name__.lower(): kind for kind in (Report, Outcome, Failure)}
 
 
 def failure(peer: str, error: BaseException) -> Failure:
-    """The failure that `error` is, seen by `peer`."""
-    text = " ".join(str(error).split())  # one line, whatever it was
+    """Describe `error`, raised in `peer`, as a `Failure`."""
+    text = " ".join(str(error).split())
     if not isinstance(error, ShoalError):
         return Failure(peer=peer, text=f"{type(error).__name__}: {text}", code="crash", exit_status=1)
     lost, step = (error.peer, error.step) if isinstance(error, PeerError) else (None, None)
@@ -55,7 +55,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(line: bytes) -> Message | None:
-    """The message in `line`, or None where there is none (what user code printed before the pipe was ours)."""
+    """The message in `line`; None for other text, such as user output printed before stdout was redirected."""
     try:
         raw = json.loads(line)
         kind, fields = next(iter(raw.items()))

@@ -1,4 +1,4 @@
-"""What a worker's process holds of memory at most, as its log tells it."""
+"""Logs the peak memory of a worker process."""
 
 from __future__ import annotations
 
@@ -11,27 +11,24 @@ import torch
 from shoal.utils.trace import Event
 
 EVERY_S = 10.0
-"""Between two looks."""
+"""Interval between measurements."""
 
-NEWS = 1.01
-"""How many times more it must be to be worth a line."""
+MIN_GROWTH = 1.01
+"""Factor by which a peak must grow to be logged again."""
 
 
-class Held:
-    """Called with each event of a worker: whether it is time to say something of its memory, and what.
+class PeakMemory:
+    """Called with each event of a worker; returns a ``memory`` event when one is due.
 
-    ``host`` is what the process has had in main memory at most, of which it had ``before`` before there was a model;
-    ``device`` what its tensors have taken on an accelerator.
-
-    Args:
-        device: where the worker computes.
+    Its fields: ``host``, the peak resident memory; ``before``, the resident memory before the model was built;
+    ``device``, the peak allocated on the GPU.
     """
 
     def __init__(self, device: torch.device, *, every_s: float = EVERY_S) -> None:
         self._device, self._every = device, every_s
         self._before = resident()
         self._due = time.monotonic() + every_s
-        self._told = (0, 0)
+        self._logged = (0, 0)
         self._last = Event("", "", 0.0)
 
     def __call__(self, event: Event) -> Event | None:
@@ -42,18 +39,18 @@ class Held:
         return self.news()
 
     def news(self) -> Event | None:
-        """An event at the time of the last one, if more is held than has been told."""
+        """An event with the last event's time, if a peak has grown since it was last logged."""
         host = resident(most=True)
         device = torch.cuda.max_memory_allocated(self._device) if self._device.type == "cuda" else 0
-        if host <= NEWS * self._told[0] and device <= NEWS * self._told[1]:
+        if host <= MIN_GROWTH * self._logged[0] and device <= MIN_GROWTH * self._logged[1]:
             return None
-        self._told = host, device
+        self._logged = host, device
         fields = {"host": host, "before": self._before} | ({"device": device} if device else {})
         return Event(self._last.peer, "memory", self._last.at, fields)
 
 
 def resident(*, most: bool = False) -> int:
-    """Bytes that this process has in main memory, or has had at `most`; 0 where the system does not say."""
+    """This process's resident bytes, or their peak if `most`; 0 if the system does not report them."""
     with suppress(OSError, ValueError, IndexError, StopIteration):
         wanted = "VmHWM:" if most else "VmRSS:"
         lines = Path("/proc/self/status").read_text(encoding="ascii", errors="replace").splitlines()

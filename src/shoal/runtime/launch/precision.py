@@ -10,7 +10,7 @@ from shoal.runtime.launch.slots import Slot
 
 
 def with_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> Job:
-    """`job` with the precision that it leaves open chosen for workers on `slots`, one for each device of `cluster`."""
+    """`job` with the default precision for workers on `slots`, one per device of `cluster`, unless it sets one."""
     if "precision" in job.run.model_fields_set or job.model.pretrained is None:
         return job
     if not all(_is_native(device.kind, slot) for device, slot in zip(cluster.devices, slots, strict=True)):

@@ -1,5 +1,4 @@
-"""From what a person typed to a run folder with the job, the cluster and the plan in it, every mistake found before a
-worker starts."""
+"""Turns a command's arguments into a run folder with a job, cluster and plan, validated before any worker starts."""
 
 from __future__ import annotations
 
@@ -45,12 +44,12 @@ class Prepared:
     """A run that can start.
 
     Args:
-        resume: it continues from the newest whole checkpoint in `folder`.
-        before: the job as the run had it until now; of a fresh run, as it was before `settle` chose what it left open.
-        numbers: of each worker among those of its machine that compute on the same kind of device.
-        gpus: how many the workers use together, where they are processes.
-        open: members come and go, and `cluster` lists only this machine's workers.
-        joined: they enter a run in progress; otherwise they begin by themselves, and merge with whoever appears.
+        resume: it continues from the newest complete checkpoint in `folder`.
+        before: the resumed run's previous job; for a fresh run, the job before `settle` resolved its defaults.
+        numbers: each worker's index among those of its machine with the same kind of device.
+        gpus: the number of GPUs that the worker processes use in total.
+        open: the run is elastic, and `cluster` lists only this machine's workers.
+        joined: the workers enter a run in progress; otherwise they begin alone and merge with members that appear.
     """
 
     job: Job
@@ -66,7 +65,7 @@ class Prepared:
 
     @property
     def workers(self) -> tuple[str, ...]:
-        """Those who are started together, and whose logs are in the folder."""
+        """The workers that are launched together and log to the folder."""
         return self.cluster.peers if self.open else self.plan.peers
 
 
@@ -96,21 +95,21 @@ def prepare(
         cluster_file: instead of the one that the job names.
         workers: on this machine alone, without a cluster file; by default one for each GPU, or two.
         runs: the folder of all runs; a fresh run gets the next number under its job's name there.
-        resume: take the newest run of this job that has saved something; where there is no run, a fresh one. The
+        resume: continue the job's newest run that has a checkpoint, or start a fresh one if there is no run. The
             run keeps the defaults it began with (`shoal.job.stored`).
-        world: where the workers will live.
-        elastic: a simulation of an open run, which gets the same defaults.
-        used: the highest number that a run in a folder has on any machine, where not all share this one's.
-        slots: of the processes, where somebody else has started them; each is one device of the cluster.
-        names: of the workers on this machine, where others come and go; then no cluster file counts.
-        resources: of each of those.
-        judge: predicts plans by the virtual world, to choose between the planner's last few.
-        settle: chooses what the job leaves open (``mixing.name = "auto"``).
+        world: where the workers will run.
+        elastic: a simulation of an elastic run, which gets the same defaults.
+        used: returns the highest run number in a folder on any machine, for machines that do not share it.
+        slots: of externally launched processes; each is one device of the cluster.
+        names: of this machine's workers in an elastic run; cluster files are then ignored.
+        resources: limits for each of those workers.
+        judge: evaluates the planner's final candidates by simulation.
+        settle: resolves automatic settings (``mixing.name = "auto"``).
         weights: the run computes values, so the weights of a model on the Hub are downloaded now.
         progress: called with the name of each phase of planning.
 
     Raises:
-        UserError: something a person wrote cannot be used.
+        UserError: the job, the cluster or an option is invalid.
     """
     elastic = elastic or world == "open"
     keep = partial(_as_stored, runs=runs, world=world, elastic=elastic) if resume else None
@@ -131,7 +130,7 @@ def prepare(
     job = with_threads(resources.job(asked), taken)
     if world == "open":
         cluster = offered(job, cluster, resources)
-    if world in ("processes", "lab"):  # the devices of a simulation, and of those who will join, are unknown
+    if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
         job = with_precision(job, cluster, taken)
         cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
 
@@ -164,7 +163,7 @@ def prepare(
     if resume and before is not None and before.mixing == job.mixing:
         plan = _with_stored_graphs(plan, cluster, folder)
     if resume and before is not None and world == "open" and _planned_by(before) == _planned_by(job):
-        with suppress(UserError, ValueError):  # members that merge need the same plan, whoever made it
+        with suppress(UserError, ValueError):  # members that merge need the same plan
             plan = read(folder).plan
     prepared = Prepared(
         job=job,
@@ -186,9 +185,7 @@ def prepare(
 
 
 def _check_survivable(job: Job) -> None:
-    """Raises:
-    UserError: the workers of `job` could not go on without one of them.
-    """
+    """Raise a `UserError` if `job` could not continue after a worker fails."""
     if job.run.collective != "ring":
         raise job.error("run.collective", "it cannot continue without a failed worker", hint='write "ring"')
     for part in job.by_mixing:
@@ -212,13 +209,13 @@ def load(
     *,
     keep: Callable[[Job], Job] | None = None,
 ) -> tuple[Job, Cluster]:
-    """The job as it is written and the cluster that it is for, both checked. Arguments as for `prepare`.
+    """Load and validate the job, as written, and its cluster. Arguments as for `prepare`.
 
     Args:
         keep: adds the settings of the run that is resumed.
 
     Raises:
-        UserError: something in them cannot be used.
+        UserError: the job or the cluster is invalid.
     """
     job = jobs.load(job_file, overrides)
     job = keep(job) if keep else job
@@ -234,13 +231,13 @@ def texts(prepared: Prepared) -> list[str]:
 
 
 def write(folder: RunFolder, texts: Sequence[str]) -> None:
-    """Write what `texts` gave into a run's folder, each file whole or not at all."""
+    """Write the result of `texts` to a run folder, each file atomically."""
     for path, text in zip((folder.job, folder.cluster, folder.plan), texts, strict=True):
         write_whole(path, text)
 
 
 def read(folder: RunFolder) -> Prepared:
-    """What `write` wrote.
+    """Read the run that `write` stored.
 
     Raises:
         UserError: `folder` is not the folder of a run.
@@ -260,11 +257,10 @@ def read(folder: RunFolder) -> Prepared:
 def cluster_of(
     job: Job, file: Path | None = None, workers: int | None = None, slots: Sequence[Slot] | None = None
 ) -> Cluster:
-    """The cluster in `file`, or the one that `job` names, or the processes that sit on `slots`, or `workers` on this
-    machine.
+    """The cluster in `file`, else the one that `job` names, else that of `slots`, else `workers` on this machine.
 
     Raises:
-        UserError: the file cannot be used, or `workers` contradicts what there is.
+        UserError: the file is invalid, or `workers` contradicts the file or the slots.
     """
     named = _file(job, file)
     if named is None and slots and workers not in (None, len(slots)):
@@ -287,10 +283,10 @@ def _gpus(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
     """How many GPUs there are for the workers.
 
     Args:
-        ours: we start the workers, on the devices that a file names.
+        ours: Shoal starts the workers, on the devices that a cluster file names.
 
     Raises:
-        UserError: a device is not here.
+        UserError: this machine lacks a device.
     """
     if ours:
         check_devices(cluster)
@@ -298,7 +294,7 @@ def _gpus(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
 
 
 def here(names: Sequence[str]) -> Cluster:
-    """Workers of this machine, called by these names."""
+    """A cluster of local workers with these names."""
     found = cluster_for(on_this_machine(len(names)))
     return replace(found, devices=tuple(replace(d, name=name) for d, name in zip(found.devices, names, strict=True)))
 
@@ -310,7 +306,7 @@ def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
 
 
 def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
-    """`cluster`, whose CPU devices have no more memory than a process here may use."""
+    """`cluster` with the memory of its CPU devices capped at `usable_bytes`."""
     short = [device for device in cluster.devices if device.kind == "cpu" and device.memory_bytes > usable_bytes]
     if not short:
         return cluster
@@ -320,14 +316,14 @@ def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
 
 
 def with_threads(job: Job, slots: Sequence[Slot]) -> Job:
-    """`job` with its number of threads written down: the bits depend on it, and a replay needs the same."""
+    """`job` with an explicit thread count: results depend on it bitwise, so a replay needs the same."""
     if job.run.threads is not None:
         return job
     return job.model_copy(update={"run": job.run.model_copy(update={"threads": threads_each(slots)})})
 
 
 def located(job: Job, make: Callable[[], T]) -> T:
-    """What `make` makes; a planner's complaint about a key is pointed at the place in the job file."""
+    """Call `make`, adding the location in the job file to any error about a job key."""
     try:
         return make()
     except UserError as error:
@@ -337,7 +333,7 @@ def located(job: Job, make: Callable[[], T]) -> T:
 
 
 def _last_job(folder: RunFolder) -> Job | None:
-    """The job that a run had until now, unless another version wrote it in a way that this one cannot read."""
+    """The run's stored job; None if another version wrote it in an unreadable form."""
     try:
         return load_stored(folder.job)
     except UserError:
@@ -345,7 +341,7 @@ def _last_job(folder: RunFolder) -> Job | None:
 
 
 def _as_stored(job: Job, *, runs: Path, world: World, elastic: bool) -> Job:
-    """`job` with the defaults that the run to be resumed began with. A closed run without a checkpoint starts over."""
+    """`job` with the resumed run's original defaults. A fixed-membership run without a checkpoint starts over."""
     try:
         found = saved(runs, _run_name(job, world))
     except OSError as error:
@@ -355,8 +351,8 @@ def _as_stored(job: Job, *, runs: Path, world: World, elastic: bool) -> Job:
 
 
 def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:
-    """`plan` with the graphs that were designed for the run in `folder`, if it is the same run on the same cluster:
-    another version may design other ones."""
+    """`plan` with the stored run's designed gossip graphs, if run and cluster are unchanged: another version might
+    design different ones."""
     try:
         stored = read(folder)
     except (UserError, ValueError):
@@ -367,7 +363,7 @@ def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan
 
 
 def _planned_by(job: Job) -> dict[str, Any]:
-    """The settings that the plan of an open run depends on."""
+    """The settings that the plan of an elastic run depends on."""
     return job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"})
 
 
@@ -376,8 +372,8 @@ def _run_name(job: Job, world: World) -> str:
 
 
 def _folder(job: Job, runs: Path, *, resume: bool, world: World, used: Callable[[Path], int]) -> tuple[RunFolder, bool]:
-    """The folder, and whether it is that of a run to go on with. torchrun starts the same command at the first time and
-    after a loss, so with ``--resume`` there may be none yet.
+    """The run folder, and whether it is resumed. torchrun uses one command for the first start and for restarts, so
+    with ``--resume`` there may be no run yet.
     """
     name = _run_name(job, world)
     try:
@@ -390,17 +386,17 @@ def _folder(job: Job, runs: Path, *, resume: bool, world: World, used: Callable[
 
 
 def saved(runs: Path, name: str) -> RunFolder | None:
-    """The newest run of this name that has saved something; where none has, the newest one."""
+    """The newest run of this name that has a checkpoint, or else the newest run."""
     before = RunFolder.newest_first(runs, name)
     return next((folder for folder in before if committed(folder.checkpoints)), before[0] if before else None)
 
 
 def cut_off(before: RunFolder) -> int:
-    """The steps in the newest checkpoint of a run that could not say how it ended, since its machine went down or its
-    launcher was killed; else 0."""
+    """The step of the newest checkpoint if the run ended without a summary (its machine went down or its launcher was
+    killed); otherwise 0."""
     saved = committed(before.checkpoints)
     try:
-        with before.claimed():  # it is not going on
+        with before.claimed():  # fails while the run is active
             told = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
     except (UserError, OSError, ValueError, LookupError, TypeError):
         return 0

@@ -1,9 +1,9 @@
-"""One process per device on this machine: started, watched, and gone at the end whatever happens.
+"""Starts, supervises and always cleans up one worker process per device on this machine.
 
-The launcher keeps the store at which the workers meet, on a free loopback port. Each worker has a pipe on which
-its reports come back, a pipe that tells it when the launcher is gone, and a log for what it prints. The first worker
-that fails gives the others a moment to stop by themselves (they notice, name the peer and the step, and exit); what is
-left then is killed. A signal to the launcher goes to all workers, which agree on a step, save once and exit.
+The launcher hosts the rendezvous store on a free loopback port. Each worker has a pipe for its reports, a pipe whose
+closing signals the launcher's exit, and a log for its output. After the first failure the other workers get a grace
+period to detect it, name the peer and the step, and exit; the rest are then killed. A signal to the launcher is
+forwarded to all workers, which agree on a step, save one checkpoint and exit.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ LOG_TAIL_BYTES = 2000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ending:
-    """How a run ended. `signal` is the one that the launcher was sent, if any; `failures` has causes first.
-    `survived`: failures were tolerated, and the other workers have done all steps."""
+    """How a run ended. `signal` is the one that the launcher received, if any; `failures` lists root causes first.
+    `survived`: failures were tolerated, and the other workers completed all steps."""
 
     outcomes: Mapping[str, Outcome]
     failures: tuple[Failure, ...] = ()
@@ -73,16 +73,16 @@ class _Child:
     failure: Failure | None = None
     killed: bool = False
     ended: bool = False
-    kill_at: float = math.inf  # finite once the others go on without it
+    kill_at: float = math.inf  # finite once the others continue without it
 
     def end(self, *, now: bool = False) -> bool:
-        """Reap the process if it has ended, and whatever it started with it (it leads a process group of its own); true
-        if that is news. With `now` it is killed if it has not."""
+        """Reap the process if it has exited, and kill its process group. With `now`, kill it even if it is running.
+        Returns whether this call reaped it."""
         if self.ended or not (_has_exited(self.process) or now):
             return False
         self.killed = not _has_exited(self.process)
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, signal.SIGKILL)  # while unreaped it holds the group's number: nobody else can
+            os.killpg(self.process.pid, signal.SIGKILL)  # the group ID cannot be reused until the leader is reaped
         self.process.wait()
         self.ended = True
         return True
@@ -108,29 +108,29 @@ def launch(
         folder: holds the job, the cluster and the plan; gets the logs.
         threads: per worker.
         stop_grace: seconds that the workers have after a signal; a second signal ends the wait.
-        resume: the workers continue from the folder's last whole checkpoint.
-        tell: gets the leader's reports as they come.
+        resume: the workers continue from the folder's last complete checkpoint.
+        tell: receives the leader's reports.
         command: peer → argument vector of its process; None is `shoal.runtime.launch.child`.
-        coordinator: where the workers meet, if they cannot at a store of this process.
-        server: forks the processes, and is closed then; without it each starts Python and imports torch by itself.
-        open_run: the workers find each other by themselves, and when one fails the others go on.
-        tolerant: the workers meet at a store, but go on without one that fails; it is killed if it does not exit.
+        coordinator: the rendezvous, if the workers cannot use a store in this process.
+        server: forks the processes and is then closed; without it, each starts Python and imports torch itself.
+        open_run: an elastic run: the workers find each other without a store and survive failures.
+        tolerant: the workers meet at a store but continue without a failed one, which is killed if it does not exit.
     """
     with ExitStack() as stack:
         signals = stack.enter_context(StopSignals())
         ours = {"OMP_NUM_THREADS": str(threads)}
         if not open_run:
             ours |= (coordinator or stack.enter_context(keep_store())).environment()
-        watch = _Watch(signals, stop_grace, tell, one_fate=not (open_run or tolerant), tolerant=tolerant)
+        supervisor = _Supervisor(signals, stop_grace, tell, fail_together=not (open_run or tolerant), tolerant=tolerant)
         try:
             with server or nullcontext():
                 for peer in peers:
                     argv = command(peer) if command else child_command(folder, peer, resume=resume, open_run=open_run)
-                    watch.add(_start(argv, peer, folder, {**os.environ, **ours}, server))
-            watch.until_all_ended()
+                    supervisor.add(_start(argv, peer, folder, {**os.environ, **ours}, server))
+            supervisor.until_all_ended()
         finally:
-            watch.kill_all()
-        return watch.ending()
+            supervisor.kill_all()
+        return supervisor.ending()
 
 
 def child_command(
@@ -139,9 +139,9 @@ def child_command(
     """The argument vector of a real worker process.
 
     Args:
-        paced: it takes the time of its device in the cluster file.
-        played: a device that is not on this machine is played by the CPU.
-        open_run: it takes part in an open run.
+        paced: it is slowed to the speed of its device in the cluster file.
+        played: the CPU stands in for a device that this machine lacks.
+        open_run: it takes part in an elastic run.
     """
     chosen = {"--resume": resume, "--paced": paced, "--played": played, "--open": open_run}
     options = [option for option, on in chosen.items() if on]
@@ -166,7 +166,7 @@ def _start(
 
 
 def _execute(argv: Sequence[str], environment: Mapping[str, str], stderr: BinaryIO) -> subprocess.Popen[bytes]:
-    # A signal between the process's start and its own handler would kill it unsaved: it starts with these held back.
+    # Start with stop signals blocked: one arriving before the handler is installed would kill the worker unsaved.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, FROM_SYSTEM)
     try:
         return subprocess.Popen(
@@ -182,11 +182,11 @@ def _execute(argv: Sequence[str], environment: Mapping[str, str], stderr: Binary
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-class _Watch:
-    """Follows the children until the last has ended.
+class _Supervisor:
+    """Supervises the worker processes until all have exited.
 
     Args:
-        one_fate: when one of them fails, the others soon end.
+        fail_together: when one of them fails, the others soon end.
         tolerant: as for `launch`.
     """
 
@@ -196,10 +196,10 @@ class _Watch:
         stop_grace: float,
         tell: Callable[[Report], None],
         *,
-        one_fate: bool = True,
+        fail_together: bool = True,
         tolerant: bool = False,
     ) -> None:
-        self._one_fate, self._tolerant = one_fate, tolerant
+        self._fail_together, self._tolerant = fail_together, tolerant
         self._signals, self._grace, self._tell = signals, stop_grace, tell
         self._children: list[_Child] = []
         self._selector = selectors.DefaultSelector()
@@ -262,16 +262,16 @@ class _Watch:
             self._selector.unregister(stdout)
         *lines, child.pending = child.pending.split(b"\n")
         for line in lines:
-            self._hear(child, decode(line))
+            self._handle(child, decode(line))
 
-    def _hear(self, child: _Child, message: Message | None) -> None:
+    def _handle(self, child: _Child, message: Message | None) -> None:
         if isinstance(message, Report):
             if self._tolerant and message.kind == "members" and child.kill_at == math.inf:
                 for other in (c for c in self._children if c.peer not in message.fields["peers"]):
                     other.kill_at = min(other.kill_at, time.monotonic() + self._grace)
             speaker = next((c for c in self._children if not c.ended and c.kill_at == math.inf), child)
-            if self._one_fate or child is speaker:
-                self._tell(message)  # in an open run each of them reports
+            if self._fail_together or child is speaker:
+                self._tell(message)  # in an elastic run every worker reports
         elif isinstance(message, Outcome):
             child.outcome = message
             if all(other.outcome is not None or other.kill_at < math.inf for other in self._children):
@@ -283,21 +283,21 @@ class _Watch:
             self._failed()
 
     def _reap(self, *, now: bool = False) -> None:
-        """Note who has ended, and what they said at last; with `now` all do."""
+        """Reap exited processes and read their last messages. With `now`, kill the others too."""
         for child in self._children:
             if child.end(now=now or time.monotonic() >= child.kill_at):
                 self._read(child)
                 if child.outcome is None and child.failure is None:
-                    child.failure = _death(child)
+                    child.failure = _exit_failure(child)
                     self._failed()
 
     def _failed(self) -> None:
-        if self._one_fate:
+        if self._fail_together:
             self._end_within(FAILURE_GRACE)
 
 
-def _death(child: _Child) -> Failure:
-    """The failure of a process that ended without saying why."""
+def _exit_failure(child: _Child) -> Failure:
+    """The failure of a process that exited without a message."""
     code = child.process.wait()
     if child.killed:
         return Failure(peer=child.peer, code="ended", exit_status=3, text="had not stopped by itself, so it was killed")
@@ -306,7 +306,7 @@ def _death(child: _Child) -> Failure:
     if steps:
         text = f"{text} after step {steps[-1]}"
     if last := _last_line(log_path(child.folder, child.peer), child.log_start):
-        text = f"{text}; its last words: {last}"
+        text = f"{text}; its last output: {last}"
     step = steps[-1] if steps else None
     return Failure(peer=child.peer, code="died", exit_status=3, text=text, step=step)
 
@@ -324,7 +324,7 @@ def _last_line(log: Path, start: int) -> str:
 
 
 def _has_exited(process: subprocess.Popen[bytes] | Forked) -> bool:
-    """Whether our child has exited. It is not reaped, but on macOS before Python 3.13, which has no way to leave it."""
+    """Whether the child has exited. Leaves it unreaped, except on macOS before Python 3.13, which cannot."""
     if isinstance(process, subprocess.Popen) and not hasattr(os, "waitid"):
         return process.poll() is not None
     return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None

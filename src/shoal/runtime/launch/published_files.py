@@ -1,7 +1,7 @@
-"""The trained weights that a run begins with, and its tokenizer, as files for newcomers.
+"""A run's initial weights and tokenizer, as files for joining machines.
 
-They are data alone: weights as safetensors, whatever they were saved in, and settings of what the libraries themselves
-have. A file ``PLACE/NAME`` is put into a folder with the others of its place.
+They contain no code: weights are served as safetensors whatever their original format, and configuration only for the
+libraries' built-in classes. Files labelled ``PLACE/NAME`` with the same ``PLACE`` share a folder.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NAME = re.compile(r"\w[\w.-]*\.(?:json|safetensors|jinja|txt|model)")
 
 
 def weights_of(job: Job, aside: Path) -> dict[str, Path]:
-    """What `job.model` begins with. What is no safetensors yet is written to the folder `aside`."""
+    """The initial weight files of `job.model`. Other formats are converted to safetensors in the folder `aside`."""
     if job.model.weights is not None:
         file = job.base / job.model.weights
         if file.suffix != ".safetensors":
@@ -49,10 +49,10 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
 
 
 def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Extent], dict[str, list[Extent]]]:
-    """What a member needs to work with a part of `files`, the weights of ``model.pretrained``.
+    """Index `files`, the weights of ``model.pretrained``, so that a member can download only a part of them.
 
     Returns:
-        The file of their manifest, what building the skeleton reads, and what each of its parameters reads.
+        Their manifest file, the byte ranges read to build the skeleton, and those of each parameter.
     """
     folder, tensors = files[0].parent, dict[str, list[Extent]]()
     headers = [(file.name, 0, min((s.offset for s in weight_files.index(file).values()), default=8)) for file in files]
@@ -84,7 +84,7 @@ def name_of(label: str) -> str:
     """The file's name in its folder.
 
     Raises:
-        ValueError: no such file would be needed.
+        ValueError: it is not the name of a weight, configuration or tokenizer file.
     """
     name = label.partition("/")[2]
     if not _NAME.fullmatch(name):

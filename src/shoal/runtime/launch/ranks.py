@@ -1,4 +1,4 @@
-"""Which of the processes this one is, where torchrun, srun or the like has started several."""
+"""This process's rank, when torchrun, srun or a similar launcher has started several."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from shoal.runtime.worlds.slurm import KEEPER, as_torchrun
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankInfo:
-    """Which of the processes this one is.
+    """A process's rank and the world size.
 
     Args:
-        local: counts those on this machine.
-        keeps: it keeps the store where no launcher does; None: the first one does.
-        by_hand: no launcher has started it, so it may have a terminal of its own.
+        local: its local rank on this machine.
+        keeps: it hosts the store if the launcher does not; None means that rank 0 does.
+        by_hand: it was started without a launcher, so it may have its own terminal.
     """
 
     rank: int
@@ -32,7 +32,7 @@ class RankInfo:
 
     @property
     def speaks(self) -> bool:
-        """Whether it is the first at its terminal: each machine has one, but srun brings the output of all to one."""
+        """Whether it is the first process on its terminal. Each machine has one, but srun merges all output."""
         return self.by_hand or (self.leads if self.keeps is not None else self.local == 0)
 
     @property
@@ -41,7 +41,7 @@ class RankInfo:
 
 
 def as_started(command: str, here: RankInfo | None, environment: Mapping[str, str] = os.environ) -> str:
-    """What starts ``shoal …`` again as this process and the others were started, as far as they can know."""
+    """`command` with the launcher prefix that started this process, as far as the environment shows it."""
     if here is None:
         return command
     if here.keeps is not None:
@@ -53,10 +53,10 @@ def as_started(command: str, here: RankInfo | None, environment: Mapping[str, st
 
 
 def place(environment: Mapping[str, str] = os.environ) -> RankInfo | None:
-    """This process's place, if RANK and WORLD_SIZE, or what srun says, tell that others were started with it.
+    """This process's rank, if RANK and WORLD_SIZE or srun's variables are set.
 
     Raises:
-        UserError: they are no numbers, or do not fit each other.
+        UserError: they are not numbers, or are inconsistent.
     """
     environment = as_torchrun(environment)
     if not ("RANK" in environment and "WORLD_SIZE" in environment):

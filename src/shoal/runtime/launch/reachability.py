@@ -1,4 +1,4 @@
-"""How others come to the workers of this machine: what a person has chosen, and the port that a run has had."""
+"""How peers reach this machine's workers: the user's port, address and relays, and the port that a run used before."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from shoal.utils.files import write_whole
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reach:
-    """Args:
-    port: for UDP; the second worker gets the next one. None: any, and the same one when the run goes on, so that older
-        invitations lead to it.
-    address: the name or IP address from which `port` is forwarded to this machine, if it cannot find that out.
-    relays: URLs of iroh's own relays.
+    """The user's connection options.
+
+    Args:
+        port: the first worker's UDP port; further workers count up. None picks a free one and reuses it on resuming, so
+            that older invitations still work.
+        address: the public name or IP address that forwards `port` to this machine, if it cannot be discovered.
+        relays: URLs of iroh's own relays.
     """
 
     port: int | None = None
@@ -27,19 +29,16 @@ class Reach:
     relays: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        """Raises:
-        UserError: an address without a port.
-        """
         if self.address is not None and self.port is None:
             problem = "which of its ports is forwarded to this machine?"
             raise UserError(problem, key="--address", value=self.address, hint="add --port N")
 
     def note(self, path: Path) -> None:
-        """Write it down for the workers, and a port that is free, if none is chosen or was used before. A port
-        and an address that were chosen earlier for this run stay, unless another port is chosen.
+        """Store the options for the workers, with a free default port. The run's earlier port and address are kept
+        unless another port is chosen.
 
         Raises:
-            UserError: nobody knows the address.
+            UserError: the address cannot be resolved.
         """
         if self.address is not None and self.port is not None:
             _places(self.address, self.port)
@@ -50,11 +49,10 @@ class Reach:
 
 
 def links(path: Path, number: int) -> dict[str, Any]:
-    """What `note` has written, as `shoal.transport.peering.endpoint.Endpoint` takes it for this machine's worker
-    `number`.
+    """The stored options as arguments of `shoal.transport.peering.endpoint.Endpoint`, for local worker `number`.
 
     Raises:
-        UserError: nobody knows the address that was chosen.
+        UserError: the address cannot be resolved.
     """
     chosen = _read(path)
     port, usual = chosen.get("port"), chosen.get("usual")
@@ -71,7 +69,7 @@ def _places(address: str, port: int) -> tuple[str, ...]:
     try:
         found = socket.getaddrinfo(address, port, type=socket.SOCK_DGRAM)
     except OSError as error:
-        problem = f"nobody knows it ({error.strerror})"
+        problem = f"it cannot be resolved ({error.strerror})"
         raise UserError(problem, key="--address", value=address, hint="write the IP address") from None
     return tuple(dict.fromkeys(f"[{at[0]}]:{port}" if ":" in str(at[0]) else f"{at[0]}:{port}" for *_, at in found))
 
@@ -83,7 +81,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _free_port(port: int = 0) -> int:
-    """`port`, if it is free, else 0; without one any that is."""
+    """`port` if it is free, else 0. Without an argument, any free port."""
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         try:
             sock.bind(("", port))

@@ -1,4 +1,4 @@
-"""A machine that trains nothing: it introduces members to each other, and forwards for those who find no direct way.
+"""A relay: it does not train, but introduces members to each other and forwards traffic where no direct link exists.
 
 STATE/relay/own/           the relay's identity, so that its line and its runs' invitations survive a restart
   network/                 also the one run that a relay served before it could serve several
@@ -21,8 +21,8 @@ from shoal.errors import UserError
 from shoal.runtime.launch.credentials import Network, Seen, noted, refuse_twice, state_folder
 from shoal.runtime.launch.reachability import Reach, links
 from shoal.runtime.launch.signals import StopSignals
-from shoal.runtime.launch.status import Home, seen
-from shoal.runtime.launch.visit import charter_of, relays_of
+from shoal.runtime.launch.status import StatusLobby, seen
+from shoal.runtime.launch.visit import fetch_credentials, relays_of
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.downloads import Shelf
@@ -33,14 +33,14 @@ from shoal.transport.peering.lobby import Lobby
 from shoal.transport.peering.relay import Relay
 
 YEAR_S = 365 * 86_400.0
-"""So long what a relay prints can be used."""
+"""How long the line that a relay prints is valid."""
 MOST_RUNS = 64
-"""That a relay remembers. A further one replaces the oldest that has no connections."""
+"""Maximum number of registered runs. A further one replaces the oldest that has no connections."""
 _LOOK_S = 0.2
 
 
 class _Forwarding:
-    """What a relay says of itself."""
+    """The status that a relay reports."""
 
     def told(self) -> dict[str, Any]:
         return {"doing": "forwarding"}
@@ -59,13 +59,13 @@ def serve(
 
     Args:
         invitation: to a run in progress, which is served from the start.
-        limit: bytes per second that it forwards at most.
-        ready: told the line with which hosts register their runs, and where this is; again at a new public address.
-        say: told one line about whoever calls and is not let in.
+        limit: maximum forwarding rate in bytes per second.
+        ready: called with the registration line for hosts and the relay's address; again on a new public address.
+        say: called with one line for each refused connection.
     """
     if invitation:
         refuse_twice(invitation.admits.run)
-    charter, contacts, offset = charter_of(invitation, label) if invitation else (RunCredentials.new(), (), None)
+    charter, contacts, offset = fetch_credentials(invitation, label) if invitation else (RunCredentials.new(), (), None)
     folder = RunFolder(state_folder() / "relay" / (charter.run.hex() if invitation else "own")).make()
     with folder.claimed(), noted(folder.root), StopSignals(patience=1) as signals:
         network = Network(folder.root).make(charter)
@@ -73,10 +73,10 @@ def serve(
         network.know(contacts)
         network.note_clock(offset)
         network.start(joined=invitation is not None)
-        asyncio.run(Serving(network, label, limit=limit, say=say).until(lambda: signals.asked, ready))
+        asyncio.run(RelayServer(network, label, limit=limit, say=say).until(lambda: signals.asked, ready))
 
 
-class Serving:
+class RelayServer:
     """The runs of the relay whose folder has `network`. Further arguments as for `serve`."""
 
     def __init__(self, network: Network, label: str, *, limit: float | None = None, say: Callable[[str], None]) -> None:
@@ -84,7 +84,7 @@ class Serving:
         self._network, self._folder, self._key = network, network.root.parent / "runs", public_key(secret)
         self._me = peer_name(label, self._key)
         self._issuer = RunCredentials(hmac.digest(secret, b"shoal relay", "sha256"))
-        self._main = self._door(network)
+        self._main = self._admission(network)
         earlier = [] if network.joined else [network.charter]  # signed the lines of earlier versions
         self._relay = Relay(self._main, [self._issuer, *earlier], self._register)
         self._links = Endpoint(self._me, secret, self._relay, note=say, forwards=limit, **links(network.reach, 0))
@@ -93,12 +93,12 @@ class Serving:
 
     async def until(self, over: Callable[[], bool], ready: Callable[[Invitation, str], None]) -> None:
         await self._relay.start(self._links)
-        home = Home(self._relay.add(self._main), self._main, Shelf(), network=self._network, doing=_Forwarding())
+        home = StatusLobby(self._relay.add(self._main), self._main, Shelf(), network=self._network, doing=_Forwarding())
         home.more_seen = self._seen
         try:
             await home.start()
             for path in sorted(self._folder.glob("*"), key=lambda path: path.stat().st_mtime_ns):
-                with suppress(UserError):  # its registration was cut off
+                with suppress(UserError):  # its registration was interrupted
                     self._add(Network(path))
             await asyncio.sleep(_LOOK_S)
             line, ways = self._issuer.invite(expires=time.time() + YEAR_S, contacts=()), None
@@ -113,15 +113,15 @@ class Serving:
                 await lobby.close(0.0)
             await self._links.close(1.0)
 
-    def _door(self, network: Network) -> Doorkeeper:
-        door = Doorkeeper(self._me, self._key, part="relay", charter=network.charter, now=network.now)
-        door.revoke(network.revoked())
-        door.expel(network.expelled())
-        return door
+    def _admission(self, network: Network) -> Doorkeeper:
+        admission = Doorkeeper(self._me, self._key, part="relay", charter=network.charter, now=network.now)
+        admission.revoke(network.revoked())
+        admission.expel(network.expelled())
+        return admission
 
     def _register(self, charter: RunCredentials, now: float | None) -> None:
         if len(self._runs) >= MOST_RUNS:
-            idle = next((door for door, lobby in self._runs.items() if not lobby.here), None)
+            idle = next((admission for admission, lobby in self._runs.items() if not lobby.here), None)
             if idle is None or idle.charter is None:
                 return
             del self._runs[idle]
@@ -134,10 +134,12 @@ class Serving:
             self._add(network)
 
     def _add(self, network: Network) -> None:
-        door = self._door(network)
-        lobby = Lobby(self._relay.add(door), door, Shelf(), on_revoked=network.revoke, on_expelled=network.expel)
+        admission = self._admission(network)
+        lobby = Lobby(
+            self._relay.add(admission), admission, Shelf(), on_revoked=network.revoke, on_expelled=network.expel
+        )
         lobby.say(_Forwarding().told())
-        self._runs[door] = lobby
+        self._runs[admission] = lobby
         task = asyncio.get_running_loop().create_task(lobby.start())  # done before a handshake can end
         self._starting.add(task)
         task.add_done_callback(self._starting.discard)

@@ -1,4 +1,4 @@
-"""What a member of an open run offers: its memory and threads, and its measured speed."""
+"""The resources that a member of an elastic run offers: memory, threads and measured speed."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from shoal.job import Job
 from shoal.runtime.launch.heap import MEMBER_BYTES
 
 SIZES = {"cpu": 512, "cuda": 4096}
-"""Of the square matrices whose product is timed."""
+"""Side of the square matrices whose product is timed."""
 REPEATS = 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resources:
-    """For each worker of this machine; None: what there is."""
+    """Limits for each worker of this machine; None means all that is available."""
 
     memory_bytes: float | None = None
     threads: int | None = None

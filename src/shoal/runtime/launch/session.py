@@ -1,8 +1,7 @@
-"""One worker's process from the inside: its world, its logs, and what it says at the end.
+"""Runs one worker inside its process: sets up its world, logs and memory budget, and returns its outcome.
 
-Shared by the workers that Shoal's launcher starts (`shoal.runtime.launch.child`) and those that torchrun, Slurm or
-the like
-start (`shoal.runtime.launch.torchrun`).
+Used by workers of Shoal's own launcher (`shoal.runtime.launch.child`) and by those of torchrun, Slurm and the like
+(`shoal.runtime.launch.torchrun`).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from shoal.errors import Notice, UserError
 from shoal.runtime.launch import consent, heap
 from shoal.runtime.launch.logs import EventLog, span_file
 from shoal.runtime.launch.member_logs import MemberLogs
-from shoal.runtime.launch.peak_memory import Held
+from shoal.runtime.launch.peak_memory import PeakMemory
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.resources import less_overhead, with_speed
 from shoal.runtime.worker import Outcome, Report, work
@@ -36,8 +35,8 @@ if TYPE_CHECKING:
     from shoal.runtime.launch.member import Member
 
 START_SECONDS, SECONDS_PER_WORKER = 60.0, 10.0
-"""How long the workers wait for one another at the start. Many of them on few cores take long to import torch; where
-a launcher watches them, one that fails to start is noticed at once all the same."""
+"""Rendezvous timeout. Many workers on few cores are slow to import torch; a supervising launcher still detects a
+failed start at once."""
 
 
 def run_session(
@@ -50,16 +49,15 @@ def run_session(
     should_stop: Callable[[], bool],
     paced: bool = False,
 ) -> Outcome:
-    """Be `peer` until the run ends or it is asked to stop, and leave its events and spans in the run's folder.
+    """Run `peer` until the run ends or is stopped, logging its events and spans to the run folder.
 
     Args:
-        through: how it finds the others. A coordinator's attempt is the same for all peers, and for no other session of
-            the folder.
+        through: how it finds its peers. A coordinator's attempt ID is shared by all peers and unique to this session.
         paced: computations take the time of the peer's device in the cluster file.
 
     Raises:
         ShoalError: what the worker or its world raised.
-        UserError: the members of an open run want no more of this machine.
+        UserError: the members of an elastic run have rejected this machine.
     """
     job, plan, mine = prepared.job, prepared.plan, prepared.cluster.device(peer)
     member = None if isinstance(through, Coordinator) else through
@@ -127,16 +125,16 @@ def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextM
 def logged(
     prepared: Prepared, peer: str, session: str, device: torch.device, also: Callable[[Event], None] | None = None
 ) -> Iterator[Trace]:
-    """What is traced while this is entered is left in the run's folder.
+    """A trace that is logged to the run folder while entered.
 
     Args:
-        session: its name in the folder's logs.
+        session: the session's name in the logs.
         device: where the worker computes.
-        also: told of each event, too.
+        also: an extra callback for each event.
     """
-    warnings.simplefilter("ignore", Notice)  # who planned the run has said it
+    warnings.simplefilter("ignore", Notice)  # the planning process has already shown them
     folder = prepared.folder
-    log, held = EventLog(folder.events(peer), session=session), Held(device)
+    log, held = EventLog(folder.events(peer), session=session), PeakMemory(device)
 
     def note(event: Event) -> None:
         log(event)
@@ -153,6 +151,6 @@ def logged(
 
 
 def _predicted(cluster: Cluster, peer: str) -> dict[str, Link]:
-    """What the cluster file says of the ways from `peer` to the others, until something has been measured."""
+    """The links from `peer` according to the cluster file, used until they are measured."""
     ways = {other: cluster.link(peer, other) for other in cluster.peers if other != peer}
     return {other: Link(way.latency_s, way.bandwidth_bytes_per_s) for other, way in ways.items()}

@@ -1,4 +1,4 @@
-"""Ctrl-C, ``kill``, a closed terminal and a scheduler's warning ask a run to stop; they never leave it half stopped."""
+"""Turns Ctrl-C, ``kill``, a closed terminal and a scheduler's warning into a request to stop cleanly."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from types import FrameType
 _WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
 """What schedulers send when the time is almost up (Slurm's ``--signal=USR1@90``)."""
 FROM_SYSTEM = (signal.SIGTERM, *_WARNINGS)
-"""What a worker may be sent by itself, past its launcher: such a warning, or a spot machine's notice."""
+"""Signals that may reach a worker directly, bypassing its launcher: such a warning, or a spot preemption notice."""
 _ASKED = (signal.SIGINT, signal.SIGHUP, *FROM_SYSTEM)
 
 
 class StopSignals(ExitStack):
-    """While it is entered, INT, HUP, TERM, USR1 and USR2 are noted instead of ending the process.
+    """While entered, INT, HUP, TERM, USR1 and USR2 are recorded instead of ending the process.
 
     A signal that was ignored before (``nohup`` ignores HUP) stays ignored. Outside the main thread, where Python has
     no signals, nothing is caught.
 
     Args:
-        patience: raise `KeyboardInterrupt` at the signal after so many; for work that runs in this very process, where
-            nobody else could end it.
+        patience: raise `KeyboardInterrupt` after this many signals; for work in this process, which no launcher can
+            kill.
     """
 
     def __init__(self, *, patience: int | None = None) -> None:
@@ -32,12 +32,12 @@ class StopSignals(ExitStack):
 
     @property
     def asked(self) -> bool:
-        """Whether a person or the system asked to stop."""
+        """Whether a stop was requested."""
         return bool(self.received)
 
     @property
     def insisted(self) -> bool:
-        """Whether somebody asked a second time. After a scheduler's warning the end of the time is no second one."""
+        """Whether a stop was requested twice. A scheduler's warning does not count."""
         return sum(number not in _WARNINGS for number in self.received) > 1
 
     @property

@@ -1,5 +1,5 @@
-"""What a worker finds where it runs: a machine, processors and GPUs. From all seats of a run follow its cluster, where
-nobody has written one, and the threads of each worker."""
+"""Worker slots: the machine, processors and GPUs available to each worker. A run's slots determine its thread count
+and, without a cluster file, its cluster."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ DEFAULT_WORKERS = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Slot:
-    """Args:
-    machine: equal for workers on one machine, and only for them.
-    local: the worker's number among those of its machine.
-    processors: numbers of those that it may run on.
-    quota: processors' worth of time that its control groups grant to all in them; None without a limit.
-    gpus: those that it sees.
-    memory_bytes: main memory of the machine; 0 if nobody says.
-        bfloat16: its CPU computes in that natively.
+    """The hardware available to one worker.
+
+    Args:
+        machine: identifies the machine.
+        local: the worker's index on its machine.
+        processors: its CPU affinity.
+        quota: the CPU quota of its control groups, in processors, shared by all their processes; None if unlimited.
+        gpus: the visible GPUs.
+        memory_bytes: the machine's main memory; 0 if unknown.
+        bfloat16: the CPU supports bfloat16 natively.
     """
 
     machine: str
@@ -41,7 +43,7 @@ class Slot:
 
     @classmethod
     def here(cls, local: int = 0) -> Slot:
-        """That of a worker of this process."""
+        """The slot of this process."""
         memory = cgroups.memory_bytes()
         return cls(
             machine=machine_name(),
@@ -55,7 +57,6 @@ class Slot:
 
     @classmethod
     def from_json(cls, text: str) -> Slot:
-        """What `to_json` wrote."""
         raw = json.loads(text)
         return cls(**{**raw, "processors": tuple(raw["processors"]), "gpus": tuple(Card(**gpu) for gpu in raw["gpus"])})
 
@@ -64,19 +65,19 @@ class Slot:
 
     @property
     def gpu(self) -> Card | None:
-        """Each takes the one with its number; where there are fewer (or it sees only its own), they begin anew."""
+        """The worker's GPU: its local index modulo the number of visible GPUs."""
         return self.gpus[self.local % len(self.gpus)] if self.gpus else None
 
 
 def on_this_machine(workers: int | None = None) -> list[Slot]:
-    """Seats of `workers` on this machine: by default one for each GPU, or `DEFAULT_WORKERS`."""
+    """Slots for `workers` on this machine: by default one per GPU, or `DEFAULT_WORKERS`."""
     here = Slot.here()
     count = workers or len(here.gpus) or DEFAULT_WORKERS
     return [replace(here, local=n) for n in range(count)]
 
 
 def numbered(slots: Sequence[Slot], kinds: Sequence[str]) -> list[Slot]:
-    """The same seats, `local` counting the workers on each kind of device: the order in which they take their GPUs."""
+    """`slots` with `local` counted separately for each kind of device, which is the order of GPU assignment."""
     seen: Counter[tuple[str, str]] = Counter()
     out = []
     for slot, kind in zip(slots, kinds, strict=True):
@@ -86,7 +87,7 @@ def numbered(slots: Sequence[Slot], kinds: Sequence[str]) -> list[Slot]:
 
 
 def cluster_for(slots: Sequence[Slot]) -> Cluster:
-    """A worker for each seat, on its GPU where it has one. All have as much main memory as there is for each."""
+    """A cluster with one worker per slot, on its GPU if it has one. All get the smallest share of main memory."""
     slots = numbered(slots, [""] * len(slots))
     machines = list(dict.fromkeys(slot.machine for slot in slots))
     sharing = sharers(slots)
@@ -102,7 +103,7 @@ def sharers(slots: Sequence[Slot]) -> Counter[tuple[str, str]]:
 
 
 def threads_each(slots: Sequence[Slot]) -> int:
-    """How many each worker can have without taking another one's processors; one number, for the bits depend on it."""
+    """Threads per worker without oversubscription. One number for all, since results depend on it bitwise."""
     workers = Counter(slot.machine for slot in slots)
     users = Counter((slot.machine, processor) for slot in slots for processor in slot.processors)
     shares = [sum(1 / users[slot.machine, processor] for processor in slot.processors) for slot in slots]

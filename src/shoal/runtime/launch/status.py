@@ -1,5 +1,4 @@
-"""What a worker of an open run tells of itself, and what it sees of the others: written down for its user, about once a
-second."""
+"""The status of a worker in an elastic run: sent to its peers, and written with theirs about once a second."""
 
 from __future__ import annotations
 
@@ -28,15 +27,15 @@ from shoal.utils.trace import Event, Span, Trace
 EVERY_S = 1.0
 JOINING = "joining"
 AGAIN_S = 5.0
-"""Seconds after which a peer that has left is sought again: when it returns, it may be unable to call me."""
+"""Delay before redialling a peer that has left: when it returns, it may be unable to dial this worker."""
 SPEED_S = 20.0
-"""Seconds over which a speed is a mean."""
+"""Window over which throughput is averaged."""
 
 
-class Doing:
-    """What a worker is doing, made of the events that it writes down. Called with each of them.
+class WorkerStatus:
+    """Derives a worker's status from its events; called with each of them.
 
-    `trace`, once it has one, says what it spends its time on.
+    Once `trace` is set, the status includes a time breakdown.
     """
 
     def __init__(self, steps: int) -> None:
@@ -59,7 +58,7 @@ class Doing:
                 del self._done[0]
 
     def told(self) -> dict[str, Any]:
-        """Ready for JSON."""
+        """The status as a JSON-serialisable dict."""
         holds = {"holds": self._holds} if self._holds else {}
         if self._idle or self._step is None:
             return {"doing": self._idle or JOINING, **holds}
@@ -75,33 +74,33 @@ class Doing:
 
 
 def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:
-    """Those that ended later, the last one first. They are noted when they end."""
+    """The spans that ended after `begin`, newest first. `spans` is ordered by end time."""
     return takewhile(lambda span: span.stop > begin, reversed(spans))
 
 
-class Tells(Protocol):
+class StatusSource(Protocol):
     def told(self) -> dict[str, Any]: ...
 
 
-class Home(Lobby):
-    """The lobby of a worker that knows its run's folder: it seeks everybody whom this machine knows of, and writes down
-    who is there.
+class StatusLobby(Lobby):
+    """A lobby backed by the run's network folder: it dials all stored contacts and records the connected peers.
 
     Args:
-        network: of the run.
-        doing: asked for what this worker is doing.
+        doing: the source of this worker's status.
     """
 
-    def __init__(self, links: Links, door: Doorkeeper, shelf: Shelf, *, network: Network, doing: Tells) -> None:
-        super().__init__(links, door, shelf, on_revoked=network.revoke, on_expelled=network.expel)
-        self._network, self._doing_now = network, doing
-        self._keeping: asyncio.Task[None] | None = None
+    def __init__(
+        self, links: Links, admission: Doorkeeper, shelf: Shelf, *, network: Network, doing: StatusSource
+    ) -> None:
+        super().__init__(links, admission, shelf, on_revoked=network.revoke, on_expelled=network.expel)
+        self._network, self._status = network, doing
+        self._writer: asyncio.Task[None] | None = None
         self._noted: dict[Peer, str] = {}
         self._others = dict[Peer, Spent]()
         self._news = asyncio.Event()
         self._forgotten: dict[Peer, float] = {}
         self.more_seen: Callable[[], Iterable[Seen]] = tuple
-        """Asked for further peers to show: those of a relay's other runs."""
+        """Returns further peers to list: those of a relay's other runs."""
 
     async def start(self, *, on_frame: OnFrame = unheard, on_lost: OnLost = unheard, on_met: OnMet = unheard) -> None:
         def met(peer: Peer) -> None:
@@ -116,7 +115,7 @@ class Home(Lobby):
         for contact in self._network.contacts():
             with suppress(ValueError):  # not an address
                 self.seek(contact.peer, contact.address)
-        self._keeping = asyncio.create_task(self._keep(), name="bulletin")
+        self._writer = asyncio.create_task(self._write_periodically(), name="bulletin")
 
     def forget(self, peer: Peer) -> None:
         super().forget(peer)
@@ -128,23 +127,23 @@ class Home(Lobby):
         self.seek_introduced()
 
     async def close(self, grace: float) -> None:
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.wait([self._keeping])
+        if self._writer is not None:
+            self._writer.cancel()
+            await asyncio.wait([self._writer])
         self._network.hide(self.me)
         await super().close(grace)
 
-    async def _keep(self) -> None:
+    async def _write_periodically(self) -> None:
         while True:
             self._write()
             self._news.clear()
-            with suppress(TimeoutError):  # who comes or goes is seen at once
+            with suppress(TimeoutError):  # membership changes are written at once
                 async with asyncio.timeout(EVERY_S):
                     await self._news.wait()
 
     def _write(self) -> None:
-        """Pass on what the user has revoked, tell what I am doing, and write down who is there."""
-        doing = self._doing_now.told()
+        """Apply the user's revocations and expulsions, broadcast this worker's status and write its view."""
+        doing = self._status.told()
         if doing["doing"] == JOINING:
             doing["received_bytes"] = sum(self.heard(peer) for peer in self.here)
         self.revoke(self._network.revoked())
@@ -160,7 +159,7 @@ class Home(Lobby):
                 self.seek(peer, self.addresses[peer])
         others = (*(seen(self, peer) for peer in sorted(self.here)), *self.more_seen())
         heard = {peer: new for peer, said in self.doing.items() if (new := Spent.heard(said.get("spent"))) is not None}
-        with suppress(OSError):  # a full disk ends no run
+        with suppress(OSError):  # a full disk must not end the run
             if (there := self.whereabouts()) and there != self._noted:
                 self._network.know([Contact(peer=peer, address=address) for peer, address in there.items()])
                 self._noted = there
@@ -171,7 +170,7 @@ class Home(Lobby):
 
 
 def seen(lobby: Lobby, peer: Peer) -> Seen:
-    """What is known of a connected peer."""
+    """The status of a connected peer."""
     found = Seen(
         peer=peer,
         part=lobby.part(peer),

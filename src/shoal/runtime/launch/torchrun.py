@@ -1,8 +1,8 @@
-"""Workers that somebody else has started: torchrun, srun, or anything that sets RANK and WORLD_SIZE.
+"""Externally launched workers: torchrun, srun, or anything that sets RANK and WORLD_SIZE.
 
-Each process is the worker of the device with its rank's number, in the order of names. The first one hears what all of
-them find where they run, prepares the run, and hands job, cluster and plan to the others through the store: so all run
-the same even where their files differ, and a run folder that machines do not share is complete on each of them.
+Rank n is the worker of the n-th device in name order. Rank 0 gathers all slots, prepares the run and broadcasts job,
+cluster and plan through the store. All ranks therefore run the same job even if their files differ, and each machine
+has a complete run folder even if it is not shared.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch.distributed import DistError
 
 from shoal import PROTOCOL
 from shoal.errors import PeerLost, ShoalError, UserError
-from shoal.runtime.launch.deduplication import Voices
+from shoal.runtime.launch.deduplication import ErrorDeduplicator
 from shoal.runtime.launch.devices import torch_device
 from shoal.runtime.launch.gather import gathered
 from shoal.runtime.launch.messages import failure
@@ -37,33 +37,33 @@ from shoal.runtime.worlds.rounds import heard
 from shoal.transport.engines import Store
 
 PLAN_SECONDS = 1800.0
-"""How long the others wait for the first process to plan the run."""
+"""How long the other ranks wait for rank 0 to plan the run."""
 ANSWER_SECONDS = 30.0
-"""How long the first process waits for each of the others to name its protocol, or to look into its folder."""
+"""How long rank 0 waits for each rank's protocol version or last run number."""
 _FOLDER, _RUN, _PROTOCOL = "folder", "run", "protocol"
 
 Make = Callable[[Sequence[Slot], Callable[[Path], int]], Prepared]
-"""Prepares the run of those who sit on the seats; the function tells the highest number that a run in a folder has on
-any of their machines."""
+"""Prepares the run for the given slots. The second argument returns the highest run number in a folder on any of their
+machines."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Team:
-    """The run that all processes have agreed on, as one of them holds it."""
+    """The run that all ranks have agreed on, as one of them holds it."""
 
     place: RankInfo
     prepared: Prepared
     coordinator: Coordinator
-    voices: Voices
+    errors: ErrorDeduplicator
 
     @property
     def peer(self) -> str:
         return self.prepared.plan.peers[self.place.rank]
 
     def work(self, tell: Callable[[Report], None] = lambda report: None) -> Ending:
-        """Be this process's worker until the run ends. A signal asks all workers to stop after one step.
+        """Run this rank's worker until the run ends. A signal stops all workers after one more step.
 
-        Says why it failed, unless another process says the same; the first one's summary does.
+        Prints a failure unless another rank prints the same; rank 0 reports its own in the summary.
         """
         with StopSignals() as signals:
             try:
@@ -79,7 +79,7 @@ class Team:
                 )
             except Exception as error:
                 failed = failure(self.peer, error)
-                if self.voices.may_say(failed.text, consequence=not failed.cause):
+                if self.errors.should_print(failed.text, consequence=not failed.cause):
                     if not isinstance(error, ShoalError):
                         traceback.print_exc()
                     if not self.place.leads:
@@ -90,34 +90,34 @@ class Team:
 
 @contextmanager
 def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[Team]:
-    """Agree with the other processes on the run. While it is entered, one of them keeps the store if nobody else does.
+    """Agree on the run with the other ranks. While entered, one of them hosts the store if the launcher does not.
 
     Args:
-        make: called by the first process only.
+        make: called on rank 0 only.
         home: the folder of the job file on this machine.
 
     Raises:
-        Exception: what `make` raised, in the first process.
-        SystemExit: likewise, in the others; those whose terminal does not have it yet say it before.
-        PeerLost: some process has not come, or the first one does not answer.
+        Exception: on rank 0, any error of `make`.
+        SystemExit: on the other ranks in that case, after printing the error once per terminal.
+        PeerLost: a rank did not arrive, or rank 0 does not answer.
     """
     slot = Slot.here(here.local)
     with gathered(here, slot.to_json()) as (coordinator, start):
         terminal = slot.machine if here.keeps is None else ""  # srun brings all output to one
         terminal = f"of rank {here.rank}" if here.by_hand else terminal
-        voices = Voices(start.store, terminal, leads=here.leads)
+        errors = ErrorDeduplicator(start.store, terminal, leads=here.leads)
         if here.leads:
             slots = [Slot.from_json(start.said[rank]) for rank in range(here.size)]
-            prepared = _prepare(start.store, partial(make, slots), voices, here.size, home)
+            prepared = _prepare(start.store, partial(make, slots), errors, here.size, home)
         else:
-            prepared = _receive(start.store, here, voices, home)
-        yield Team(place=here, prepared=prepared, coordinator=coordinator, voices=voices)
+            prepared = _receive(start.store, here, errors, home)
+        yield Team(place=here, prepared=prepared, coordinator=coordinator, errors=errors)
 
 
 def _prepare(
-    store: Store, make: Callable[[Callable[[Path], int]], Prepared], voices: Voices, size: int, home: Path
+    store: Store, make: Callable[[Callable[[Path], int]], Prepared], errors: ErrorDeduplicator, size: int, home: Path
 ) -> Prepared:
-    """Prepare the run and tell the others, who learn of a failure, too, instead of waiting."""
+    """Prepare the run and broadcast it, or the failure, so that the other ranks do not keep waiting."""
     asked = False
 
     def used(folder: Path) -> int:
@@ -135,7 +135,7 @@ def _prepare(
             store.set(_FOLDER, "")
         failed = failure("", error)
         store.set(_RUN, json.dumps({"failure": failed.text, "status": failed.exit_status}))
-        voices.may_say(failed.text)
+        errors.should_print(failed.text)
         raise
     if not asked:
         store.set(_FOLDER, "")
@@ -163,10 +163,10 @@ def check_protocols(store: Store, size: int) -> None:
             raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", hint="install one version of Shoal")
 
 
-def _receive(store: Store, here: RankInfo, voices: Voices, home: Path) -> Prepared:
-    """The run that the first process prepared, from the folder on this machine, which is filled if it is not shared.
+def _receive(store: Store, here: RankInfo, errors: ErrorDeduplicator, home: Path) -> Prepared:
+    """Receive the run from rank 0, writing the local run folder if it is not shared.
 
-    The job's own modules and files are where they are on the first machine, seen from the job file.
+    The job's modules and files have the same paths relative to the job file as on rank 0's machine.
     """
     try:
         store.set(f"{_PROTOCOL}/{here.rank}", str(PROTOCOL))
@@ -179,7 +179,7 @@ def _receive(store: Store, here: RankInfo, voices: Voices, home: Path) -> Prepar
         raise PeerLost("rank 0", 0, f"did not prepare the run within {PLAN_SECONDS:g} s")
     told = json.loads(run)
     if "failure" in told:
-        if voices.may_say(told["failure"]):
+        if errors.should_print(told["failure"]):
             print(f"shoal: {told['failure']}", file=sys.stderr)  # noqa: T201
         sys.exit(told["status"])
     folder = RunFolder(Path(told["folder"])).make()

@@ -1,4 +1,4 @@
-"""A launcher's visit to a run or a relay, with an invitation or as a former member."""
+"""A launcher's temporary connection to a run or a relay, with an invitation or as a former member."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from shoal.errors import UserError
-from shoal.runtime.launch.manifest import Progress, Taken, take
+from shoal.runtime.launch.manifest import DownloadedRun, Progress, take
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import Doorkeeper
 from shoal.transport.peering.dialing import NOT_ADMITTED
@@ -23,17 +23,17 @@ from shoal.transport.peering.lobby import Lobby
 from shoal.utils.pieces import Artifact
 
 MEET_S = 60.0
-"""How long a newcomer looks for a member."""
+"""How long a joining machine looks for a member."""
 LOOK_S = 0.05
 
 
 class UnreachableError(UserError):
-    """Nobody who was sought has answered in time."""
+    """No contact answered in time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Brought:
-    """What a newcomer has brought home, where it has met whom, and the name of the invitation that it had.
+class JoinResult:
+    """The result of joining: the run's credentials, the invitation's name, the contacts and the downloaded run.
 
     Args:
         clock_offset: seconds by which the run's clock is ahead of this machine's.
@@ -42,19 +42,19 @@ class Brought:
     charter: RunCredentials
     came_with: str
     contacts: tuple[Contact, ...]
-    taken: Taken
+    taken: DownloadedRun
     clock_offset: float | None = None
 
 
-class Guest:
-    """A launcher's visit to a run or a relay; entered, it has been admitted.
+class GuestConnection:
+    """A launcher's temporary connection to a run or a relay. Entering it waits for admission.
 
     Args:
         invitation: None for a former member. Together with a `charter` it is the line of a relay, which is asked to
             serve that run.
-        label: what a person calls this machine.
+        label: this machine's display name.
         charter: the run's secret, if this machine has it.
-        contacts: whom a former member seeks.
+        contacts: the peers that a former member dials.
         patience: seconds that the search may take; None: `MEET_S`.
     """
 
@@ -75,16 +75,18 @@ class Guest:
         run = charter.run if charter else cast(Invitation, invitation).admits.run
         secret = worker_secret(machine_secret(), run)
         key = public_key(secret)
-        self._door = Doorkeeper(
+        self._admission = Doorkeeper(
             peer_name(label, key), key, part="guest", charter=charter, invitation=invitation, now=now
         )
-        self._links = Endpoint(self._door.me, secret, self._door, relays=relays_of(self._sought))
-        self._lobby = Lobby(self._links, self._door, Shelf())
+        self._links = Endpoint(self._admission.me, secret, self._admission, relays=relays_of(self._sought))
+        self._lobby = Lobby(self._links, self._admission, Shelf())
 
-    async def __aenter__(self) -> Guest:
-        """Raises:
-        UserError: the invitation does not hold.
-        UnreachableError: nobody answers.
+    async def __aenter__(self) -> GuestConnection:
+        """Connect and wait for admission.
+
+        Raises:
+            UserError: the invitation is not valid.
+            UnreachableError: no contact answers.
         """
         await self._lobby.start()
         self._end = asyncio.get_running_loop().time() + self._patience
@@ -103,39 +105,38 @@ class Guest:
 
     @property
     def charter(self) -> RunCredentials:
-        assert self._door.charter is not None, "who lets a guest in tells it the charter"
-        return self._door.charter
+        assert self._admission.charter is not None, "admission delivers the credentials"
+        return self._admission.charter
 
     @property
     def contacts(self) -> tuple[Contact, ...]:
-        """Whom this guest has heard of, those who are connected first."""
+        """The known peers, connected ones first."""
         known = self._lobby.whereabouts() | self._lobby.addresses
         return tuple(Contact(peer=peer, address=address) for peer, address in known.items())
 
     @property
     def clock_offset(self) -> float | None:
         """Seconds by which the run's clock is ahead of this machine's."""
-        return self._door.clock_offset
+        return self._admission.clock_offset
 
     async def catalogue(self) -> Artifact:
-        """Wait for a member that trains. Returns the parcel that lists what it gives to newcomers.
+        """Wait for a training member, and return the artifact of the run's manifest.
 
         Raises:
             UnreachableError: there is none.
         """
-        await self._wait(lambda: self._door.catalogue is not None and bool(self._lobby.downloader.sources))
-        assert self._door.catalogue is not None
-        return self._door.catalogue
+        await self._wait(lambda: self._admission.catalogue is not None and bool(self._lobby.downloader.sources))
+        assert self._admission.catalogue is not None
+        return self._admission.catalogue
 
-    async def take(self, home: Path, allowed: Collection[str], progress: Progress, **more: Any) -> Brought:
-        """Take over what there is from whoever trains. Arguments and errors as of
-        `shoal.runtime.launch.manifest.take`."""
+    async def take(self, home: Path, allowed: Collection[str], progress: Progress, **more: Any) -> JoinResult:
+        """Download the run from its members. Arguments and errors as for `shoal.runtime.launch.manifest.take`."""
         catalogue = await self.catalogue()
         host = min(self._lobby.downloader.sources)
         taken = await take(
             self._lobby.downloader, catalogue, host, allowed=allowed, home=home, progress=progress, **more
         )
-        return Brought(
+        return JoinResult(
             charter=self.charter,
             came_with=self._invitation.admits.name if self._invitation else "",
             contacts=self.contacts,
@@ -144,7 +145,7 @@ class Guest:
         )
 
     async def _wait(self, until: Callable[[], bool]) -> None:
-        """Seek all of whom I hear, until there is what I wait for."""
+        """Dial every peer that is introduced, until the condition holds."""
         while not until():
             self._lobby.seek_introduced()
             if told := next(filter(None, map(self._links.told, self._lobby.addresses)), None):
@@ -178,33 +179,33 @@ class Guest:
 
 
 def relays_of(contacts: Iterable[Contact]) -> tuple[str, ...]:
-    """URLs of iroh's own relays at which these are found; whoever seeks them there has to use them, too."""
+    """URLs of the iroh relays in these contacts' addresses; a dialling peer must use them too."""
     found = dict[str, None]()
     for contact in contacts:
-        with suppress(ValueError):  # what it is will be said when it is called
+        with suppress(ValueError):  # an invalid address is reported when it is dialled
             found |= dict.fromkeys(filter(None, [Address.read(contact.address).relay]))
     return tuple(found)
 
 
-def charter_of(invitation: Invitation, label: str) -> tuple[RunCredentials, tuple[Contact, ...], float | None]:
-    """Be a guest for a moment: the run's secret, whom I have heard of, and `Guest.clock_offset`."""
+def fetch_credentials(invitation: Invitation, label: str) -> tuple[RunCredentials, tuple[Contact, ...], float | None]:
+    """Connect briefly as a guest, and return the run's secret, the known peers and `GuestConnection.clock_offset`."""
 
     async def go() -> tuple[RunCredentials, tuple[Contact, ...], float | None]:
-        async with Guest(invitation, label) as guest:
+        async with GuestConnection(invitation, label) as guest:
             return guest.charter, guest.contacts, guest.clock_offset
 
     return asyncio.run(go())
 
 
 def register(line: Invitation, charter: RunCredentials, label: str, now: Callable[[], float] = time.time) -> Contact:
-    """Ask the relay that has printed `line` to serve the run of `charter`. Returns where the relay is.
+    """Ask the relay that printed `line` to serve the run of `charter`, and return the relay's contact.
 
     Raises:
         UserError: it cannot be reached, or refuses.
     """
 
     async def go() -> None:
-        async with Guest(line, label, charter=charter, contacts=line.contacts[:1], now=now):
+        async with GuestConnection(line, label, charter=charter, contacts=line.contacts[:1], now=now):
             pass
 
     if not line.contacts:
