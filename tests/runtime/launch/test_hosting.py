@@ -94,7 +94,7 @@ def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:
     ("overrides", "problem"),
     [
         (['plan={name="manual", devices=["a"]}'], 'it names devices, .*write "op-fence"'),
-        (["plan.name=experts", "mixing.name=pipe-sgd"], "pipe-sgd cannot be built anew around the others"),
+        (["plan.name=experts", "mixing.name=pipe-sgd"], "pipe-sgd cannot be rebuilt among the survivors"),
         (["run.collective=engine"], 'cannot continue without a failed worker, .*write "ring"'),
         (
             ["mixing.name=gossip", 'mixing.topology={name="graph", edges=[[0, 1]]}'],

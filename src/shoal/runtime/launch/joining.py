@@ -73,7 +73,7 @@ def bring(
     workers: int | None = None,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> JoinResult:
-    """Connect as a guest and download the run. Arguments and errors as for `GuestConnection` and `GuestConnection.take`."""
+    """Connect as a guest and download the run. Arguments and errors as for `GuestConnection` and its `take`."""
 
     async def go() -> JoinResult:
         async with GuestConnection(invitation, label) as guest:
