@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 INTERVAL_S = 0.02
-"""Between samples. `Process.resident` is exact; the other peaks can miss a shorter spike."""
+"""Sampling interval. `Process.resident` is exact; the other peaks can miss a shorter spike."""
 
 
 @dataclass
@@ -41,9 +41,11 @@ class Process:
 
 @dataclass
 class Measured:
-    """Args:
-    lines: of standard output and error, each with the seconds since the start.
-    processes: in the order in which they appeared; the command itself is first.
+    """A finished command.
+
+    Args:
+        lines: of standard output and error, each with the seconds since the start.
+        processes: in order of appearance; the command itself is first.
     """
 
     code: int = 0

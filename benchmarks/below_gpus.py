@@ -1,8 +1,8 @@
-"""What is chosen for GPTs that one GPU may not hold, and what that costs: the table of docs/memory.md.
+"""Offloading choices, and their cost, for GPTs that may not fit on one GPU; see docs/large-models.md.
 
     python benchmarks/below_gpus.py    # predicted, without a GPU: a minute or two
 
-Printed: the choice, and the time of a step beside what computing alone takes there.
+Prints each choice and its step time relative to computation alone.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ CARDS = {
     "24 GiB, 60 TFLOP/s": ("900 GB/s", "128 GiB", "12 GB/s"),
     "80 GiB, 300 TFLOP/s": ("2000 GB/s", "512 GiB", "25 GB/s"),
 }
-"""Bandwidth of its memory; what is below, and the way there."""
+"""GPU memory bandwidth; the offload tier and the link to it."""
 JOB = """
 model.args = {{ layers = {}, width = {}, heads = {} }}
 data = {{ source = "files", files = ["text.txt"], sequence = 1024 }}

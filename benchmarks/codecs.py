@@ -1,10 +1,10 @@
-"""What does a codec cost next to the transfer that it shortens?
+"""The cost of each codec compared with the transfer time that it saves.
 
     python benchmarks/codecs.py
 
-Encodes and decodes 4 MB of float32 in one thread and prints MB/s of the dense tensor, and then milliseconds: encoding,
-decoding, and the transfer of what is left at 10, 100 and 1000 Mbit/s. Medians of seconds that the thread computed, so
-that a shared machine does not count. A few seconds.
+Encodes and decodes 4 MB of float32 in one thread. Prints MB/s of the dense tensor, then milliseconds for encoding,
+decoding, and transferring the payload at 10, 100 and 1000 Mbit/s. Figures are medians of thread CPU time, so other load
+on the machine does not affect them. Takes a few seconds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LINKS_MBIT = (10, 100, 1000)
 
 
 def computed(act: Callable[[], object]) -> float:
-    """Median seconds of the thread per call."""
+    """Median thread CPU seconds per call."""
     times: list[float] = []
     for _ in range(REPEATS + 1):
         began = time.thread_time()

@@ -1,10 +1,10 @@
-"""CPU seconds and memory of commands, beside those of another version of Shoal, interleaved in one run.
+"""CPU time and memory of commands, compared with another version of Shoal in one interleaved run.
 
     git worktree add /tmp/other bc442e9
     python benchmarks/commands.py /tmp/other/src
 
-Each command runs in a process of its own, at a usual size and at about ten times that. One that needs more CPU than
-`--limit`, or more than 16 GB, is ended.
+Each command runs in its own process, at a typical size and at about ten times that. A command that exceeds `--limit`
+CPU seconds or 16 GB is killed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from statistics import median
 ROOT = Path(__file__).parents[1]
 JOB = ROOT / "examples" / "first-light" / "job.toml"
 MOST_KB = 16_000_000
-"""Of memory, for one command."""
+"""Memory limit of one command."""
 CLUSTER = """
 defaults.within_island = {{ latency = "0.1 ms", bandwidth = "10 Gbps" }}
 [[device]]
@@ -40,7 +40,7 @@ batch = {{ size = 16, micro = 2 }}
 
 
 def commands(folder: Path) -> dict[str, list[str]]:
-    """What is measured. Files that it needs are written to `folder`."""
+    """The commands to measure. Writes their input files to `folder`."""
     for count in (3, 8, 256, 1024):
         (folder / f"{count}.toml").write_text(CLUSTER.format(count=count))
     (folder / "small.toml").write_text(GPT.format(count=3, layers=12, width=768, heads=12))
@@ -71,7 +71,7 @@ def commands(folder: Path) -> dict[str, list[str]]:
 
 
 def measure(source: Path, words: list[str], folder: Path, limit: int) -> tuple[float, float] | None:
-    """CPU seconds and MB of one run; None if it was ended."""
+    """CPU seconds and MB of one run; None if it was killed."""
     bounded = f'ulimit -t {limit}; ulimit -v {MOST_KB}; exec "$@"'
     program = ["sh", "-c", bounded, "sh", sys.executable, "-m", "shoal", *words]
     environment = {**os.environ, "PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
@@ -83,7 +83,7 @@ def measure(source: Path, words: list[str], folder: Path, limit: int) -> tuple[f
 
 
 def said(runs: list[tuple[float, float] | None], limit: int) -> tuple[str, str]:
-    """The medians, or that it did not end."""
+    """Format the medians, or note that the command did not finish."""
     ended = [run for run in runs if run is not None]
     if len(ended) < len(runs):
         return f"over {limit} s or 16 GB", "–"
@@ -98,7 +98,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--limit", type=int, default=120, help="CPU seconds of one command")
     chosen = parser.parse_args()
-    print("| | CPU | that of the other | memory | that of the other |\n|---|---|---|---|---|")
+    print("| | CPU | CPU, other version | memory | memory, other version |\n|---|---|---|---|---|")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         for label, words in commands(folder).items():

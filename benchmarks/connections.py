@@ -1,9 +1,9 @@
-"""What do connections by key cost beside plain TCP, and how fast are two homes behind routers?
+"""The cost of authenticated peer connections compared with plain TCP, and their throughput behind NAT.
 
-    python benchmarks/connections.py            # on loopback, taking turns: about two minutes
+    python benchmarks/connections.py            # on loopback, interleaved: about two minutes
     python benchmarks/connections.py homes      # in a lab of 100 Mbit/s and 20 ms: as root, about a minute
 
-On loopback both have all the bandwidth that the processor allows, so the ratios are the worst case.
+On loopback both are CPU-bound, so the ratios are the worst case.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ import time
 from pathlib import Path
 
 import torch
+from message_times import NAMES, measure, one_way, round_trip
 
 from shoal import cluster as clusters
 from shoal.core.world import Tag, World, dense
 from shoal.simulation import lab as labs
 from shoal.simulation.lab import Lab
-from transport import NAMES, measure, one_way, round_trip
 
 TESTS = str(Path(__file__).parents[1] / "tests")  # the peers that are measured are those of the tests
 REPEATS = 3
-KINDS = {"TCP": "streams", "by key": "peering.as_transport:Endpoints"}
+KINDS = {"TCP": "streams", "by key": "iroh"}
 FAR = """
 [defaults.within_island]
 latency = "20 ms"
@@ -59,9 +59,9 @@ async def everything(world: World) -> tuple[float, float, float]:
 
 
 def loopback() -> None:
-    """Both kinds in turn; one is measured beside the other."""
+    """Measure both kinds of connection, interleaved."""
     pairs = [[measure(everything, transport=kind) for kind in KINDS.values()] for _ in range(REPEATS)]
-    print(f"medians of {REPEATS}: {', '.join(KINDS)}, and the median of the ratios of neighbours")
+    print(f"medians of {REPEATS}: {', '.join(KINDS)}, and the median of the paired ratios")
     for k, name in enumerate(["round trip of 64 B, ms", "4 MB one way, ms", "CPU seconds per GB"]):
         tcp, keyed = (statistics.median(pair[n][k] for pair in pairs) for n in range(2))
         ratio = statistics.median(mine[k] / plain[k] for plain, mine in pairs)
@@ -94,7 +94,7 @@ _BE = "import asyncio; from transport.peering.at_home import main; asyncio.run(m
 
 
 def homes() -> None:
-    """a is reached by everybody, b and c are behind home routers, d behind one that changes ports."""
+    """Host a is public, b and c are behind home routers, and d is behind a NAT that changes ports."""
     settings = labs.Settings(routers=(("h-1", "home"), ("h-2", "home"), ("h-3", "symmetric")))
     with labs.up(clusters.parse(FAR), settings) as lab:
         peers = {name: _Peer(lab, f"h-{n}", name) for n, name in enumerate("abcd")}
@@ -125,5 +125,4 @@ def homes() -> None:
 
 
 if __name__ == "__main__":
-    sys.path.append(TESTS)
     homes() if "homes" in sys.argv[1:] else loopback()

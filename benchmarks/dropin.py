@@ -1,13 +1,12 @@
-"""The drop-in against torch's DistributedDataParallel and decent-dp, in one run on loopback.
+"""Step time of the wrapper against torch's DistributedDataParallel and decent-dp, in one run on loopback.
 
     python benchmarks/dropin.py
-    python benchmarks/dropin.py --workers 4        # where two cores are shared by four; one topology more
+    python benchmarks/dropin.py --workers 4        # four workers share two cores; adds one topology
 
-Processes with one thread each, new ones for every row. Two contenders wrap a copy of one model each; six steps of each
-in turn, the order of the two changing every time. The first of the six is not counted: what it waits for had the
-other's steps to arrive.
-Gossip is compared with decent-dp on each topology that both have, if that is installed (``pip install
-decent-dp==0.2.3``). Prints medians, and the median of the ratios of neighbouring turns with its 95 % bootstrap
+Every row uses fresh single-threaded processes. Two contenders each wrap a copy of one model and alternate in turns of
+six steps, swapping their order every time. The first step of a turn is not counted, because its messages had the other
+contender's turn to arrive. Gossip is compared with decent-dp on each topology that both have, if it is installed
+(``pip install decent-dp==0.2.3``). Prints medians, and the median ratio of adjacent turns with its 95 % bootstrap
 interval. About three minutes.
 """
 
@@ -40,14 +39,14 @@ AGAINST_DECENT_DP = [
     ("gossip ring", "decent-dp ring"),
     ("gossip one-peer-exponential", "decent-dp one-peer-exp"),
 ]
-"""Of more than two, its ring meets one neighbour per step."""
+"""With more than two workers, decent-dp's ring has one neighbour per step."""
 
 PAIRED = ("gossip alternating-exponential-ring", "decent-dp alternating-exp-ring")
-"""Needs machines that differ: of four workers two and two count as one for both, whatever they are on."""
+"""Needs several machines: both contenders treat four workers as two machines of two."""
 
 
 class TwoMachines(AlternatingExponentialRing):
-    """For workers on one machine: the first half counts as one, the second as another."""
+    """Treats the first half of the workers as one machine and the second half as another."""
 
     def _islands(self, peers: Sequence[str], island: Mapping[str, int]) -> Any:
         return super()._islands(peers, _halves(tuple(peers)))
@@ -137,7 +136,7 @@ def work(rank: int, workers: int, kind: str, other: str, environment: dict[str, 
 
 
 def measure(kind: str, other: str, workers: int) -> list[tuple[float, float]]:
-    """Seconds per step of (the other, ours), turn by turn; in processes that have nothing else to do."""
+    """Seconds per step of (the baseline, Shoal) for each turn, in dedicated processes."""
     context = multiprocessing.get_context("spawn")
     results = context.Queue()
     with keep_store() as where:

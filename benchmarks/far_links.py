@@ -6,12 +6,12 @@
 
 Four hosts, 100 Mbit/s and 20 ms one way between all of them, a GPT of 3.3 M parameters in float32. Computation takes
 0.32 s a step for everybody: Shoal's workers are paced by the lab, the DDP script sleeps in the forward and backward
-hooks of every block for what is left of that, so that its buckets become ready over the whole backward pass, too. Runs
-are interleaved; a step time is the mean from the third step on, over workers; medians over rounds.
+hooks of every layer for the remainder, so that its buckets also become ready throughout the backward pass. Runs are
+interleaved; a step time is the mean over workers from the third step on, and the median over rounds is printed.
 
-Four workers share this machine's cores, which far machines do not. What encodes much needs a slower lab to keep its
-pace: with `--slower` computation, latency, queues and the time of a byte are all so many times as long. TCP's own times
-are not, so it is cubic then: BBR sends next to nothing for a fifth of a second and a round trip, every ten seconds.
+The four workers share this machine's cores, which distant machines would not. Expensive codecs therefore need a slower
+lab to keep pace: `--slower` scales computation, latency, queues and transfer time alike. TCP's timers do not scale, so
+the lab then uses cubic: BBR sends almost nothing for 0.2 s plus a round trip every ten seconds.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ def ddp(hook: str, slower: float) -> None:
 
 
 class Stretch:
-    """Makes forward (a third) and backward (two thirds) of a model take `seconds` together, block by block."""
+    """Pad a model's forward (a third) and backward pass (two thirds) to `seconds` in total, layer by layer."""
 
     def __init__(self, model: nn.Module, seconds: float) -> None:
         self._began, self._seconds = 0.0, seconds
@@ -190,7 +190,7 @@ def run_shoal(cluster: Path, lab: labs.Lab, mixing: str) -> float:
 
 
 def held_out(name: str, rate: float, seed: int, steps: int = LOSS_STEPS) -> float:
-    """The loss after so many steps of the same job, of the workers' mean model."""
+    """The loss of the workers' mean model after the given number of steps."""
     more = (f"run.steps={steps}", f"schedule.warmup={steps // 14}", "run.eval_batches=64")
     settings = [*SETTINGS, *more, f"run.seed={seed}", f"optimizer.lr={rate}", f"mixing={MIXINGS[name]}"]
     job, cluster = jobs.load(JOB, settings), clusters.parse(far())
@@ -201,7 +201,7 @@ def held_out(name: str, rate: float, seed: int, steps: int = LOSS_STEPS) -> floa
 
 
 def losses() -> None:
-    """Every way at the rate that is better in half as many steps, on seeds that share model and samples."""
+    """Tune each algorithm's learning rate on half the steps, then compare them on the same seeds."""
     base: list[float] = []
     for name in LEARNING:
         tuning = {rate: held_out(name, rate, TUNING_SEED, LOSS_STEPS // 2) for rate in RATES}

@@ -1,10 +1,10 @@
-"""How long a friend waits: from `shoal join` to his first step, beside the transfer of the model.
+"""Time from `shoal join` to the first step, compared with the time to transfer the model.
 
     python benchmarks/joining.py            # about three minutes
     python benchmarks/joining.py --runs 3
 
-Two hosts in a lab, 100 Mbit/s and 10 ms one way apart. On one of them a GPT of 25 M parameters (100 MB in float32) is
-trained; the other one has nothing of it. It takes over the model, and what the optimizer and the mixing remember.
+Two hosts in a lab, 100 Mbit/s and 10 ms one way apart. One trains a GPT of 25 M parameters (100 MB in float32). The
+other starts with nothing, and downloads the model and the state of the optimizer and the synchronisation algorithm.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ checkpoint_interval = "0 s"
 
 @contextmanager
 def shoal(lab: Lab, host: str, home: Path, *words: str) -> Iterator[subprocess.Popen[str]]:
-    """A command on a host, which leaves as by Ctrl-C in the end."""
+    """Run a command on a lab host, and stop it as Ctrl-C would on exit."""
     home.mkdir(exist_ok=True)
     own = {f"XDG_{name}_HOME": str(home / name.lower()) for name in ("CONFIG", "CACHE", "STATE")}
     command = lab.command(host, [sys.executable, "-m", "shoal", *words, "--json"])
@@ -76,18 +76,18 @@ def until(process: subprocess.Popen[str], kind: str) -> dict[str, Any]:
 
 
 def once(lab: Lab, folder: Path) -> tuple[float, float, float]:
-    """Seconds from the command to the first step, those of the transfer among them, and its bytes."""
-    (folder / "anna").mkdir()
-    (folder / "anna" / "job.toml").write_text(JOB)
+    """Seconds from the command to the first step, the seconds of the transfer, and its bytes."""
+    (folder / "host").mkdir()
+    (folder / "host" / "job.toml").write_text(JOB)
     first, second = sorted(lab.hosts)
-    with shoal(lab, first, folder / "anna", "host", "job.toml", "--name", "anna") as hosting:
+    with shoal(lab, first, folder / "host", "host", "job.toml", "--name", "host") as hosting:
         invitation = until(hosting, "invitation")["invitation"]
         until(hosting, "step")
         typed = time.monotonic()
-        with shoal(lab, second, folder / "bob", "join", invitation, "--name", "bob") as joining:
+        with shoal(lab, second, folder / "joiner", "join", invitation, "--name", "joiner") as joining:
             step = until(joining, "step")
             seconds = time.monotonic() - typed
-            (log,) = (folder / "bob").glob("runs/*/*/events/*.jsonl")
+            (log,) = (folder / "joiner").glob("runs/*/*/events/*.jsonl")
             at = {event.kind: event.at for event in reversed(read_events(log))}  # the first of each kind
             return seconds, at["start"] - at["met"], step["received_bytes"]
 

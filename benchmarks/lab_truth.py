@@ -1,4 +1,4 @@
-"""Is a lab as slow as it says? Rate, delay, jitter and loss by paced UDP, and the rate of one steady TCP stream.
+"""Accuracy of the lab's links: rate, delay, jitter and loss by paced UDP, and the rate of one steady TCP stream.
 
     python benchmarks/lab_truth.py            # twelve settings, about three minutes; needs what a lab needs
 
@@ -64,7 +64,7 @@ memory = "1 GiB"
 
 
 def receive(kind: str, count: int) -> None:
-    """On the second host: take `count` datagrams, or a stream until its end; print what was seen."""
+    """On the second host: receive `count` datagrams, or a stream until its end, and print the measurements."""
     if kind == "tcp":
         with socket.create_server(("", PORT)) as server:
             print("ready", flush=True)
@@ -114,7 +114,7 @@ def send(kind: str, to: str, count: int, size: int, gap: float) -> None:
                 time.sleep(wait)
             sock.send(struct.pack("Id", number, time.monotonic()) + rest)
         time.sleep(0.5)
-        with suppress(ConnectionRefusedError):  # it has heard enough
+        with suppress(ConnectionRefusedError):  # the receiver has finished
             for _ in range(20):  # the end may get lost too
                 sock.send(struct.pack("Id", count, 0.0))
                 time.sleep(0.01)
@@ -163,7 +163,7 @@ def measure(setting: Setting, seed: int) -> dict[str, float]:
 
 
 def share_uplink() -> list[float]:
-    """Two TCP streams from one host to two others, at different distances, through its uplink: rates, in its shares."""
+    """The uplink shares of two TCP streams from one host to two others at different distances."""
     uplink = 50e6 / 8
     text = CLUSTER.format(mbps=100, latency_ms=5, jitter_ms=0, loss=0).replace('name = "h"', 'name = "h"\nhost = "h"')
     hosts = '[[host]]\nname = "h"\ncount = 3\nup = "50 Mbps"\n'
@@ -195,7 +195,7 @@ def share_uplink() -> list[float]:
 
 
 def verdicts(setting: Setting, got: dict[str, float]) -> list[str]:
-    """What misses its goal."""
+    """The measurements that miss their goals."""
     missed = []
     if abs(got["rate"] / (1 - setting.loss) - 1) > 0.05:
         missed.append("rate")

@@ -1,10 +1,10 @@
-"""How long do messages of CPU tensors take, and is the engine's own all-reduce quicker than one made of them?
+"""Message times for CPU tensors, and the engine's native all-reduce against a ring built from messages.
 
-    python benchmarks/transport.py
+    python benchmarks/message_times.py
 
-Two processes on loopback: round trips of 64 bytes, 4 MB one way, 4 MB both ways at once; what a small message of a sum
-takes of a processor; then a ring all-reduce of 4 MB by messages against the engine's own, taking turns. Medians over
-repetitions, and the median of the ratios of neighbouring repetitions. About two minutes.
+Two processes on loopback: round trips of 64 bytes, 4 MB one way, 4 MB both ways at once, and the CPU time of a small
+all-reduce message; then a 4 MB ring all-reduce from messages, interleaved with the engine's own. Prints medians over
+repetitions, and the median ratio of adjacent repetitions. About two minutes.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ async def all_reduce(world: World, rounds: int = 60) -> float:
 
 
 async def handling(world: World, rounds: int = 40, together: int = 25) -> float:
-    """Seconds of a processor per message of small sums, many of which are under way."""
+    """CPU seconds per message, with many small all-reduces in flight."""
     vectors = [torch.ones(64) for _ in range(together)]
     began = process_time()
     for t in range(rounds):
@@ -105,7 +105,7 @@ def _be(
 
 
 def measure(program: Callable[[World], Any], **settings: Any) -> Any:
-    """What the program says at peer a, run in two fresh processes."""
+    """Run the program in two fresh processes, and return its result at peer a."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
     with keep_store() as coordinator:
@@ -125,7 +125,7 @@ def main() -> None:
     print(f"Milliseconds; medians of {REPEATS}")
     for name, program in (("round trip, 64 B", round_trip), ("4 MB one way", one_way), ("4 MB both ways", both_ways)):
         print(f"  {name:18} {1e3 * statistics.median(measure(program) for _ in range(REPEATS)):9.3f}", flush=True)
-    print(f"  a small message, of a processor {1e3 * measure(handling):.3f}", flush=True)
+    print(f"  a small message, CPU time       {1e3 * measure(handling):.3f}", flush=True)
     pairs = [[measure(all_reduce, collective=how) for how in ("ring", "engine")] for _ in range(REPEATS)]
     ring, engine = (1e3 * statistics.median(values) for values in zip(*pairs, strict=True))
     ratio = statistics.median(one / other for one, other in pairs)

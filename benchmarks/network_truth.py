@@ -1,10 +1,10 @@
-"""How long do messages take over real TCP, and what does each kind of simulated network say?
+"""Message times over real TCP, compared with each simulated network model.
 
     python benchmarks/network_truth.py            # three links, a minute; needs what a lab needs, and a quiet machine
 
-Messages of several sizes go over connections that have rested for a second, as between two steps of a training. They
-travel in the lab, in packets of 1500 bytes and under the congestion control that `--congestion` names (cubic). A
-message's time ends when its last byte is there.
+Messages of several sizes are sent over connections that have been idle for a second, as between two training steps.
+They travel through the lab in packets of 1500 bytes, under the congestion control given by `--congestion` (cubic). A
+message's time ends when its last byte arrives.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ LINKS = {
 
 
 def receive() -> None:
-    """Take messages until the connection ends; print when each was there."""
+    """Receive messages until the connection ends, and print their arrival times."""
     with socket.socket() as server:
         server.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT)
         server.bind(("", PORT))

@@ -1,14 +1,14 @@
-"""What it costs to train what does not fit: time per sample with `shoal.memory`, against everything on the device.
+"""The cost of offloading: time per sample with `shoal.memory`, against fully resident training.
 
     python benchmarks/out_of_core.py                          # all choices, some minutes on two cores
     python benchmarks/out_of_core.py --rounds 5 window
     python benchmarks/out_of_core.py --fill                   # the largest micro-batches in the same memory
-    python benchmarks/out_of_core.py --long offload=48        # how long such ones take, of the same model
+    python benchmarks/out_of_core.py --long offload=48        # time per sample at such a micro-batch size
 
-A GPT of 7 million parameters on one CPU thread, whose level below is a disk. There is a process for each choice, and
-they take turns, a step each, so that all meet the same machine. Printed: the median of the ratios of neighbouring steps
-to resident training, for how long something was on its way, and for how long computing waited for it. With ``--fill``
-or ``--long`` it is one of 2.4 million parameters and longer texts, whose passes keep more than its state takes.
+A GPT of 7 million parameters on one CPU thread, offloading to disk. Each strategy has its own process, and they
+alternate step by step so that all see the same machine load. Prints the median ratio of adjacent steps to resident
+training, the time spent in transfers, and the time that computation stalled on them. ``--fill`` and ``--long`` use a
+GPT of 2.4 million parameters with longer sequences, whose activations exceed its state.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ SMALL = {
     "offload, recomputed": ['memory={name="offload"}', TWICE],
     "window, recomputed": ['memory={name="window", activations="0 B"}', TWICE],
 }
-"""With them passes keep little on the device."""
+"""Settings that keep few activations on the device."""
 
 processes = multiprocessing.get_context("forkserver")
 processes.set_forkserver_preload(["torch._dynamo", "shoal.runtime.worker.setup", "shoal.runtime.worlds.process"])
 
 
 def planned(folder: str, settings: Sequence[str], micro: int) -> tuple[Job, str]:
-    """A job with one micro-batch of so many samples a step, and its plan. Planning takes memory, so workers don't."""
+    """A job with one micro-batch per step, and its plan. Planning takes memory, so it is done outside the workers."""
     job = jobs.load(Path(folder) / "job.toml", [*settings, f"batch={{size={micro}, micro={micro}}}"])
     return job, planning.plan(job, clusters.local(1)).to_json()
 
@@ -93,7 +93,7 @@ def be(job: Job, plan: str, turn: Connection) -> None:
 
 
 def moved(spans: Iterable[Span]) -> tuple[float, float]:
-    """Seconds in which something was on its way, and in which computing waited for it."""
+    """Seconds spent in transfers, and seconds that computation stalled on them."""
     moving = sum(s.stop - s.start for s in spans if s.lane in ("to_device", "to_host"))
     return moving, sum(s.stop - s.start for s in spans if s.lane == "stall")
 
@@ -101,7 +101,7 @@ def moved(spans: Iterable[Span]) -> tuple[float, float]:
 def rounds(
     folder: str, settings: Mapping[str, Sequence[str]], micros: Mapping[str, int], count: int
 ) -> dict[str, list[tuple[float, float, float]]]:
-    """Choice → of each step, per sample, its seconds and those of `moved`."""
+    """Strategy → for each step, its seconds per sample and those of `moved`."""
     found: dict[str, list[tuple[float, float, float]]] = {choice: [] for choice in micros}
     turns = dict[str, Connection]()
     for choice, micro in micros.items():
@@ -120,7 +120,7 @@ def rounds(
 
 
 def fits(folder: str, settings: Sequence[str], micro: int, limit: int) -> bool:
-    """Can a process that may allocate `limit` bytes do two steps with such micro-batches?"""
+    """Whether a process limited to `limit` bytes can do two steps with this micro-batch size."""
     process = processes.Process(target=try_it, args=(*planned(folder, settings, micro), limit))
     process.start()
     process.join()
@@ -141,7 +141,7 @@ def try_it(job: Job, plan: str, limit: int) -> None:
 
 
 def largest(folder: str, settings: Sequence[str], limit: int) -> int:
-    """Samples of the largest micro-batch that fits, to an eighth; `MICRO` do."""
+    """The largest micro-batch size that fits, to within an eighth; `MICRO` is known to fit."""
     low, high = MICRO, 2 * MICRO
     while fits(folder, settings, high, limit):
         low, high = high, 2 * high
@@ -172,7 +172,7 @@ def fill(folder: str, settings: Mapping[str, Sequence[str]], choices: Iterable[s
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--long", action="store_true", help="the model whose passes keep more than its state takes")
+    parser.add_argument("--long", action="store_true", help="use the model whose activations exceed its state")
     parser.add_argument("--fill", action="store_true", help="look for its largest micro-batches instead")
     parser.add_argument("choices", nargs="*", help="CHOICE or CHOICE=SAMPLES; default: all")
     asked = parser.parse_args()

@@ -4,9 +4,9 @@
     python benchmarks/pipeline_overhead.py --pairs 20
 
 The same two halves of a GPT, 1F1B, four micro-batches of more than 20 ms of computation, AdamW, clipping by norm, one
-thread per process, nothing slowed down. Two processes train with Shoal and two with torch; all four stay alive and take
-turns, a step each, so that both meet the same machine. A step is over when both processes of its pair say so. Printed:
-medians, and the median of the ratios of neighbouring steps with its 95 % bootstrap interval.
+thread per process, nothing slowed down. Two processes train with Shoal and two with torch; the pairs alternate step by
+step so that both see the same machine load. A step ends when both processes of its pair report it. Prints medians, and
+the median ratio of adjacent steps with its 95 % bootstrap interval.
 """
 
 from __future__ import annotations

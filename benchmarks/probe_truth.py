@@ -1,4 +1,4 @@
-"""Does a probe find what is there? `shoal probe --lab` on six known hosts of three islands, against the file.
+"""Accuracy of `shoal probe --lab` on six known hosts in three islands, against the cluster file.
 
     python benchmarks/probe_truth.py            # about 90 seconds; needs what a lab needs
 
@@ -93,7 +93,7 @@ def main() -> int:
             wrong.append(f"{pair[0]} > {pair[1]}: bandwidth {rate:+.1%}, latency {1e3 * delay:+.2f} ms")
     speeds = [probed.device(d.name).flops / d.flops - 1 for d in truth.devices]
     same = islands(truth) == islands(probed)
-    print(f"{len(pairs)} ways measured in {seconds:.0f} s, start and end of the processes included")
+    print(f"{len(pairs)} links measured in {seconds:.0f} s, start and end of the processes included")
     print(f"worst bandwidth {worst_rate:+.1%}, worst latency {1e3 * worst_delay:+.2f} ms")
     print(f"device speeds {min(speeds):+.1%} to {max(speeds):+.1%}; islands {'right' if same else 'WRONG'}")
     for line in wrong:

@@ -1,14 +1,13 @@
-"""Does the loss jump when a run goes on under another plan? Gossip on 4, then 3, then 6 workers, and then all-reduce.
+"""The loss after resuming under another plan: gossip on 4, then 3, then 6 workers, and a switch to all-reduce.
 
     python benchmarks/resume.py              # a few minutes on one core
     python benchmarks/resume.py --steps 150  # two thirds of that
 
-`examples/first-light/job.toml`, made small, in virtual time, with five seeds. Gossip on four workers is changed after a
-third of the steps: three workers go on from its checkpoint, and once more four with all-reduce; after two thirds six
-workers take over from the three. Each change is compared with the same run going on from the same checkpoint unchanged,
-which is the uncut run to the bit: by how much is the held-out loss above its, a few steps later? The samples, the
-schedule and the held-out text are the same. Beside it stands the spread of the uncut runs over the seeds. A loss is
-that of the workers' mean model.
+Simulates a small version of `examples/first-light/job.toml` with five seeds. After a third of the steps, gossip on four
+workers is resumed with three workers, and separately with all-reduce on four; after two thirds, six workers take over
+from the three. Each change is compared with resuming unchanged from the same checkpoint, which is bitwise equal to the
+uninterrupted run, on the same samples, schedule and held-out text. Prints the excess held-out loss of the workers' mean
+model a few steps later, and the spread of the uninterrupted runs over the seeds.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ AFTER = (1, 3, 10)
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """`before` and `after`: a mixing and how many workers it has. `third`: after how many thirds of the steps."""
+    """`before` and `after`: a synchronisation algorithm and its worker count. `third`: when, in thirds of the run."""
 
     name: str
     third: int

@@ -1,4 +1,4 @@
-"""Shoal's GPT on a slow machine that computes little: each forward pass sleeps first. For many workers on few cores."""
+"""A GPT that imitates a slow machine by sleeping before each forward pass, for many workers on few cores."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ from shoal.models.gpt import GPT
 
 
 class SlowGPT(GPT):
-    """Args:
-    seconds: that a forward pass takes longer.
-    """
+    """A GPT whose forward pass takes `seconds` longer."""
 
     def __init__(self, vocab: int, sequence: int, seconds: float, **args: Any) -> None:
         super().__init__(vocab, sequence, **args)

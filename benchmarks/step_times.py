@@ -1,4 +1,4 @@
-"""Is the time of a step known before anything has run? Predicted, measured, and replayed.
+"""Accuracy of step time prediction: predicted, measured and replayed times.
 
     python benchmarks/step_times.py                  # 24 jobs in the lab: a quarter of an hour on two cores
     python benchmarks/step_times.py "two regions"    # the rows that begin like this: 5 minutes a cluster
@@ -8,7 +8,7 @@
 Rows: `shoal probe` measures a lab, `shoal simulate --timing` predicts from the file that comes out, with a fluid
 network and with an adaptive one; `shoal train` measures in that lab, whose devices keep the speeds of its file, and
 `shoal explain` replays the run. A step time is the mean from the third step to the last, over workers. Passes:
-operators are timed once, and what is learned of them is put beside whole passes of models that were not measured.
+operators are timed once, and the fitted costs are compared with whole passes of models that were not measured.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from shoal.runtime.launch.logs import last_session, read_events
 
 STEPS, WARMUP = 11, 3
 VOID = 0.02
-"""A run whose computations took so much longer than they should says nothing."""
+"""A run whose computation overran its pace by this much is discarded."""
 SECONDS = 60
 """For timing operators."""
 JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
@@ -128,7 +128,7 @@ def clocked(file, spans, **last):
 
 logs.write_spans = clocked
 """
-"""As `sitecustomize`: a process says what keeping and writing spans took of its processor time."""
+"""A `sitecustomize` that makes each process report the CPU time spent recording and writing spans."""
 
 
 @dataclass(frozen=True)
@@ -141,7 +141,7 @@ class Ran:
 
 
 def shoal(*arguments: str, **environment: str) -> str:
-    """What the command says. Real workers, labs and measurements are children of a process of their own."""
+    """The command's output. Real workers, labs and measurements run under a separate process."""
     if arguments[0] in ("simulate", "explain"):
         out, err = io.StringIO(), io.StringIO()
         with redirect_stdout(out), redirect_stderr(err):
@@ -184,7 +184,7 @@ def read(root: Path) -> Ran:
 
 @contextmanager
 def lab(cluster: Path) -> Iterator[str]:
-    """The name of a lab of these machines; who trains there may know them by another file."""
+    """The name of a lab of these machines; a run in it may use another cluster file."""
     name = f"prediction-{os.getpid()}"
     shoal("lab", "up", str(cluster), "--name", name)
     try:
@@ -201,7 +201,7 @@ def summary(what: str, errors: Sequence[float]) -> None:
 
 
 def one(row: str, settings: Sequence[str], cluster: Path, up: str) -> dict[str, float]:
-    """Predict, train in the lab that is `up`, and replay: by how much each is off. Nothing if the run is void."""
+    """Predict, train in the lab that is `up`, and replay. Returns the errors, or nothing for a discarded run."""
     where = {"cluster": cluster, "runs": cluster.parent / "runs"}
     networks = {name: (*settings, f"simulate.network={name!r}") for name in ("fluid", "adaptive")}
     predicted = {name: run("simulate", "--timing", settings=each, **where) for name, each in networks.items()}
@@ -236,7 +236,7 @@ def table(folder: Path, wanted: Sequence[str]) -> None:
 
 
 def passes(folder: Path) -> None:
-    """Forward and backward of whole models in this process, beside what their operators say."""
+    """Forward and backward times of whole models in this process, compared with predictions from their operators."""
     torch.set_num_threads(1)
     learned = folder / "operators.json"
     shoal("probe", "--operators", "--device", "cpu", "--seconds", str(SECONDS), "--out", str(learned))

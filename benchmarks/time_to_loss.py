@@ -1,4 +1,4 @@
-"""Does a friend make an open run reach a loss sooner? Simulated time, real losses, the defaults of `shoal host`.
+"""Time to a target loss as members join an elastic run: simulated time, real losses, the defaults of `shoal host`.
 
     python benchmarks/time_to_loss.py small                  # a GPT of 115,008 parameters; three minutes
     python benchmarks/time_to_loss.py lora records.jsonl     # distilgpt2 with LoRA; three minutes

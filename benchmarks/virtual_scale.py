@@ -1,12 +1,12 @@
-"""How many workers fit into a rehearsal, and what the virtual world costs.
+"""How many workers a simulation can hold, and the overhead of the virtual world.
 
     python benchmarks/virtual_scale.py            # both parts
     python benchmarks/virtual_scale.py timing     # 1,024 workers, shapes only
     python benchmarks/virtual_scale.py numeric    # 64 workers with real numbers, against the bare arithmetic
 
-Each measurement is a process of its own. Numeric runs are interleaved with the bare arithmetic, the same models,
-forward and backward passes and optimizer steps without Shoal, and reported as a ratio of medians. What they do besides,
-the hand-shake, the mixing and the evaluation at the end, counts against Shoal.
+Each measurement runs in its own process. Numeric runs are interleaved with the bare arithmetic (the same models,
+forward and backward passes and optimizer steps without Shoal) and reported as a ratio of medians. The handshake,
+synchronisation and final evaluation count as Shoal's overhead.
 """
 
 from __future__ import annotations

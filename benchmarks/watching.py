@@ -1,11 +1,11 @@
-"""What does watching cost a run? Steps of one training, watched and not, in turns.
+"""The overhead of `shoal watch`: step times of one run, alternately watched and unwatched.
 
     python benchmarks/watching.py               # a minute and a half, on two idle cores
     python benchmarks/watching.py --turns 3
 
 The four workers of `examples/first-light/job.toml`, made small, train on this machine. ``shoal watch`` serves the page
-to one reader, and is stopped (SIGSTOP) in every second turn. Printed is the ratio of the medians of step times, watched
-to unwatched, and how much of one processor the watcher takes.
+to one reader, and is stopped (SIGSTOP) in every second turn. Prints the ratio of median step times, watched to
+unwatched, and the watcher's share of one processor.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ JOB = Path(__file__).parent.parent / "examples" / "first-light" / "job.toml"
 SETTINGS = ("model.args={layers=2, width=64, heads=4}", "data.sequence=64", "batch.size=16", "run.eval_every=0")
 SHOAL = [sys.executable, "-m", "shoal"]
 SETTLE_S = 1.0
-"""After a change, steps that do not count."""
+"""Steps that are ignored after each switch."""
 
 
 def main() -> None:
@@ -79,7 +79,7 @@ def measure(run: Path, turns: int, seconds: float) -> None:
 
 
 def _read(address: str) -> None:
-    """As a browser does."""
+    """Poll the page as a browser does."""
     with urllib.request.urlopen(address) as page:
         page.read()
     with urllib.request.urlopen(f"{address}changes") as news:
@@ -92,7 +92,7 @@ def _last(log: Path) -> float:
 
 
 def _processor_s(process: int) -> float:
-    """That a process has taken so far."""
+    """CPU time that a process has used so far."""
     fields = Path(f"/proc/{process}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 

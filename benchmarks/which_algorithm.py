@@ -1,4 +1,4 @@
-"""Which algorithm for which machines? Loss against time of every one, with the same budget of time and of tuning.
+"""Loss against time for every synchronisation algorithm, with equal time and tuning budgets.
 
     python benchmarks/which_algorithm.py                       # all rows: about an hour on one core
     python benchmarks/which_algorithm.py gossip diloco         # the rows whose name begins so
@@ -7,17 +7,17 @@
     python benchmarks/which_algorithm.py --tuned               # at the best rates found before: a quarter of the time
     python benchmarks/which_algorithm.py --keep curves.json    # add rows to this file; those in it are not run again
     python benchmarks/which_algorithm.py --picture out.svg     # and the curves (needs matplotlib)
-    python benchmarks/which_algorithm.py "all-reduce int8" --lab   # that row, six machines: rehearsed, then in the lab
+    python benchmarks/which_algorithm.py "all-reduce int8" --lab   # that row, six machines: simulated, then in the lab
 
 Sixteen workers in four regions train one small GPT; the last of them is half as fast as the others. Regions are 30 ms
 and 100 Mbit/s apart, machines of a region 1 ms and 1 Gbit/s. Each row is trained numerically in virtual time at three
-learning rates, each for as many steps as end within the budget, with its own schedule over those steps, and on a seed
-that is not shown; the best of the three rates is then run on the seed that is. Times are simulated; the losses are of
+learning rates, each for as many steps as fit in the budget, with its own schedule over those steps, on a separate
+tuning seed; the best of the three rates is then run on the reported seed. Times are simulated; the losses are of
 the workers' mean model on held-out text. `to target` is the time until the loss is below the one that all-reduce ends
 with.
 
 With `--lab` six of the machines, two of each of three regions and the straggler among them, train one row for real
-behind the same links, as root, and the time until a loss is compared with the rehearsal's.
+behind the same links, as root, and the time to reach a loss is compared with the simulation's.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ TUNED = dict.fromkeys(ROWS, 6e-3) | {
     **dict.fromkeys(("delayed-gradient-averaging", "oldsgd", "streaming-diloco", "diloco", "ssp", "power-sgd"), 3e-3),
     "dmsgd": 0.2,
 }
-"""The best of three, as they were found in 60 s."""
+"""The best of three learning rates for a budget of 60 s."""
 
 
 @dataclass(frozen=True)
@@ -139,7 +139,7 @@ class Curve:
         return self.points[-1][1]
 
     def reached(self, target: float) -> float | None:
-        """Seconds until the loss is at most `target`, between evaluations by a straight line."""
+        """Seconds until the loss is at most `target`, interpolated linearly between evaluations."""
         before = None
         for at, loss in self.points:
             if loss <= target:
@@ -213,7 +213,7 @@ def curve(on: Cluster, row: tuple[str, str], *, steps: int, rate: float, seed: i
 
 
 def best(on: Cluster, row: tuple[str, str], budget: float, rate: float | None) -> Curve:
-    """Tuned on one seed, unless the `rate` is known, and shown on another."""
+    """Tune on one seed, unless `rate` is given, and report on another."""
     rates = RATES[row[1]]
     steps = steps_within(on, row, budget, rates[0])
     if rate is not None:
@@ -223,9 +223,9 @@ def best(on: Cluster, row: tuple[str, str], budget: float, rate: float | None) -
 
 
 def in_the_lab(row: tuple[str, str], rate: float, steps: int) -> None:
-    """Print when the rehearsal and the lab reach the losses of a half, three quarters and the whole of the run.
+    """Print when the simulation and the lab reach the losses at a half, three quarters and the end of the run.
 
-    Time counts from the first evaluation on: processes in a lab need a while to start, which no rehearsal knows.
+    Time counts from the first evaluation, because the simulation does not model process start-up.
     """
     settings = settings_of(row, steps=steps, rate=rate, seed=SEED)
     found: dict[str, Curve] = {}
@@ -258,7 +258,7 @@ SHOWN = 7
 
 
 def picture(curves: dict[str, Curve], out: Path) -> None:
-    """The curves of the best and of plain all-reduce and gossip, before all others."""
+    """Plot the best curves and those of plain all-reduce and gossip in front of the others."""
     from matplotlib import pyplot  # pyright: ignore[reportMissingImports]
 
     figure, axes = pyplot.subplots(figsize=(9, 5.5))
@@ -318,10 +318,10 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="rows, by how their names begin (default: all)")
     parser.add_argument("--budget", type=float, default=60.0, help="virtual seconds")
     parser.add_argument("--jobs", type=int, default=1, help="rows that are run at the same time")
-    parser.add_argument("--keep", type=Path, help="a file of curves to go on with")
+    parser.add_argument("--keep", type=Path, help="a file of curves to extend")
     parser.add_argument("--tuned", action="store_true", help="at the rates that were found best before")
     parser.add_argument("--picture", type=Path)
-    parser.add_argument("--lab", action="store_true", help="the row of this name, rehearsed and in the lab")
+    parser.add_argument("--lab", action="store_true", help="run the named row in simulation and in the lab")
     parser.add_argument("--steps", type=int, default=120, help="of the run in the lab")
     arguments = parser.parse_args()
     if arguments.lab:

@@ -1,16 +1,16 @@
-"""Planners compared: with the best there is, with the best plan of equal degrees, and how long planning takes.
+"""Planners compared with the optimum and with the best plan of uniform parallel degrees, and their planning time.
 
     python benchmarks/which_planner.py quality              # 100 small problems, each solved exactly: some ten minutes
     python benchmarks/which_planner.py quality --count 10
-    python benchmarks/which_planner.py clusters             # planners side by side on eight unlike clusters
+    python benchmarks/which_planner.py clusters             # planners side by side on eight heterogeneous clusters
     python benchmarks/which_planner.py time                 # of planning for 16 to 1,024 devices
 
 `quality`: random chains of at most 12 layers on at most 4 unequal devices on two islands, half of them short of memory.
 An integer program looks for one pipeline that is faster than the planner's; the planner is as good as the best if there
 is none that is faster by 0.01 % or more.
 
-`clusters`: cards, GiB and TFLOP/s as their makers give them, of which a model reaches a half; Shoal's GPT with 1.3 to
-6.4 billion parameters, 64 sequences of 2,048 tokens a step, in bfloat16 and computed twice. Steps are rehearsed.
+`clusters`: GPUs with their nominal GiB and TFLOP/s, of which a model reaches half; Shoal's GPT with 1.3 to 6.4 billion
+parameters, 64 sequences of 2,048 tokens a step, in bfloat16 with activation checkpointing. Steps are simulated.
 
 `time`: hosts of four kinds, on one island and on four; seconds of CPU for the search, and steps by its estimate.
 """
@@ -42,7 +42,7 @@ from planners.graphs import random_chain, random_cluster, transformer, with_regi
 
 
 def plan(name: str, problem: Problem, **options: object) -> Draft | None:
-    """None: it finds nothing that fits."""
+    """None if the planner finds no plan that fits."""
     given = registry.options("planners", {"name": name, **options})
     try:
         return registry.strategy("planners", name)(problem, given, Estimator(problem))
@@ -53,7 +53,7 @@ def plan(name: str, problem: Problem, **options: object) -> Draft | None:
 def quality(count: int) -> Iterator[str]:
     for name in ("op-fence",):
         good = sum(_is_best(name, _small(seed)) for seed in range(count))
-        yield f"{name:16} the best there is in {good} of {count}"
+        yield f"{name:16} optimal in {good} of {count}"
 
 
 def _small(seed: int) -> Problem:
@@ -85,7 +85,7 @@ def _is_best(name: str, problem: Problem) -> bool:
 A800, H100, A100 = (312, 80), (990, 80), (312, 40)
 RTX4090, RTX3090, V100, A10G, T4 = (165, 24), (71, 24), (125, 16), (70, 24), (65, 16)
 Boxes = Sequence[tuple[int, tuple[int, int]]]
-"""(cards of a host, (TFLOP/s, GiB) of each)."""
+"""(GPUs of a host, (TFLOP/s, GiB) of each)."""
 
 CLUSTERS: dict[str, tuple[Boxes, str, str, int]] = {
     "3 A800, 3 4090, 2 3090": ([(3, A800), (3, RTX4090), (2, RTX3090)], "200 Gbps", "10 Gbps", 32),
