@@ -1,14 +1,14 @@
-# Two commands: `make train` and `make test`. Each sets up everything it needs, on any machine with Python >= 3.11.
+# Start with `make train` or `make test`. Each target installs what it needs, given Python 3.11 or newer.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 
-# Python keeps what it has compiled, even where a container turned that off: the libraries are compiled when first used.
+# Cache bytecode even where a container has turned that off, because setup does not precompile the libraries.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help train finetune adapt test test-system test-all gpu quick all lint style types format bench setup clean
+.PHONY: help train finetune adapt test test-system test-all gpu quick all lint style types format docs bench setup clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -21,15 +21,15 @@ $(READY): pyproject.toml
 	@$(BIN)/python -c 'import torch._dynamo'
 	@touch $@
 
-setup: $(READY) ## make the virtual environment
+setup: $(READY) ## create the virtual environment
 
-train: $(READY) ## train the example: four workers on two islands, no leader
+train: $(READY) ## train a small GPT on four local workers that gossip
 	@$(BIN)/shoal train examples/first-light/job.toml $(ARGS)
 
 finetune: $(READY) ## fine-tune a published model in two stages; downloads 270 MB once
 	@$(BIN)/shoal train examples/finetune/job.toml $(ARGS)
 
-adapt: $(READY) ## adapt a small pretrained GPT to other text, on three unlike workers
+adapt: $(READY) ## adapt a small pretrained GPT to other text, on three heterogeneous workers
 	@$(BIN)/python examples/adapt/adapt.py $(ARGS)
 
 # $(call timed,COMMAND,BUDGET IN SECONDS): report a tier's time. Only a failure of the command fails it.
@@ -54,10 +54,10 @@ quick: $(READY)
 all: $(READY)
 	@$(BIN)/python -m pytest -n auto -m 'not gpu' $(ARGS)
 
-gpu: $(READY) ## what needs a GPU (at most ten minutes on one; says what it skips and why)
+gpu: $(READY) ## the tests that need a GPU; at most ten minutes on one
 	@$(BIN)/python -m pytest -n 0 -m gpu -rs $(ARGS)
 
-lint: style types ## ruff, the floors and pyright
+lint: style types ## ruff, the import contracts and pyright
 
 style: $(READY)
 	@$(BIN)/ruff check .
@@ -68,16 +68,22 @@ style: $(READY)
 types: $(READY)
 	@NODE_OPTIONS=--max-semi-space-size=128 $(BIN)/pyright
 
-format: $(READY) ## let ruff mend what it can
+format: $(READY) ## apply ruff's fixes and formatting
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
+# The feature table and the example plan need whole commands, so the tests that check them also write them.
+docs: $(READY) ## regenerate the reference and the generated parts of the guides
+	@$(BIN)/python docs/reference/generate.py
+	@SHOAL_WRITE_DOCS=1 $(BIN)/python -m pytest -n 0 -m 'not gpu' tests/cli/test_feature_matrix.py \
+		tests/house/test_snippets.py::test_the_example_plan_is_current
+
 ON_RECORDS := $(addprefix benchmarks/,capped_stages.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py)
 
-bench: $(READY) ## measure; prints ratios of things measured side by side. DATA=records.jsonl adds those of published models
+bench: $(READY) ## run the benchmarks; DATA=records.jsonl adds those of published models
 	@for script in $(filter-out benchmarks/_% $(ON_RECORDS),$(wildcard benchmarks/*.py)); do \
 		echo "== $$script"; $(BIN)/python $$script || exit 1; done
 	@for script in $(if $(DATA),$(ON_RECORDS)); do echo "== $$script"; $(BIN)/python $$script "$(DATA)" || exit 1; done
 
-clean: ## forget the virtual environment and caches
+clean: ## delete the virtual environment and caches
 	rm -rf $(VENV) .pytest_cache .ruff_cache .hypothesis .import_linter_cache

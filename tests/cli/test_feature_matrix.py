@@ -1,6 +1,6 @@
-"""The feature matrix of docs/choose.md, generated from what `shoal train` and `shoal host` accept.
+"""The feature matrix of docs/limits.md, generated from what `shoal train` and `shoal host` accept.
 
-SHOAL_WRITE_DOCS=1 rewrites the page instead of comparing it.
+SHOAL_WRITE_DOCS=1, which `make docs` sets, rewrites the page instead of comparing it.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ import pytest
 
 from shoal.utils import registry
 
-PAGE = Path(__file__).parents[2] / "docs" / "choose.md"
+PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
 FEATURES = {
     "data parallelism": ("plan.name=data-parallel",),
     "LoRA": ("model.adapt.name=lora",),
-    "[offloading](memory.md)": ("memory.name=window",),
-    "[pipeline](pipelines.md)": ("plan.name=even",),
+    "[offloading](large-models.md#offload)": ("memory.name=window",),
+    "[pipeline](large-models.md#split-the-model-into-a-pipeline)": ("plan.name=even",),
     "pipeline with LoRA": ("plan.name=even", "model.adapt.name=lora"),
     "pipeline with offloading": ("plan.name=even", "memory.name=window"),
     "tensor parallelism": ("plan.name=megatron", "plan.tensor=2"),
-    "automatic [planning](planning.md)": ("plan.name=auto",),
-    "[pools](pipelines.md#pools-and-flows)": ("plan.name=pools", "mixing.name=all-reduce"),
+    "automatic [planning](large-models.md#choose-a-planner)": ("plan.name=auto",),
+    "[pools](large-models.md#redundant-stages)": ("plan.name=pools", "mixing.name=all-reduce"),
     "pools with DiLoCo": ("plan.name=pools", "mixing.name=diloco"),
-    "[expert parallelism](experts.md)": ("plan.name=experts",),
+    "[expert parallelism](large-models.md#spread-experts-over-devices)": ("plan.name=experts",),
     "experts with offloading": ("plan.name=experts", "memory.name=window"),
     "`far-all-reduce`": ("mixing.name=far-all-reduce",),
     "`hierarchical`": ("mixing.name=hierarchical", "mixing.topology=complete"),

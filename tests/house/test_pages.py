@@ -1,4 +1,4 @@
-"""The manual holds together: its links lead somewhere, and every page is found from the front page."""
+"""The manual is consistent: its links, commands and pictures exist, and the README links to every page."""
 
 from __future__ import annotations
 
@@ -10,17 +10,22 @@ import pytest
 import typer
 
 ROOT = Path(__file__).parent.parent.parent
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design glossary"
 LINK = re.compile(r"\]\(([^)\s]+)\)|(?:src|srcset|href)=\"([^\"]+)\"")
 
 
+def name_of(page: Path) -> str:
+    return str(page.relative_to(ROOT))
+
+
 def prose(page: Path) -> str:
-    """A page without its blocks of code, where ``#`` begins a comment and brackets are no links."""
-    return re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
+    """A page without its code, in which ``#`` starts a comment and brackets are not links."""
+    return re.sub(r"^```.*?^```$|^ {4}[^\n]*", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
 
 
 def anchors(page: Path) -> set[str]:
-    """What a ``#`` behind the page's name can say: its headings, written as GitHub does."""
+    """The anchors that GitHub makes from the page's headings."""
     found: set[str] = set()
     for heading in re.findall(r"^#{1,6} (.+)$", prose(page), re.MULTILINE):
         text = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading).lower()
@@ -41,7 +46,7 @@ def test_anchors_are_those_of_github(tmp_path: Path) -> None:
     assert anchors(page) == {"a-b-c-d", "x--z", "same", "same-1"}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_links_lead_somewhere(page: Path) -> None:
     for target in links(page):
         name, _, anchor = target.partition("#")
@@ -53,20 +58,38 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 def test_every_page_is_found_from_the_front_page() -> None:
     linked = {(ROOT / target.partition("#")[0]).resolve() for target in links(ROOT / "README.md")}
-    assert {page.name for page in PAGES[1:] if page.resolve() not in linked} == set()
+    assert {name_of(page) for page in PAGES[1:] if page.resolve() not in linked} == set()
+
+
+def test_every_picture_is_used() -> None:
+    linked = {(page.parent / target).resolve() for page in PAGES for target in links(page)}
+    pictures = [path for path in (ROOT / "docs").rglob("*") if path.suffix in (".png", ".svg")]
+    assert [path.name for path in pictures if path.resolve() not in linked] == []
+
+
+def test_the_guides_stay_short() -> None:
+    texts = [(ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8") for name in GUIDES.split()]
+    assert sum(len(text.split()) for text in texts) <= 15_000
+
+
+def test_files_that_pages_name_are_there() -> None:
+    for page in PAGES:
+        for name in re.findall(r"\b(?:benchmarks|examples|src|tests)/[\w/.-]*\w", page.read_text(encoding="utf-8")):
+            assert (ROOT / name).exists(), f"{name_of(page)} names {name}"
 
 
 def test_pages_that_the_code_names_are_there() -> None:
     for folder in ("src", "tests", "benchmarks", "examples"):
         for file in (ROOT / folder).rglob("*.py"):
-            for name in re.findall(r"docs/[\w-]+\.md", file.read_text(encoding="utf-8")):
+            for name in re.findall(r"docs/[\w/-]+\.md", file.read_text(encoding="utf-8")):
                 assert (ROOT / name).exists(), f"{file.relative_to(ROOT)} names {name}"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_no_page_tells_its_own_history(page: Path) -> None:
-    """What was so before is in the commits."""
-    told = re.findall(r"\b(?:no longer|any longer|used to be|20\d\d-\d\d-\d\d)\b", prose(page))
+    """History belongs in the commits. The generated parts of the reference are the code's own text."""
+    written = prose(page).partition("<!-- The rest of this page is generated")[0]
+    told = re.findall(r"\b(?:no longer|any longer|used to be|20\d\d-\d\d-\d\d)\b", written)
     assert told == []
 
 

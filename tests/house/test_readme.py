@@ -1,9 +1,11 @@
-"""Every command of the README does what a newcomer would expect of it."""
+"""Every command in the README and the guides is run here, is run by a named test, or names the hardware it needs."""
 
 from __future__ import annotations
 
+import ast
 import os
 import re
+import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -13,53 +15,137 @@ import pytest
 import forks
 
 ROOT = Path(__file__).parent.parent.parent
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-INDENTED = [line.partition("#")[0].strip() for line in re.findall(r"^    (\S.*)$", README, re.MULTILINE)]
-IN_TEXT = re.findall(r"`((?:shoal|make|torchrun|pip|source) [^`]*)`", README)
-ELSEWHERE = {
-    "make setup": "it made the environment of this very run",
-    "make test": "this very run",
-    "make test-system": "this very run",
-    "make adapt": "a longer run of an example; tests/integrations runs it for two steps",
-    "make finetune": "tests/cli/test_finetuning.py runs its job for fewer steps",
-    "make train": "a longer run of the example; tests run its job for fewer steps",
-    "pip install FOLDER": "the environment of this very run has it installed",
-    "source .venv/bin/activate": "tests start the same program by its module",
-    "shoal host my-job/job.toml": "waits for friends; tests/cli/test_joining.py has some",
-    "shoal train": "only the command's name",
-    "shoal host": "only the command's name",
-    "shoal doctor": "ends with 1 where something is wrong; tests/cli runs it",
-    "torchrun --nnodes 2 … -m shoal train job.toml": "tests/cli runs it with one machine",
+GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design"
+PAGES = {
+    name: (ROOT / name).read_text(encoding="utf-8")
+    for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))
 }
-SHOAL = [command for command in dict.fromkeys([*INDENTED, *IN_TEXT]) if command not in ELSEWHERE]
+"""In the order in which their commands run."""
+MENTION = re.compile(r"shoal( lab)? [a-z]+( --[\w-]+)*")
+"""In running text, this names a command or a flag. test_pages.py checks that it exists."""
+
+JOINING, POOLING = "cli/test_joining.py", "cli/test_pooling.py"
+FINETUNE = "cli/test_finetuning.py::test_two_stages_of_1_gb_train_resume_and_export_what_peft_trains"
+JOIN = f"{JOINING}::test_a_friend_joins_with_one_line_and_leaves"
+POOL = f"{POOLING}::test_friends_wait_for_memory_and_finish_without_the_first_host"
+DOCTOR = "cli/test_doctoring.py::test_a_machine_with_its_job"
+LISTEN = "cli/test_doctoring.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
+ELSEWHERE = {
+    "shoal train examples/finetune/job.toml": FINETUNE,
+    "shoal export runs/finetune": FINETUNE,
+    "shoal export runs/finetune --merge --out merged": "released/test_projects.py::test_a_stored_run_opens_and_goes_on",
+    'shoal host examples/finetune/job.toml --memory "800 MB"': POOL,
+    'shoal join INVITATION --memory "800 MB"': POOL,
+    "shoal invite": POOL,
+    "shoal join runs/job-open/1": POOL,
+    "shoal host my-job/job.toml": JOIN,
+    "shoal join INVITATION": JOIN,
+    "shoal peers": JOIN,
+    "shoal leave": JOIN,
+    "shoal host my-job/job.toml --relay RELAY": f"{JOINING}::test_a_relay_introduces_who_comes",
+    "shoal host my-job/job.toml --resume": f"{JOINING}::test_after_all_have_crashed_they_return_in_any_order",
+    "shoal expel NAME": f"{JOINING}::test_who_is_expelled_is_told_why_and_let_in_no_more",
+    "shoal doctor": DOCTOR,
+    "shoal doctor my-job/job.toml": DOCTOR,
+    "shoal doctor --listen 29600": LISTEN,
+    "shoal doctor --peer node-a:29600": LISTEN,
+    "shoal plan examples/pipeline/job.toml": "cli/test_planning.py::test_plans_are_shown_and_written",
+    "shoal plan my-job/job.toml --compare --planner auto": "cli/test_planning.py::test_planners_side_by_side",
+    "shoal plan my-job/job.toml --compare": "cli/test_planning.py::test_planners_side_by_side",
+    "shoal probe --operators": "analysis/profiled/test_profiled.py::test_a_real_trace_is_explained_and_learned_from",
+    "shoal train my-job/job.toml --cluster cluster.toml --world lab --faults outage.toml": (
+        "simulation/lab/test_training.py::test_a_lab_trains_what_virtual_time_rehearses"
+    ),
+}
+"""Commands that are slow, wait for others or depend on the machine → a test of that subcommand with those flags."""
+SETUP = {
+    "make setup": "it made the environment of this run",
+    "source .venv/bin/activate": "tests start the same program by its module",
+    "pip install '.[hf,open]'": "make setup installs these extras in the same way",
+    "make test": "this run",
+    "make lint": "a part of make test",
+    "make train": "tests run its job for fewer steps",
+    "make finetune": "tests/cli/test_finetuning.py runs its job for fewer steps",
+    "make adapt": "tests/integrations/test_examples.py runs it for two steps",
+}
+SMALL_JOB = """
+model.args = { width = 16, layers = 2, heads = 2 }
+data = { source = "files", files = ["text.txt"], sequence = 16 }
+batch = { size = 8, micro = 2 }
+run = { eval_batches = 1 }
+"""
+"""Replaces the job of ``shoal init`` in the guides, to save time. The README trains the job as it is written."""
+
+
+def commands(text: str) -> list[str]:
+    """The commands of a page, in order, without those that a comment marks as needing hardware."""
+    text = re.sub(r"^```.*?^```$", "", text, flags=re.DOTALL | re.MULTILINE)
+    pattern = r"^    (\S.*)$|`((?:shoal|make|torchrun|srun|pip|source|python) [^`]*)`"
+    found = []
+    for indented, inline in re.findall(pattern, text, re.MULTILINE):
+        command, _, comment = (part.strip() for part in (indented or inline).partition("#"))
+        if not comment.startswith("needs ") and not MENTION.fullmatch(inline):
+            found.append(command)
+    return found
+
+
+ALL = [(name, command) for name, text in PAGES.items() for command in commands(text)]
+HERE = [(name, command) for name, command in ALL if command not in ELSEWHERE and command not in SETUP]
+
+
+def test_commands_are_found_in_blocks_and_in_text() -> None:
+    text = "Use `shoal plan --compare` or `shoal show ring`.\n\n    shoal list   # all\n    make gpu   # needs a GPU\n"
+    assert commands(f"{text}```python\n    x = 1\n```\n") == ["shoal show ring", "shoal list"]
 
 
 def test_every_command_is_known() -> None:
-    """A command that is added to the README is executed by a test, or named here with the reason."""
-    assert {*ELSEWHERE} <= {*INDENTED, *IN_TEXT}
-    assert [command for command in SHOAL if not command.startswith("shoal ")] == []
-    assert len(SHOAL) >= 3
+    assert {*ELSEWHERE, *SETUP} - {command for _, command in ALL} == set()
+    assert [command for _, command in HERE if not command.startswith("shoal ")] == []
+    assert len(HERE) >= 20
+
+
+def test_the_named_tests_exist_and_use_the_same_subcommand_and_flags() -> None:
+    for command, test in ELSEWHERE.items():
+        file, _, name = test.partition("::")
+        source = (ROOT / "tests" / file).read_text(encoding="utf-8")
+        found = [node for node in ast.parse(source).body if getattr(node, "name", "") == name]
+        assert found, f"{command}: there is no {test}"
+        body = ast.unparse(found[0])
+        assert "mark.slow" not in body, f"{test} does not run in CI"
+        if "from released import projects" in source:  # which has its commands
+            source += (ROOT / "tests" / "released" / "projects.py").read_text(encoding="utf-8")
+        _, subcommand, *rest = shlex.split(command)
+        words = [subcommand, *(word for word in rest if word.startswith("--"))]
+        assert [word for word in words if not re.search(f'"{word}["=]', source)] == [], f"{command}: not in {file}"
 
 
 @pytest.fixture(scope="module")
-def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of what the README's commands touch, so that they leave nothing in the checkout."""
-    folder = tmp_path_factory.mktemp("checkout")
-    shutil.copytree(ROOT / "examples", folder / "examples")
-    return folder
+def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[bool, Path]:
+    """Scratch folders for the guides (True) and the README (False), with the examples and the files that pages show."""
+    made = {in_guide: tmp_path_factory.mktemp("checkout") for in_guide in (True, False)}
+    for folder in made.values():
+        shutil.copytree(ROOT / "examples", folder / "examples")
+        for text in PAGES.values():
+            for name, content in re.findall(r"^```toml\n# (\S+\.toml)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
+                (folder / name).write_text(content, encoding="utf-8")
+    return made
 
 
 @pytest.mark.xdist_group("readme")  # in order and in one process: they need each other's files
-@pytest.mark.parametrize("command", SHOAL)
+@pytest.mark.parametrize(("page", "command"), HERE)
 @pytest.mark.system
-def test_command(newcomer: Path, command: str) -> None:
+def test_command(folders: dict[bool, Path], page: str, command: str) -> None:
+    in_guide = page != "README.md"
     environment = {key: value for key, value in os.environ.items() if key not in {"RANK", "WORLD_SIZE"}}
-    program = [sys.executable, "-m", "shoal", *command.split()[1:]]
-    done = forks.run(program, cwd=newcomer, environment=environment, timeout=240)
+    program = [sys.executable, "-m", *shlex.split(command)]
+    done = forks.run(program, cwd=folders[in_guide], environment=environment, timeout=240)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()
-    if " train " in command:  # as its end is shown, whatever the figures
-        (shown,) = re.findall(r"^```\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+    if in_guide and command == "shoal init my-job":
+        (folders[in_guide] / "my-job" / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
+        (folders[in_guide] / "my-job" / "text.txt").write_text(PAGES[page], encoding="utf-8")
+    if not in_guide and " train " in command:  # the summary has the lines that the README shows
+        (shown,) = re.findall(r"^```\n(.*?)^```$", PAGES[page], re.MULTILINE | re.DOTALL)
         labels = [line.split()[0] for line in shown.splitlines() if line[:1].strip()]
         assert labels and [label for label in labels if not re.search(rf"^{label} ", done.stdout, re.MULTILINE)] == []
 
@@ -69,5 +155,6 @@ def test_make_train_and_ci_run_what_the_readme_says() -> None:
     assert "shoal train examples/first-light/job.toml" in makefile
     ci = (ROOT / ".ci" / "run").read_text(encoding="utf-8")
     assert re.findall(r"^make .*", ci, re.MULTILINE) == ["make test", "make test-system"]
-    for command in (command for command in ELSEWHERE if command.startswith("make ")):
-        assert re.search(rf"^{command.split()[1]}:", makefile, re.MULTILINE)
+    for text in (*PAGES.values(), (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")):
+        for target in re.findall(r"(?:`|^    )make ([a-z-]+)", text, re.MULTILINE):
+            assert re.search(rf"^{target}:", makefile, re.MULTILINE)

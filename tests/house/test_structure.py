@@ -1,42 +1,65 @@
-"""Every strategy, recipe and package is documented. (`make lint` checks the import contracts.)"""
+"""Every strategy, recipe, error code and package is documented. (`make lint` checks the import contracts.)"""
 
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
+import pytest
+
+from shoal import errors
+from shoal.job import recipes
+from shoal.utils import registry
+
 ROOT = Path(__file__).parent.parent.parent
-PAGES = {
-    "planners": "planning.md",
-    "memory": "memory.md",
-    "schedule": "schedules.md",
-    "mixing": "mixings.md",
-    "topology": "topologies.md",
-    "compress": "compress.md",
-    "optim": "optimizers.md",
-    "transport": "worlds.md",
-}
+ERRORS = [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, errors.ShoalError)]
 
 
-def test_every_strategy_is_on_the_page_of_its_seam() -> None:
-    """A feature without its row is not finished."""
-    from shoal.utils import registry
-
-    assert {*PAGES} == {*registry.SEAMS}
-    for seam, name in PAGES.items():
-        page = (ROOT / "docs" / name).read_text(encoding="utf-8")
-        for entry in registry.entries(seam):
-            assert entry.summary.endswith("."), f"{seam}/{entry.name} needs a one-line docstring"
-            assert re.search(rf'`"?{entry.name}"?`', page), f"{seam}/{entry.name} is not in {name}"
+def page(name: str) -> str:
+    return (ROOT / "docs" / name).read_text(encoding="utf-8")
 
 
-def test_every_published_system_has_its_row() -> None:
-    from shoal.job import recipes
+@pytest.mark.parametrize("kind", registry.SEAMS)
+def test_every_strategy_has_a_summary_and_a_section(kind: str) -> None:
+    text = page(f"reference/{kind}.md")
+    for entry in registry.entries(kind):
+        assert entry.summary.endswith("."), f"{kind}/{entry.name} needs a one-line docstring"
+        assert f"\n## `{entry.name}`\n" in text, f"{kind}/{entry.name} is not in the reference: run make docs"
 
-    rows = (ROOT / "docs" / "systems.md").read_text(encoding="utf-8")
-    assert [name for name in recipes.names() if not re.search(rf"^\| .*`(--recipe )?{name}`", rows, re.MULTILINE)] == []
+
+def test_every_published_system_has_a_labelled_row() -> None:
+    rows = [line for line in page("systems.md").splitlines() if line.startswith("| ")]
+    assert [name for name in recipes.names() if not any(f"`--recipe {name}`" in row for row in rows)] == []
+    assert {row.split(" | ")[1] for row in rows} == {"label", "implementation", "preset", "inspired by"}
 
 
-def test_faces_say_what_their_room_is_for() -> None:
-    for face in (ROOT / "src" / "shoal").rglob("__init__.py"):
-        assert face.read_text(encoding="utf-8").startswith('"""'), f"{face} has no docstring"
+@pytest.mark.parametrize("cls", ERRORS, ids=lambda cls: cls.code)
+def test_every_error_code_has_its_status_cause_and_fix(cls: type[errors.ShoalError]) -> None:
+    text = page("troubleshooting.md")
+    assert f"| [`{cls.code}`](#{cls.code}) | {cls.exit_status} |" in text
+    section = text.partition(f"### `{cls.code}`\n")[2].partition("\n#")[0]
+    assert "**Cause.**" in section and "**Fix.**" in section
+
+
+def test_no_error_code_is_documented_that_does_not_exist() -> None:
+    documented = re.findall(r"^### `(.+)`$", page("troubleshooting.md"), re.MULTILINE)
+    assert sorted(documented) == sorted(cls.code for cls in ERRORS)
+
+
+def test_the_design_lists_the_layers_dependencies_and_extras_of_pyproject() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    design = page("design.md")
+    (layers,) = [each["layers"] for each in project["tool"]["importlinter"]["contracts"] if "layers" in each]
+    listed = re.findall(r"^\| \d+ \| (.+?) \|", design, re.MULTILINE)
+    assert [re.findall(r"\w+", row) for row in listed] == [re.findall(r"\w+", layer) for layer in layers]
+    extras = {name: needs for name, needs in project["project"]["optional-dependencies"].items() if name != "dev"}
+    needed = [*project["project"]["dependencies"], *(need for needs in extras.values() for need in needs)]
+    reasons = design.partition("\n## Dependencies\n")[2]
+    assert [need for need in needed if re.split(r"[<>=]", need)[0] not in reasons] == []
+    assert [name for name in extras if f"`{name}`" not in page("limits.md")] == []
+
+
+def test_every_package_has_a_docstring() -> None:
+    for module in (ROOT / "src" / "shoal").rglob("__init__.py"):
+        assert module.read_text(encoding="utf-8").startswith('"""'), f"{module} has no docstring"

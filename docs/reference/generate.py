@@ -1,0 +1,265 @@
+"""Generate the reference pages from the code: ``make docs``.
+
+A generated page keeps its hand-written introduction. Everything below `MARKER` is replaced, so correct that part in the
+help text, `Field` description, docstring or recipe that it comes from.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from functools import partial
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+
+import typer
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from shoal import compress, schedule, topology
+from shoal.cli.commands import FLAGS, GROUPS
+from shoal.cli.main import app
+from shoal.cluster.file import ClusterFile
+from shoal.job import Job, recipes
+from shoal.utils import registry, schema
+from shoal.utils.units import Quantity
+
+FOLDER = Path(__file__).parent
+MARKER = "<!-- The rest of this page is generated from the code by `make docs`. -->\n"
+TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
+CODECS = (
+    "none fp16 int8/256 int8/256/random int4/256 int4/256/random rotated/8 rotated/6 rotated/4 top-k/0.1 "
+    "top-k/0.1/fp16 top-k/0.1/int8 top-k/0.01 random-k/0.01 random-k/0.01/plain sign top-signs/64/4096"
+)
+TWO_STAGES_EACH = ("interleaved", "ministages")
+"""Schedules that are shown with two stages on each device."""
+
+
+def markdown(text: str | None) -> str:
+    """A docstring or help text as Markdown."""
+    return inspect.cleandoc(text or "").replace("``", "`").replace("\b\n", "")
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    def line(cells: Sequence[object]) -> str:
+        return "| " + " | ".join(" ".join(str(cell).split()).replace("|", r"\|") for cell in cells) + " |"
+
+    return "\n".join([line(header), "|---" * len(header) + "|", *map(line, rows)])
+
+
+def type_name(annotation: Any, metadata: Sequence[object] = ()) -> str:
+    """A key's type in TOML's terms, or the kind of quantity that it takes."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if quantity := next((each for each in metadata if isinstance(each, Quantity)), None):
+        return quantity.name.removeprefix("a ")
+    if origin is Annotated:
+        return type_name(arguments[0], arguments[1:])
+    if origin in (Union, UnionType):
+        return " or ".join(dict.fromkeys(type_name(each) for each in arguments if each is not NoneType))
+    if origin is Literal:
+        return ", ".join(f'`"{each}"`' if isinstance(each, str) else f"`{each}`" for each in arguments)
+    if (origin or annotation) in (list, tuple, Sequence):
+        return "array"
+    return TYPES.get(annotation, "table")
+
+
+def keys(fields: Mapping[str, FieldInfo], title: str = "key") -> str:
+    def row(name: str, field: FieldInfo) -> list[str]:
+        text = "" if field.default_factory is os.getcwd else schema.default(field)  # the same on every machine
+        default = "required" if field.is_required() else f"`{text}`" if text else "–"
+        return [f"`{name}`", type_name(field.annotation, field.metadata), default, markdown(field.description)]
+
+    return table([title, "type", "default", "meaning"], [row(name, field) for name, field in fields.items()])
+
+
+def file_keys(model: type[BaseModel]) -> Iterator[str]:
+    for each in schema.tables(model):
+        if each.keys:
+            yield f"## `{each.header}`" if each.path else "## Top-level keys"
+            yield markdown(each.model.__doc__) if each.path else ""
+            yield keys(each.keys)
+
+
+def strategies(kind: str, figure: Callable[[str], str] = lambda name: "") -> Iterator[str]:
+    entries = registry.entries(kind)
+    yield "## Overview"
+    yield table(["name", "summary"], [[f"[`{each.name}`](#{each.name})", markdown(each.summary)] for each in entries])
+    for entry in entries:
+        yield f"## `{entry.name}`"
+        yield markdown(registry.load(kind, entry.name).__doc__)
+        yield figure(entry.name)
+        options = registry.options_model(kind, entry.name)
+        yield keys(schema.fields(options), "option") if options and options.model_fields else ""
+
+
+def listed_commands() -> dict[str, Any]:
+    """The words that a user types → the command, in the order of ``shoal --help``."""
+    program: Any = typer.main.get_command(app)
+    found = {}
+    for name in (name for names in GROUPS.values() for name in names):
+        command = program.commands[name]
+        inner = getattr(command, "commands", {})
+        found |= {f"{name} {word}": each for word, each in inner.items()} or {name: command}
+        found |= {f"{name} {flag}": program.commands[target] for flag, target in FLAGS.get(name, {}).items()}
+    return found
+
+
+def placeholder(annotation: Any) -> str:
+    """What stands for an option's value. It comes from the annotation, because typer's own differ by version."""
+    if isinstance(annotation, type) and issubclass(annotation, Enum):
+        return f"({', '.join(f'`{choice.value}`' for choice in annotation)})"
+    if get_origin(annotation) is Literal:
+        return f"({', '.join(f'`{choice}`' for choice in get_args(annotation))})"
+    if get_args(annotation):
+        return placeholder(get_args(annotation)[0])
+    return {int: "N", float: "NUMBER", Path: "PATH"}.get(annotation, "TEXT")
+
+
+def parameter_row(parameter: Any, annotation: Any) -> list[str]:
+    meaning = markdown(getattr(parameter, "help", None))
+    if parameter.param_type_name == "argument":
+        name = (parameter.metavar or parameter.name).upper().strip("[]")
+        return [f"`{name}`", "required" if parameter.required else "–", meaning]
+    flags = ", ".join(f"`{flag}`" for flag in (*parameter.opts, *parameter.secondary_opts))
+    default = getattr(parameter.default, "value", parameter.default)
+    if parameter.is_flag:
+        default = parameter.opts[0] if default else None
+    else:
+        flags += f" {parameter.metavar or placeholder(annotation)}"
+    return [flags, f"`{default}`" if isinstance(default, str | int | float | Path) else "–", meaning]
+
+
+def commands() -> Iterator[str]:
+    listed = listed_commands()
+    yield "## Overview"
+    yield table(
+        ["command", "purpose"],
+        [
+            [f"[`shoal {words}`](#shoal-{words.replace(' ', '-')})", markdown(command.get_short_help_str(1000))]
+            for words, command in listed.items()
+        ],
+    )
+    for words, command in listed.items():
+        yield f"## shoal {words}"
+        yield markdown(command.help)
+        yield "\n".join(f"    {line}" for line in re.findall(r"^  +(\S.*)$", command.epilog or "", re.MULTILINE))
+        annotations = get_type_hints(inspect.unwrap(command.callback))
+        rows = [parameter_row(parameter, annotations[parameter.name]) for parameter in command.params]
+        yield table(["argument", "default", "meaning"], rows) if rows else ""
+
+
+def recipe_sections() -> Iterator[str]:
+    for recipe in map(recipes.load, recipes.names()):
+        yield f"## `{recipe.name}`"
+        yield recipe.summary.removesuffix(".") + "."
+        facts = {"Paper": recipe.paper, "The paper's claim": recipe.claim, "Benchmark": f"`{recipe.benchmark}`"}
+        facts["Settings"] = ", ".join(f"`{setting}`" for setting in recipe.overrides)
+        yield "\n".join(f"* {name}: {fact}" for name, fact in facts.items())
+
+
+def codecs() -> Iterator[str]:
+    def row(name: str) -> list[str]:
+        codec = compress.parse(name)
+        nbytes = codec.nbytes(10**6, 4)
+        return [f"`{name}`", f"{nbytes:,}", f"{4e6 / nbytes:.1f}", f"{codec.contraction(1000):.4g}"]
+
+    yield "## Message sizes"
+    yield (
+        "Bytes are for a million float32 elements. The contraction δ, for a thousand elements, bounds the error:\n"
+        "E‖x − C(x)‖² ≤ (1 − δ) ‖x‖². With δ = 0 there is no such bound."
+    )
+    yield table(["codec", "bytes", "compression ratio", "δ"], map(row, CODECS.split()))
+    yield 'With `policy = "adaptive"`, `factor = 100` and `values = "same"`, five links get these codecs:'
+    chosen = compress.adaptive_top_k({(str(seconds), "b"): seconds for seconds in (1, 5, 20, 400, 10000)}, 100)
+    yield table(
+        ["uncompressed time", "codec", "compressed time"],
+        [
+            [f"{seconds} s", f"`{codec.name}`", f"{float(seconds) * codec.nbytes(10**6, 4) / 4e6:.4g} s"]
+            for (seconds, _), codec in chosen.items()
+        ],
+    )
+    yield from strategies("compress")
+
+
+def replayed(name: str, devices: str, microbatches: int) -> tuple[Any, Any]:
+    """A schedule's actions and their replay, if a backward pass takes as long as two forward passes."""
+    stages = list(devices)
+    actions = registry.strategy("schedule", name)(stages, microbatches)
+    return actions, schedule.replay(actions, stages, microbatches, seconds=lambda action: 1.0 + (action.kind == "B"))
+
+
+def schedules() -> Iterator[str]:
+    def row(name: str) -> list[str]:
+        stages_each = 2 if name in TWO_STAGES_EACH else 1
+        devices = "abcd" * stages_each
+        cells = [f"{100 * replayed(name, devices, count)[1].bubble('a'):.1f} %" for count in (4, 6, 16, 64)]
+        for device in "ad":
+            held = peak = 0
+            for action in replayed(name, devices, 16)[0][device]:
+                held += {"F": 1, "B": -1, "I": 0, "W": -1}[action.kind]
+                peak = max(peak, held)
+            cells.append(f"{peak / stages_each:g}")
+        return [f"`{name}`", *cells]
+
+    def picture(name: str) -> str:
+        _, result = replayed(name, "abab" if name in TWO_STAGES_EACH else "abcd", 6)
+        return f"```\n{schedule.draw(result, columns=2 * int(result.makespan))}\n```"
+
+    yield "## Idle time and memory"
+    yield (
+        "The table is for four equal devices, M micro-batches, free communication and a backward pass that takes\n"
+        "two forward passes' time. `interleaved` and `ministages` have two stages on each device. *Held* is the peak\n"
+        "number of micro-batches whose activations a device keeps, for M = 16."
+    )
+    header = ["schedule", "idle, M = 4", "M = 6", "M = 16", "M = 64", "held, first device", "held, last device"]
+    yield table(header, map(row, registry.names("schedule")))
+    yield from strategies("schedule", picture)
+
+
+def topologies() -> Iterator[str]:
+    columns = {name: (name, 1) for name in ("complete", "ring", "one-peer-exponential")}
+    columns |= {f"AER, islands of {size}": ("alternating-exponential-ring", size) for size in (1, 2, 4)}
+
+    def cell(name: str, island_size: int, workers: int) -> str:
+        graph = registry.strategy("topology", name)()
+        peers = tuple(f"d{i:02d}" for i in range(workers))
+        island = {peer: i // island_size for i, peer in enumerate(peers)}
+        factor, period = topology.spectral(graph, peers, island), graph.period(peers, island)
+        return f"{'exact' if factor < 1e-12 else f'{factor:.4f}'} in {period}"
+
+    yield "## Contraction per period"
+    yield (
+        "`0.7071 in 2` means that a period of 2 steps shrinks the workers' distance from their mean to at most 0.7071\n"
+        "of its value. AER is the alternating exponential ring; its last island takes the remaining workers."
+    )
+    rows = [[n, *(cell(name, size, n) for name, size in columns.values())] for n in (3, 4, 6, 8, 16, 32)]
+    yield table(["workers", *columns], rows)
+    yield from strategies("topology")
+
+
+SECTIONS: dict[str, Callable[[], Iterator[str]]] = {
+    "commands": commands,
+    "job": partial(file_keys, Job),
+    "cluster": partial(file_keys, ClusterFile),
+    "recipes": recipe_sections,
+    **{kind: partial(strategies, kind) for kind in registry.SEAMS},
+    "compress": codecs,
+    "schedule": schedules,
+    "topology": topologies,
+}
+"""Name of a page → the paragraphs of its generated part."""
+
+
+def page(name: str) -> str:
+    """The text that the page `name` should have."""
+    introduction = (FOLDER / f"{name}.md").read_text(encoding="utf-8").partition(MARKER)[0].rstrip()
+    return "\n\n".join(filter(None, [introduction, MARKER.rstrip(), *SECTIONS[name]()])) + "\n"
+
+
+if __name__ == "__main__":
+    for each in SECTIONS:
+        (FOLDER / f"{each}.md").write_text(page(each), encoding="utf-8")
