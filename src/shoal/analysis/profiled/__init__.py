@@ -1,7 +1,7 @@
-"""Traces that PyTorch's profiler has written, of any training loop: Chrome JSON, also gzipped, one file a rank.
+"""Reads PyTorch profiler traces of any training loop: Chrome JSON, optionally gzipped, one file per rank.
 
-`find` says which files a person means, `read` what a rank did in its steps, `points` what its operators took, and
-`learn` what follows for other sizes. Files of any size are read piece by piece.
+`find` lists the traces at a path, `read` gives a rank's time breakdown, `points` its operator timings, and `learn` fits
+curves that extrapolate these to other sizes. Files are streamed, so they may have any size.
 """
 
 from shoal.analysis.profiled.operators import learn, points

@@ -1,8 +1,7 @@
-"""What operators took in a trace, for `shoal.core.durations.fit`: those with shapes (``record_shapes=True``).
+"""Operator timings from a trace with shapes (``record_shapes=True``), for `shoal.core.durations.fit`.
 
-Autograd numbers the nodes that it makes, and a backward function has the number of its node: so the operator whose turn
-it was when a node was made has all that comes back for it. Kernels are an operator's own likewise, by the number of the
-call that launched them.
+Autograd gives each node a sequence number, which its backward function carries too; this attributes backward time to
+the forward operator that created the node. Kernels are attributed by the external ID of the call that launched them.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ from shoal.core.durations.known import ALIKE
 from shoal.errors import UserError
 
 MOST = 500_000
-"""Calls that are looked at: more say nothing new."""
+"""Further calls are ignored: they add no information."""
 _BACK = "autograd::engine::evaluate_function: "
 DEEP = "linear", "matmul", "conv2d", "scaled_dot_product_attention"
-"""Operators whose time is in products."""
+"""Operators whose time is dominated by matrix products."""
 _PRODUCTS = frozenset({"linear", "matmul", "bmm", "mm", "addmm"})
 
 
@@ -44,8 +43,8 @@ class _Call:
 
 
 def points(paths: Sequence[Path]) -> dict[str, list[Point]]:
-    """Operator → a point for each of its sizes, with the medians of all calls. Operators that are not `KNOWN`, or were
-    written without shapes, are left out."""
+    """Operator → one point per size, with the median over its calls. Operators that are not `KNOWN` or have no shapes
+    are skipped."""
     found: dict[tuple[str, Sizes], list[_Call]] = defaultdict(list)
     for path in paths:
         for call in _calls(path):
@@ -61,13 +60,13 @@ def points(paths: Sequence[Path]) -> dict[str, list[Point]]:
 
 
 def learn(paths: Sequence[Path], *, dtype: str) -> tuple[Curve, ...]:
-    """What these traces teach of the device on which they were made; its speeds are the best that is in them.
+    """Fit timing curves for the device that made these traces. Its peak speeds are the best rates in them.
 
     Args:
-        dtype: the precision in which was computed.
+        dtype: the precision of the profiled run.
 
     Raises:
-        UserError: too few sizes are in them.
+        UserError: the traces contain too few sizes.
     """
     found = points(paths)
     flops = [2.0 * math.prod(p.sizes) / p.forward_s for name in DEEP for p in found.get(name, ()) if p.forward_s]
@@ -90,14 +89,14 @@ def learn(paths: Sequence[Path], *, dtype: str) -> tuple[Curve, ...]:
 
 
 def _calls(path: Path) -> list[_Call]:
-    """The outermost calls of known operators, each with its own seconds: its kernels', where it has any."""
+    """The outermost calls of known operators, timed by their kernels if the trace has any."""
     forward, backward, kernels = list[_Call](), list[_Call](), list[tuple[int, float]]()
     for event in events(path):
         if event.get("ph") != "X" or len(forward) + len(backward) >= MOST:
             continue
         args: Mapping[str, Any] = event.get("args") or {}
-        said = {str(key).lower(): value for key, value in args.items()}  # older profilers write other capitals
-        number = said.get("external id", -1)
+        fields = {str(key).lower(): value for key, value in args.items()}  # older profilers capitalise differently
+        number = fields.get("external id", -1)
         kind, name, seconds = str(event.get("cat", "")).lower(), str(event.get("name")), event.get("dur", 0.0) / 1e6
         if kind == "kernel":
             kernels.append((int(number), seconds))
@@ -107,8 +106,8 @@ def _calls(path: Path) -> list[_Call]:
                 thread=event.get("tid"),
                 start=event["ts"] / 1e6,
                 seconds=seconds,
-                dims=said.get("input dims"),
-                node=int(said.get("sequence number", -1)),
+                dims=fields.get("input dims"),
+                node=int(fields.get("sequence number", -1)),
                 number=int(number),
             )
             (backward if name.startswith(_BACK) else forward).append(call)
@@ -119,7 +118,7 @@ def _calls(path: Path) -> list[_Call]:
 
 
 def _outermost(calls: Sequence[_Call], within: Sequence[_Call] = ()) -> list[_Call]:
-    """Those that no other one has called, nor one of `within`."""
+    """The calls that are nested neither in another of `calls` nor in one of `within`."""
     ends: dict[Any, float] = defaultdict(lambda: -math.inf)
     out, mine = [], set(map(id, calls))
     for call in sorted([*calls, *within], key=lambda call: (call.start, -call.seconds)):
@@ -130,7 +129,7 @@ def _outermost(calls: Sequence[_Call], within: Sequence[_Call] = ()) -> list[_Ca
 
 
 def _add_kernels(calls: Sequence[_Call], kernels: Sequence[tuple[int, float]]) -> None:
-    """Each call's seconds: without kernels its own."""
+    """Set each call's time to that of its kernels, or to its own duration if the trace has no kernels."""
     if not kernels:
         for call in calls:
             call.forward_s = call.seconds
@@ -144,9 +143,9 @@ def _add_kernels(calls: Sequence[_Call], kernels: Sequence[tuple[int, float]]) -
 
 
 def _add_backward(forward: Sequence[_Call], backward: Sequence[_Call]) -> None:
-    """To each call what came back for the nodes that it made. Numbers begin anew with no step."""
+    """Add to each call the backward time of the nodes that it created. Sequence numbers do not restart with a step."""
     making = sorted((call for call in forward if call.node >= 0), key=lambda call: (call.node, call.start))
-    last = {call.node: call for call in making}  # of several at one number the last one made the node
+    last = {call.node: call for call in making}  # among calls with the same number, the last created the node
     nodes = sorted(last)
     for back in backward:
         place = bisect_right(nodes, back.node) - 1
@@ -155,7 +154,7 @@ def _add_backward(forward: Sequence[_Call], backward: Sequence[_Call]) -> None:
 
 
 def _sizes(call: _Call) -> Sizes | None:
-    """As `shoal.core.durations.layers` has them, from the shapes of what was read."""
+    """Sizes in the convention of `shoal.core.durations.layers`, from the input shapes."""
     shapes = [tuple(map(int, dims)) for dims in _tensors(call.dims)]
     if not shapes:
         return None
@@ -175,7 +174,7 @@ def _sizes(call: _Call) -> Sizes | None:
 
 
 def _tensors(dims: Any) -> list[Sequence[int]]:
-    """Shapes, those of lists of tensors too; of numbers there are none."""
+    """The shapes in `dims`, including those in lists of tensors. Scalars have none."""
     if not isinstance(dims, list) or not dims:
         return []
     if all(isinstance(size, int) for size in dims):

@@ -1,4 +1,4 @@
-"""What one rank did in its steps: computing, talking, copying, reading data, and nothing."""
+"""One rank's time per step: computing, communicating, copying, loading data and idle."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from shoal.errors import UserError
 from shoal.utils.intervals import Interval, common, length, union
 
 KEPT = 200_000
-"""Intervals that are kept of each kind of activity; of more the closest neighbours become one."""
-TOLD = 8
-"""Operators or kernels that are named."""
+"""Intervals kept per kind of activity; beyond this, the closest neighbours are merged."""
+LONGEST = 8
+"""Operators or kernels that are listed."""
 _STEP = re.compile(r"ProfilerStep\s*#?\s*(\d+)")
 _TALKING = re.compile(r"nccl|rccl|gloo|c10d::|mpi:|record_param_comms|all_?reduce|all_?gather|reduce_?scatter", re.I)
 _DATA = re.compile(r"enumerate\(DataLoader\)|DataLoader.*__next__")
 _ON_GPU = {"kernel": "computing", "gpu_memcpy": "copying", "gpu_memset": "copying", "memcpy": "copying"}
 ORDER = "computing", "talking", "copying", "data"
-"""What happens at once counts for the first of these."""
+"""Overlapping activities count for the first of these. "talking" is communication."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rank:
-    """Seconds of a step, in the mean.
+    """Mean seconds per step.
 
     Args:
-        name: the rank's number if the trace says it, or else the file's name.
-        steps: that were profiled; 0 where the loop has not marked any, and then a step is the whole trace.
-        spent: `ORDER` → seconds of a step in which nothing before it in that order happened.
-        idle_s: in which nothing happened: launching, Python, or waiting.
-        longest: names of kernels, or of operators without a GPU, with their seconds a step, the longest first.
+        name: the rank's number if the trace has it, or else the file's name.
+        steps: that were profiled; 0 if the loop marked none, in which case the whole trace counts as one step.
+        spent: kind in `ORDER` → its seconds that no earlier kind overlaps.
+        idle_s: without any activity: kernel launches, Python or waiting.
+        longest: kernels, or operators without a GPU, with their seconds, longest first.
     """
 
     name: str
@@ -83,7 +83,7 @@ class _Seen:
     open: dict[Any, list[tuple[str, float]]] = field(default_factory=lambda: defaultdict(list))
 
     def operator(self, thread: Any, name: str, start: float, stop: float) -> None:
-        """Its time counts for itself, not for the one that has called it. They come in the order of their starts."""
+        """Count an operator's time as its own and subtract it from its caller's. Operators come ordered by start."""
         callers = self.open[thread]
         while callers and callers[-1][1] <= start:
             callers.pop()
@@ -94,10 +94,10 @@ class _Seen:
 
 
 def read(path: Path) -> Rank:
-    """What the trace at `path` tells.
+    """The time breakdown of the trace at `path`.
 
     Raises:
-        UserError: it is none, or nothing was computed in it.
+        UserError: the file is not a trace, or contains no computation.
     """
     seen, rank = _seen(events(path)), rank_of(path)
     on_gpu = bool(seen.gpu)
@@ -122,13 +122,13 @@ def read(path: Path) -> Rank:
         step_s=length(steps) / count,
         spent=spent,
         idle_s=(length(steps) - length(before)) / count,
-        longest=tuple((name, seconds / count) for name, seconds in names[:TOLD]),
+        longest=tuple((name, seconds / count) for name, seconds in names[:LONGEST]),
         gpu=on_gpu,
     )
 
 
 def _seen(found: Iterable[Mapping[str, Any]]) -> _Seen:
-    """Older profilers write other capitals, and some leave out what an event is about."""
+    """Older profilers capitalise categories differently, and some omit them."""
     seen = _Seen()
     for event in found:
         name = str(event.get("name", ""))

@@ -1,4 +1,4 @@
-"""The events of a trace, one after another, whatever wrote it."""
+"""A streaming parser for the events of a Chrome trace."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal.errors import UserError
 PIECE = 1 << 20
 """Characters that are read at once."""
 LONGEST = 64 * PIECE
-"""Of one event; what is longer is none."""
+"""The largest size of one event; anything longer is treated as the end of the trace."""
 NAMES = ("*.json", "*.json.gz")
 _SPACE = re.compile(r"[\s,]*")
 _RANK = re.compile(r'"distributedInfo"\s*:\s*\{[^{}]*"rank"\s*:\s*(\d+)')
@@ -22,18 +22,17 @@ _LIST = re.compile(r'"traceEvents"\s*:\s*\[')
 
 
 def find(path: Path) -> list[Path]:
-    """The traces at `path`: itself, or those in a folder, as ``tensorboard_trace_handler`` leaves them. Empty where
-    there is none."""
+    """The trace at `path`, or the traces in that folder as ``tensorboard_trace_handler`` writes them; possibly none."""
     if path.is_file():
         return [path] if path.name.endswith((".json", ".json.gz")) and _begins_like_one(path) else []
     return sorted(file for name in NAMES for file in path.glob(name) if _begins_like_one(file))
 
 
 def events(path: Path) -> Iterator[dict[str, Any]]:
-    """All events, in the order of the file. One that was cut off, as by a full disk, ends with what is whole.
+    """All events in file order. A truncated file, as after a full disk, ends with its last complete event.
 
     Raises:
-        UserError: it cannot be read, or is no such trace.
+        UserError: the file is unreadable or not a Chrome trace.
     """
     try:
         with _open(path) as file:
@@ -47,7 +46,7 @@ def events(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def rank_of(path: Path) -> int | None:
-    """The rank that the trace at `path` says it is of."""
+    """The rank recorded in the trace at `path`."""
     with _open(path) as file:
         found = _RANK.search(file.read(PIECE))
     return int(found[1]) if found else None
@@ -68,7 +67,7 @@ def _open(path: Path) -> IO[str]:
 
 
 def _begins_like_one(path: Path) -> bool:
-    """Is it a list of events, or an object that has one near its beginning?"""
+    """Whether the file is a list of events, or an object with such a list near its beginning."""
     try:
         with _open(path) as file:
             head = file.read(PIECE).lstrip()
