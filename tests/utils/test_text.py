@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from shoal.utils.text import baselines, clock, count, json_ready, nats, size, to_json
+from shoal.utils.text import Table, baselines, clock, count, json_ready, nats, plural, size, to_json
 
 
 @pytest.mark.parametrize(
@@ -55,3 +55,13 @@ def test_json_ready_replaces_what_json_lacks_at_any_depth() -> None:
 def test_to_json_is_valid_whatever_is_in_it() -> None:
     assert to_json({"a": [1.5, (2,)]}) == '{"a":[1.5,[2]]}'
     assert to_json({"a": [1.5, math.nan]}) == '{"a":[1.5,null]}'
+
+
+def test_only_one_has_no_plural() -> None:
+    assert [plural(n, "worker") for n in (0, 1, 1200)] == ["0 workers", "1 worker", "1,200 workers"]
+
+
+def test_a_table_is_aligned_shortened_and_narrowed() -> None:
+    table = Table(("name", "a", "b"), [("x", "10", "1"), ("y", "2", "2"), ("z", "3", "3")])
+    assert table.first(3) == table and table.lines()[:2] == ["name  a   b", "x     10  1"]
+    assert table.without("a").first(1).lines() == ["name        b", "x           1", "and 2 more"]

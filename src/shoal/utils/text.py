@@ -1,10 +1,11 @@
-"""Numbers and tables as people read them."""
+"""Formatting of numbers, tables and JSON."""
 
 from __future__ import annotations
 
 import json
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 
@@ -16,14 +17,19 @@ def count(number: float) -> str:
     return f"{number:.3g}"
 
 
+def plural(number: int, noun: str) -> str:
+    """``"1 worker"``, ``"1,200 workers"``."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
 def size(nbytes: float) -> str:
-    """``1_234_567`` → ``"1.23 MB"``; always three digits, so that a figure that grows does not jump about."""
+    """``1_234_567`` → ``"1.23 MB"``: three significant digits, so that a growing figure keeps its width."""
     short = count(nbytes)
     return f"{short[:-1]} {short[-1]}B" if short[-1].isalpha() else f"{short} B"
 
 
 def clock(seconds: float) -> str:
-    """``243`` → ``"4:03"``, ``7384`` → ``"2:03:04"``; a fraction of a minute in seconds: ``"12.3 s"``."""
+    """``243`` → ``"4:03"``, ``7384`` → ``"2:03:04"``; below a minute in seconds: ``"12.3 s"``."""
     if seconds < 59.95:
         if 5e-8 <= seconds < 0.0005:
             return f"{seconds * 1e6:.3g} us"
@@ -44,22 +50,56 @@ def baselines(table: Mapping[str, float]) -> str:
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
-    """A table, a line for each of `rows`, which have as many cells."""
+    """One line per row, with the columns aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
+class Bar(str):
+    """A table cell that an HTML page draws with a bar, filled to `share`."""
+
+    share: float
+
+    def __new__(cls, text: str, share: float) -> Bar:
+        cell = super().__new__(cls, text)
+        cell.share = share
+        return cell
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A table for terminals (`lines`) and for pages (`shoal.analysis.report.page.element.table`)."""
+
+    head: Sequence[str]
+    rows: Sequence[Sequence[str]]
+
+    def lines(self) -> list[str]:
+        return aligned([self.head, *self.rows])
+
+    def first(self, most: int) -> Table:
+        """At most `most` rows, and one that counts the rest."""
+        if len(self.rows) <= most:
+            return self
+        rest = [f"and {len(self.rows) - most:,} more", *[""] * (len(self.head) - 1)]
+        return Table(self.head, [*self.rows[:most], rest])
+
+    def without(self, *columns: str) -> Table:
+        kept = [k for k, name in enumerate(self.head) if name not in columns]
+        head, *rows = ([row[k] for k in kept] for row in (self.head, *self.rows))
+        return Table(head, rows)
+
+
 def to_json(value: Any, *, indent: int | None = None) -> str:
-    """`value` as JSON; NaN and infinities, which JSON does not have, become null."""
+    """`value` as JSON, with null for NaN and infinities."""
     separators = (",", ":") if indent is None else None
     try:
         return json.dumps(value, allow_nan=False, default=str, indent=indent, separators=separators)
-    except ValueError:  # rare, so that the common case is not searched
+    except ValueError:  # rare, so the value is searched only now
         return json.dumps(json_ready(value), default=str, indent=indent, separators=separators)
 
 
 def json_ready(value: Any) -> Any:
-    """`value` without NaN and infinities, which JSON does not have: they become null."""
+    """`value` with None for NaN and infinities, which JSON cannot represent."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, Mapping):

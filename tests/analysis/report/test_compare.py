@@ -195,7 +195,7 @@ def test_spans_without_duration_are_counted_and_in_no_average(job: Path) -> None
 def test_steps_without_duration_are_not_averaged_in(job: Path) -> None:
     run = summarise(made(job, {"worker-0": steps([1, 2, 3, 4, 4, 6])}))
     assert {n: step.seconds for n, step in run.timed["worker-0"].items()} == {3: 1.0, 5: 2.0}
-    assert "1 steps of worker-0 have no duration and are not averaged in" in run.notes
+    assert "left out of the averages: 1 step of worker-0 without duration" in run.notes
 
 
 # ------------------------------------------------------------------------------------------- what is missing
@@ -223,9 +223,9 @@ def test_what_is_missing_empty_or_torn_is_said_and_the_rest_compared(job: Path) 
         "worker-1 logged no step in the newest session (events/worker-1.jsonl is missing)",
         "worker-2 logged no step in the newest session (events/worker-2.jsonl is empty)",
         "worker-3 logged nothing after step 3, others went on to step 4",
-        "worker-2 left no spans: its lanes are unknown, and what others received is too low",
-        "worker-0 left out 7 spans for want of room",
-        "1 spans of worker-0 have no times",
+        "worker-2 logged no spans: its lanes are unknown, and the others' received bytes are too low",
+        "worker-0 dropped 7 spans to stay within its limit",
+        "left out: 1 span of worker-0 without times",
         "no summary of the newest session: killed, or still running",
     }
 
@@ -248,7 +248,7 @@ def test_steps_that_the_spans_do_not_reach_have_no_lanes(job: Path) -> None:
     assert [step.busy is not None for step in run.timed["worker-0"].values()] == [True, False, False, False]
     figures = of_itself(run).figures_a
     assert figures.lane_s == {"compute": 0.5} and figures.step_s[50] == 1.0
-    assert "the spans of worker-0 lack 3 steps: its lanes and bytes are of the others" in run.notes
+    assert "the spans of worker-0 lack 3 steps: its lanes and bytes are from its other steps" in run.notes
 
 
 def test_a_run_too_short_to_time_or_without_any_step(job: Path) -> None:

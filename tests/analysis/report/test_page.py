@@ -262,7 +262,7 @@ def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.M
         assert found.step_s == pytest.approx(1.0) and len(found.steps) == 29 and not found.path
         lines = "\n".join(explanation_lines(found))
         assert re.search(rf"^carl-7 +1.25 s +0.125 s for {made.workers[0]}$", lines, re.MULTILINE)
-        with pytest.raises(UserError, match="cannot be run again"):
+        with pytest.raises(UserError, match="cannot be replayed"):
             explain(made.folder, what_if=["codec int8"])
 
 

@@ -69,7 +69,7 @@ def test_what_learns_nearly_as_much_is_named_where_it_is_faster(tmp_path: Path) 
 @pytest.mark.system
 def test_one_machine_that_nothing_beats(tmp_path: Path) -> None:
     found = predicted(tmp_path, parameters=100_000_000, mixings=("all-reduce",))
-    assert told(found, tmp_path)[1].startswith("  nothing that was looked at beats it; a larger batch.size")
+    assert told(found, tmp_path)[1].startswith("  no algorithm that was compared beats it; a larger batch.size")
 
 
 @pytest.mark.system

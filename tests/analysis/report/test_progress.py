@@ -72,8 +72,8 @@ def test_plain_lines() -> None:
     out = io.StringIO()
     _play(Plain(_ticking(), Console(file=out, width=60)))
     assert out.getvalue().splitlines() == [
-        "2 workers, 1,034,240 parameters, 40 steps of 4,096 tokens",
-        "step 10/40  loss 3.2500  12.3k tokens/s  sent 1.23 MB  received 2 MB  1:00 left",
+        "2 workers, 1,034,240 trainable parameters, 40 steps of 4,096 input tokens",
+        "step 10/40  loss 3.2500  12.3k labelled tokens/s  sent 1.23 MB  received 2 MB",
         "step 10/40  held-out loss 3.0000  (unigram 3.2400, bigram 2.4200)  consensus distance 0.0125 (0.41%)",
         "step 10/40  workers have drifted apart by 20%",
         "step 10/40  checkpoint runs/job/1/checkpoints/step-00000010",
@@ -115,18 +115,43 @@ def test_live_display_keeps_what_matters_and_redraws_the_rest() -> None:
     text = out.getvalue()
     assert "held-out loss 3.0000" in text and "step 10/40  loss" not in text
     console.print(shown._render())
-    assert "step 12/40" in out.getvalue() and "12.3k tokens/s" in out.getvalue()
+    assert "step 12/40" in out.getvalue() and "12.3k labelled tokens/s" in out.getvalue()
 
 
-def test_time_left_needs_a_step_and_counts_from_the_resumed_one() -> None:
+def test_time_left_counts_from_the_first_report_and_so_leaves_out_start_up() -> None:
     now = [0.0]
     progress = Progress(clock=lambda: now[0])
     assert progress.time_left is None
     progress(Report(kind="start", fields={**REPORTS[0].fields, "first_step": 30}))
     assert progress.time_left is None
-    now[0] = 4.0
-    progress(Report(kind="step", fields={**REPORTS[1].fields, "step": 34}))
+    now[0] = 100.0
+    progress(Report(kind="step", fields={**REPORTS[1].fields, "step": 32}))
+    assert progress.time_left is None
+    now[0] = 102.0
+    progress(report := Report(kind="step", fields={**REPORTS[1].fields, "step": 34}))
     assert progress.time_left == 6.0
+    out = io.StringIO()
+    Plain(progress, Console(file=out))(report)
+    assert out.getvalue().endswith("received 2 MB  6 s left\n")
+
+
+def test_a_pretrained_model_is_compared_with_its_loss_before_training() -> None:
+    out = io.StringIO()
+    shown = Plain(_ticking(), Console(file=out))
+    evals = [Report(kind="eval", fields={"step": step, "loss": loss}) for step, loss in ((0, 2.5), (10, 2.0))]
+    for report in (REPORTS[0], *evals):
+        shown.progress(report)
+        shown(report)
+    assert out.getvalue().splitlines()[1:] == [
+        "step 0/40  held-out loss 2.5000",
+        "step 10/40  held-out loss 2.0000  (2.5000 before training)",
+    ]
+
+
+def test_a_spare_counts_the_members_of_the_plan() -> None:
+    progress = Progress()
+    progress(Report(kind="plan", fields={"step": 0, "steps": 9, "layers": {"a": "", "b": ""}, "spares": ["c"]}))
+    assert progress.peers == ("a", "b", "c")
 
 
 def _refuse(constant: str) -> None:

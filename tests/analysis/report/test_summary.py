@@ -73,9 +73,8 @@ def test_summary_of_a_whole_run() -> None:
     assert _summary(progress, _outcome("a"), _outcome("b")).lines() == [
         "done        900 of 900 steps in 4:03, 2 workers",
         "loss        held-out 2.1800, training 2.1000 nats per token",
-        "            below the corpus's unigram 3.2400 and bigram 2.4200: it knows more than how often each token"
-        " follows the one before it",
-        "speed       15.2k tokens/s, 120 MB sent, 120 MB received",
+        "            below the corpus's baselines: unigram 3.2400, bigram 2.4200",
+        "speed       15.2k input tokens/s including start-up, 120 MB sent, 120 MB received",
         "checkpoint  runs/job/1/checkpoints/step-00000900",
         "timeline    runs/job/1/timeline.json (open it at ui.perfetto.dev)",
         "metrics     runs/job/1/metrics.jsonl",
@@ -154,7 +153,7 @@ def test_summary_of_a_run_that_workers_left_says_what_became_of_their_samples() 
     progress(Report(kind="members", fields=change))
     summary = _summary(progress, replace(_outcome("a"), again=1230, twice=48), _outcome("b"))
     assert summary.lines()[0] == "done        900 of 900 steps in 4:03, 3 workers"
-    samples = "samples     1,230 drawn again, as their worker was lost, 48 seen by two halves of the run"
+    samples = "samples     1,230 drawn again after a failure, 48 trained twice during a network partition"
     assert samples in summary.lines()
     assert not any(line.startswith("samples") for line in _summary(_progress(), _outcome("a")).lines())
 
@@ -175,21 +174,9 @@ def test_summary_file_is_valid_json(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("loss", "said"),
     [
-        (
-            3.5,
-            "not yet below the corpus's unigram 3.2400 and bigram 2.4200: it knows less than how often each token"
-            " occurs",
-        ),
-        (
-            3.0,
-            "next to the corpus's unigram 3.2400 and bigram 2.4200: it knows more than how often each token occurs,"
-            " not yet how often each token follows the one before it",
-        ),
-        (
-            2.3,
-            "below the corpus's unigram 3.2400 and bigram 2.4200: it knows more than how often each token follows"
-            " the one before it",
-        ),
+        (3.5, "not yet below the corpus's baselines: unigram 3.2400, bigram 2.4200"),
+        (3.0, "below the corpus's baseline: unigram 3.2400; not yet below the corpus's baseline: bigram 2.4200"),
+        (2.3, "below the corpus's baselines: unigram 3.2400, bigram 2.4200"),
         (None, ""),
     ],
 )
@@ -199,3 +186,15 @@ def test_verdict_in_plain_words(loss: float | None, said: str) -> None:
 
 def test_verdict_without_baselines_is_empty() -> None:
     assert verdict(1.0, {}) == "" and verdict(float("nan"), BASELINES).startswith("not yet below")
+
+
+def test_a_resumed_pretrained_model_has_its_loss_before_and_no_baseline(tmp_path: Path) -> None:
+    folder, progress = RunFolder(tmp_path), _progress(first_step=600)
+    folder.metrics.write_text('{"kind": "eval", "step": 0, "loss": 2.3}\n')
+    progress.peers = ("a",)
+    summary = summarize(progress, name="job", folder=folder, world="lab", outcomes={"a": _outcome("a")}, command="")
+    assert summary.verdict == "" and summary.lines()[:3] == [
+        "done        900 of 900 steps in 4:03, 1 worker",
+        "loss        held-out 2.1800, training 2.1000 nats per token",
+        "            held-out 2.3000 before training, 2.1800 after",
+    ]

@@ -1,9 +1,9 @@
-"""Why a run took as long as it did, and what would help.
+"""Why a run took as long as it did, and what would make it faster.
 
-`explain` reads a run, whatever world it lived in. Its `Graph` of computations and transfers gives the critical path:
-what the end waited for, as `Piece`s that together are as long as the run. A `Replayer` runs it again in virtual time,
-with the durations that it had; `advise` does so with one thing changed at a time, and `asked` says what a person wants
-changed. `attained` hands a run's durations on to the next prediction.
+`explain` reads a real or simulated run; of an elastic run, the last membership epoch. The `Graph` of its computations
+and transfers gives the critical path, a sequence of `Piece`s that together last as long as the run. A `Replayer`
+simulates the run again with the recorded durations. `advise` does so with one change at a time, and `asked` parses a
+change that the user requests. `attained` turns the recorded durations into device speeds for later predictions.
 """
 
 from shoal.analysis.explain.advice import Advice, advise

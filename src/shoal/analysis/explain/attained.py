@@ -1,4 +1,4 @@
-"""A finished run's durations, for the next prediction: its cluster, with the speeds that its devices attained."""
+"""The device speeds that a finished run attained, as a cluster for later predictions."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from shoal.runtime.worker import RunFolder
 
 
 def attained(folder: RunFolder) -> Cluster:
-    """The cluster of a run, each device as fast as it was there: in computing by the model's passes, and in reading and
-    writing by what was done to blocks (updates, sums). Links stay as they were written.
+    """The run's cluster with measured devices: FLOP/s from the model's passes, and memory bandwidth from the work on
+    buckets (updates, sums). Links are unchanged.
 
     Raises:
-        UserError: it is no run, or too short to say anything.
+        UserError: the folder is not a run, or has too few steps.
     """
     again = Replayer(recorded(folder))
     cluster = again.recorded.prepared.cluster
@@ -35,5 +35,5 @@ def attained(folder: RunFolder) -> Cluster:
 
 
 def _rounded(speed: float) -> float:
-    """To four digits: no run says more."""
+    """Four significant digits: no run is more precise."""
     return float(f"{speed:.4g}")

@@ -1,4 +1,4 @@
-"""Where the time of a run went: by what its end waited for, and by what each worker did."""
+"""Where a run's time went: along the critical path, and on each worker."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from shoal.analysis.explain.graph import EXACT_S, REAL_S, Graph, Kind, Piece
 from shoal.analysis.explain.recorded import Recorded
 from shoal.core.world import Peer
-from shoal.runtime.launch.time_accounting import BESIDE, spent
+from shoal.runtime.launch.time_accounting import BACKGROUND, spent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cause:
-    """`seconds` of each step the run waited for `peer` to compute, for its way to `target`, or for nothing known."""
+    """`seconds` of each step's critical path: `peer` computing, sending to `target`, or idle for no known reason."""
 
     kind: Kind
     peer: Peer
@@ -24,9 +24,9 @@ class Cause:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Worker:
-    """Seconds of a step: in which it computed, and in which it waited and did not compute, by whom it waited for.
+    """Seconds per step that a worker computed, and that it waited for each peer while not computing.
 
-    `fetching_s` of the computing its passes waited for samples.
+    `fetching_s` is the part of `computing_s` in which its passes waited for data.
     """
 
     peer: Peer
@@ -36,13 +36,12 @@ class Worker:
 
 
 def graph_of(recorded: Recorded) -> Graph:
-    """The run as a graph."""
     slack = EXACT_S if recorded.simulated else REAL_S
-    return Graph.of(recorded.spans, slack_s=slack, beside=BESIDE, seconds=recorded.prepared.cluster.seconds)
+    return Graph.of(recorded.spans, slack_s=slack, beside=BACKGROUND, seconds=recorded.prepared.cluster.seconds)
 
 
 def causes_of(path: Sequence[Piece], steps: int) -> list[Cause]:
-    """What the pieces of `path` add up to in each of so many steps, the largest first."""
+    """The pieces of `path`, summed by cause and divided by `steps`, largest first."""
     sums = defaultdict[tuple[Kind, Peer, Peer | None], float](float)
     for piece in path:
         sums[piece.kind, piece.peer, piece.target] += piece.seconds / steps
@@ -50,12 +49,12 @@ def causes_of(path: Sequence[Piece], steps: int) -> list[Cause]:
     return sorted(found, key=lambda cause: -cause.seconds)
 
 
-def workers_of(recorded: Recorded, steps: int) -> list[Worker]:
-    """What each worker did in the steps that are looked at."""
+def workers_of(recorded: Recorded) -> list[Worker]:
+    """Each worker's totals over the timed steps."""
     begin, end, _ = recorded.window
     found = []
     for peer, spans in sorted(recorded.spans.items()):
-        mine = spent(spans, (begin, end), steps)
+        own = spent(spans, (begin, end), recorded.window_steps)
         fetching_s = recorded.fetching_s.get(peer, 0.0)
-        found.append(Worker(peer=peer, computing_s=mine.computing_s, waiting_s=mine.waiting_s, fetching_s=fetching_s))
+        found.append(Worker(peer=peer, computing_s=own.computing_s, waiting_s=own.waiting_s, fetching_s=fetching_s))
     return found

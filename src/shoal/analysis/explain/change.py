@@ -1,4 +1,4 @@
-"""Something changed in a run that there is: a link, a device, or any key of its job; and the lines that say so."""
+"""What-if changes to a recorded run: a link, a device or a job key, with the TOML lines that make the change."""
 
 from __future__ import annotations
 
@@ -7,17 +7,22 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from shoal import compress
+from shoal.analysis.explain.epochs import with_shares
 from shoal.analysis.explain.resimulation import Case
 from shoal.analysis.predict import settle
 from shoal.analysis.predict.choices import Choice, plan_of, takes_codec
 from shoal.cluster import Cluster, Host, Link
 from shoal.core import link_codecs
 from shoal.core.plan import Plan
+from shoal.core.world import Link as MeasuredLink
+from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.stored import load_stored
 from shoal.planners import planning
-from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker import RunFolder, placement
+from shoal.runtime.worker.pooling import is_pooled
+from shoal.runtime.worker.tuning import is_adaptive
 from shoal.utils import registry, toml
 from shoal.utils.schema import nearest
 from shoal.utils.units import BANDWIDTH, FLOPS, SECONDS, WrongValueError
@@ -29,7 +34,7 @@ _TIMES = re.compile(r"(\d+(?:\.\d+)?)\s*[x×]")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """`lines` are for `file`, ``job.toml`` or ``cluster.toml``. Empty where nothing that a file says would do it."""
+    """A changed `case`. `lines` go into `file`, ``job.toml`` or ``cluster.toml``; empty if no setting would do it."""
 
     what: str
     case: Case
@@ -38,13 +43,10 @@ class Change:
 
 
 def asked(question: str, case: Case, folder: RunFolder) -> Change:
-    """What `question` changes in `case`.
-
-    Args:
-        folder: of the run.
+    """Apply the change that `question` describes to `case`, a case of the run in `folder`.
 
     Raises:
-        UserError: it asks for nothing that is known, or that fits.
+        UserError: the change is unknown or does not apply to this run.
     """
     word, _, rest = question.strip().partition(" ")
     rest = rest.strip()
@@ -61,14 +63,14 @@ def asked(question: str, case: Case, folder: RunFolder) -> Change:
             return with_schedule(case, rest)
     except WrongValueError as error:
         raise UserError(error.problem, key=FLAG, value=question, hint=error.hint) from None
-    raise UserError("is no question that a replay answers", key=FLAG, value=question, hint=FORMS)
+    raise UserError("unknown kind of change", key=FLAG, value=question, hint=FORMS)
 
 
 # ------------------------------------------------------------------------------------------------------ cluster
 
 
 def _link(text: str, case: Case) -> Change:
-    """``A-B 2x``, ``A-B 200 Mbps`` or ``A-B 5 ms``: names may have dashes in them."""
+    """Parse ``A-B 2x``, ``A-B 200 Mbps`` or ``A-B 5 ms``. Names may contain dashes."""
     places = {*case.cluster.islands, *case.cluster.hosts, *case.cluster.peers}
     for at in re.finditer(r"\s*(?:-|>|–|\s)\s*", text):
         a, rest = text[: at.start()], text[at.end() :]
@@ -79,18 +81,18 @@ def _link(text: str, case: Case) -> Change:
 
 
 def with_link(case: Case, a: str, b: str, how: str) -> Change:
-    """Another bandwidth (``2x``, ``200 Mbps``) or latency (``5 ms``) between two islands, hosts or devices, both ways.
+    """Set the bandwidth (``2x``, ``200 Mbps``) or latency (``5 ms``) between two islands, hosts or devices, both ways.
 
-    Where a host's own line was as fast as its fastest link, as when the cluster file does not say, it stays so.
+    A host's uplink or downlink that equalled its fastest link, which is the default, follows that link.
     """
     cluster, changed = case.cluster, _changed(how)
     ones, others = _hosts(cluster, a), _hosts(cluster, b)
     mine = [pair for pair in cluster.links if _joins(*pair, ones, others)]
     if not mine:
-        raise WrongValueError("there is no such link", "name two places that are apart")
+        raise WrongValueError("there is no such link", "name two different hosts or islands")
     pipes = {cluster.links[pair].pipe for pair in mine}
     links = {pair: changed(link) if link.pipe in pipes else link for pair, link in cluster.links.items()}
-    hosts = {name: _line(host, cluster.links, links) for name, host in cluster.hosts.items()}
+    hosts = {name: _with_uplinks(host, cluster.links, links) for name, host in cluster.hosts.items()}
     one = links[mine[0]]
     figures = {"latency": SECONDS.write(one.latency_s), "bandwidth": BANDWIDTH.write(one.bandwidth_bytes_per_s)}
     if a == b and a in cluster.islands:
@@ -106,18 +108,17 @@ def with_link(case: Case, a: str, b: str, how: str) -> Change:
 
 
 def _changed(how: str) -> Callable[[Link], Link]:
-    """What `how` makes of a link."""
     if times := _TIMES.fullmatch(how):
         factor = float(times[1])
         if not factor:
-            raise WrongValueError("a link of no bandwidth ends the run", 'write e.g. "0.5x"')
+            raise WrongValueError("a link needs a bandwidth above zero", 'write e.g. "0.5x"')
         return lambda link: replace(link, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s * factor)
     if re.fullmatch(r"[\d.]+\s*[a-zµμ]{0,2}s", how):
         latency = SECONDS.parse(how)
         return lambda link: replace(link, latency_s=latency)
     bandwidth = BANDWIDTH.parse(how)
     if not bandwidth:
-        raise WrongValueError("a link of no bandwidth ends the run", 'write e.g. "10 Mbps"')
+        raise WrongValueError("a link needs a bandwidth above zero", 'write e.g. "10 Mbps"')
     return lambda link: replace(link, bandwidth_bytes_per_s=bandwidth)
 
 
@@ -131,7 +132,7 @@ def _hosts(cluster: Cluster, place: str) -> set[str]:
     return {place if place in cluster.hosts else cluster.device(place).host}
 
 
-def _line(host: Host, before: Mapping[tuple[str, str], Link], after: Mapping[tuple[str, str], Link]) -> Host:
+def _with_uplinks(host: Host, before: Mapping[tuple[str, str], Link], after: Mapping[tuple[str, str], Link]) -> Host:
     def fastest(links: Mapping[tuple[str, str], Link], end: int) -> float:
         mine = [v.bandwidth_bytes_per_s for k, v in links.items() if k[end] == host.name and k[0] != k[1]]
         return max(mine, default=0.0)
@@ -142,10 +143,10 @@ def _line(host: Host, before: Mapping[tuple[str, str], Link], after: Mapping[tup
 
 
 def _device(text: str, case: Case) -> Change:
-    """``NAME 2x`` or ``3 at 0.5x``; a number is a place among the run's devices, counted from 0."""
+    """Parse ``NAME 2x`` or ``3 at 0.5x``. A number is an index into the run's devices, from 0."""
     found = re.fullmatch(r"(\S+)(?:\s+at)?\s+(\d+(?:\.\d+)?)\s*[x×]", text)
     if found is None or float(found[2]) == 0:
-        raise WrongValueError("does not say how fast", 'write e.g. "device 3 at 0.5x"')
+        raise WrongValueError("needs a speed factor", 'write e.g. "device 3 at 0.5x"')
     name, peers = found[1], case.plan.peers
     if name not in peers:
         if not name.isdigit() or int(name) >= len(peers):
@@ -168,7 +169,7 @@ def with_device(case: Case, peer: str, times: float) -> Change:
 
 
 def with_codec(case: Case, name: str) -> Change:
-    """What travels is said in `name`: between stages where there are any, else between workers that agree."""
+    """Use the codec `name`: between the stages of a pipeline, or else for synchronisation."""
     try:
         compress.parse(name)
     except ValueError as error:
@@ -185,8 +186,11 @@ def with_codec(case: Case, name: str) -> Change:
             lines=f'[compress]\nname = "{name}"',
         )
     if not takes_codec(job.mixing.name):
-        raise WrongValueError(f"{job.mixing.name} takes no codec", "see docs/mixings.md for one that does")
+        raise WrongValueError(f"{job.mixing.name} takes no codec", "see docs/slow-links.md for algorithms that do")
     choice = replace(Choice.of(job), codec=name)
+    if case.elastic:  # keep the options that the members chose
+        algorithm, options = registry.split(plan.sync[0].mixing)
+        choice = replace(choice, mixing=algorithm, options={k: v for k, v in options.items() if k != "codec"})
     return Change(
         what=f"codec {name}",
         case=replace(case, job=choice.job(job), plan=plan_of(job, case.cluster, plan, choice), same=False),
@@ -196,10 +200,10 @@ def with_codec(case: Case, name: str) -> Change:
 
 
 def with_schedule(case: Case, name: str) -> Change:
-    """A pipeline's devices work on micro-batches in this order."""
+    """Use the pipeline schedule `name`."""
     registry.strategy("schedule", name)
     if not case.plan.pipelined:
-        raise WrongValueError("only a pipeline has a schedule", "ask for a mixing: mixing.name=gossip")
+        raise WrongValueError("only a pipeline has a schedule", "try another algorithm instead: mixing.name=gossip")
     return Change(
         what=f"schedule {name}",
         case=replace(case, plan=replace(case.plan, schedule=name), same=False),
@@ -209,29 +213,52 @@ def with_schedule(case: Case, name: str) -> Change:
 
 
 def with_keys(case: Case, folder: RunFolder, overrides: Sequence[str], *, what: str = "") -> Change:
-    """Other values of keys of the job, ``KEY=VALUE``, and the plan that comes of them.
+    """Override job keys (``KEY=VALUE``) and plan again.
 
     Raises:
-        UserError: they cannot be used.
+        UserError: an override is invalid.
     """
     job = load_stored(folder.job, overrides)
     return Change(
         what=what or ", ".join(overrides),
-        case=planned_anew(case, job),
+        case=replanned(case, job),
         file="job.toml",
         lines="\n".join(_as_lines(overrides)),
     )
 
 
-def planned_anew(case: Case, job: Job) -> Case:
-    """`case` with the plan that `job` makes on its cluster, with what it leaves open settled."""
-    job = settle(job, case.cluster)
-    plan: Plan = planning.plan(job, case.cluster)
+def replanned(case: Case, job: Job) -> Case:
+    """`case` with `job`, its automatic settings resolved, and a new plan for the case's cluster."""
+    job, before = settle(job, case.cluster), case.plan
+    if not case.elastic:
+        return replace(case, job=job, plan=planning.plan(job, case.cluster), same=False)
+    plan = _pooled_plan(job, case.cluster) if is_pooled(job) else placement.planned(job, case.cluster)
+    if not (plan.pipelined or before.pipelined) and job.batch.size == case.job.batch.size:
+        chosen = None
+        if is_adaptive(job) and is_adaptive(case.job):  # keep what the members chose from their measurements
+            name, options = registry.split(before.sync[0].mixing)
+            chosen = {"name": name, **options, **(job.mixing.extra if name == job.mixing.name else {})}
+        plan = with_shares(plan, {route.name: route.share for route in before.routes}, chosen)
     return replace(case, job=job, plan=plan, same=False)
 
 
+def _pooled_plan(job: Job, cluster: Cluster) -> Plan:
+    """The plan that the members of a pooled run would choose if they began now and had all weights."""
+
+    def machine(peer: Peer) -> placement.Machine:
+        links = {to: cluster.link(peer, to) for to in cluster.peers if to != peer}
+        measured = {to: MeasuredLink(link.latency_s, link.bandwidth_bytes_per_s) for to, link in links.items()}
+        return placement.Machine(device=cluster.device(peer), host=cluster.host_of(peer), links=measured)
+
+    machines = {peer: machine(peer) for peer in cluster.peers}
+    chosen = placement.Chooser(job).choose(machines, None, steps=job.run.steps, move_s=0.0, missing=lambda *_: 0.0)
+    if chosen.plan is None:
+        raise UserError(chosen.why, key=FLAG, hint="try another change")
+    return chosen.plan
+
+
 def _as_lines(overrides: Sequence[str]) -> Iterator[str]:
-    """``mixing.bucket=1 MiB`` → ``mixing.bucket = "1 MiB"``: dotted keys, which stand above all tables."""
+    """``mixing.bucket=1 MiB`` → ``mixing.bucket = "1 MiB"``. Dotted keys belong above all tables."""
     for override in overrides:
         key, _, value = (part.strip() for part in override.partition("="))
         bare = re.fullmatch(r"[-+.\d_e]+|true|false|[\[{\"'].*", value)

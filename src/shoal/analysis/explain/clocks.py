@@ -1,9 +1,9 @@
-"""One clock for all peers, from the messages that they sent each other.
+"""Estimates a common clock for all peers from the messages that they exchanged.
 
-A message arrives after it was sent, and no sooner than its link allows. So every message from a to b says that b's
-clock is ahead of a's by at most so much, and every message back by at least so much. Clocks run evenly, one perhaps a
-little faster: the difference is a straight line between the two sets of points, and the line that keeps farthest from
-both is taken. How far any other line that fits could be from it is the error's bound.
+A message arrives no sooner than its link allows. Each message from a to b therefore gives an upper bound on how far b's
+clock is ahead of a's, and each message from b to a gives a lower bound. Clocks have constant rates, so their difference
+is a straight line between the two sets of points. The line with the largest margin is chosen; its distance from the
+other feasible lines bounds the error.
 
 Source: Duda, Harrus, Haddad and Bernard, "Estimating global time in distributed systems", ICDCS 1987 (convex hulls).
 """
@@ -24,18 +24,17 @@ from shoal.core.world import Peer
 from shoal.utils.trace import Span
 
 DRIFT, MOST_DRIFT = 2e-4, 1e-3
-"""By which share of time one clock gains on another: two poor quartzes, and clocks that are being set right."""
+"""Relative drift between two clocks: of two poor quartz oscillators, and of clocks that are being slewed."""
 
 _HALVINGS = 60
 Seconds = Callable[[Peer, Peer, int], float]
 Pairs = Sequence[tuple[float, float]]
-"""When each message was sent, by the sender's clock, and when it arrived, by the other's, less what it takes at
-least."""
+"""Per message: the send time on the sender's clock, and the arrival on the receiver's minus the least transfer time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clock:
-    """``common(t)`` is the common time when this peer's clock shows `t`; it is at most `error_s` off."""
+    """``common(t)`` converts this peer's time `t` to the common clock, with an error of at most `error_s`."""
 
     rate: float = 1.0
     offset_s: float = 0.0
@@ -46,11 +45,11 @@ class Clock:
 
 
 def difference(there: Pairs, back: Pairs, *, most: float = DRIFT) -> Clock | None:
-    """b's clock, for which a's is the common one; None if no two even clocks explain these messages.
+    """b's clock relative to a's; None if no constant drift explains the messages.
 
     Args:
         there: messages from a to b; `back`: from b to a. Neither is empty.
-        most: drift that is thought possible.
+        most: the largest drift to consider.
     """
     sent, arrived = np.array(there, dtype=np.float64).T
     sent_back, arrived_back = np.array(back, dtype=np.float64).T
@@ -61,7 +60,7 @@ def difference(there: Pairs, back: Pairs, *, most: float = DRIFT) -> Clock | Non
     below[:, 0] -= middle
 
     def room(drift: float) -> tuple[float, float]:
-        """Between which offsets a line of this slope fits."""
+        """The range of feasible offsets for a line with this slope."""
         low = float((below[:, 1] - drift * below[:, 0]).max())
         return low, float((above[:, 1] - drift * above[:, 0]).min())
 
@@ -87,7 +86,7 @@ def difference(there: Pairs, back: Pairs, *, most: float = DRIFT) -> Clock | Non
 
 
 def _highest(of: Callable[[float], float], low: float, high: float) -> float:
-    """Where the concave function is highest."""
+    """The argument at which the concave function is largest."""
     for _ in range(_HALVINGS):
         third = (high - low) / 3.0
         if of(low + third) < of(high - third):
@@ -98,7 +97,7 @@ def _highest(of: Callable[[float], float], low: float, high: float) -> float:
 
 
 def _edge(width: Callable[[float], float], inside: float, outside: float) -> float:
-    """The last slope from `inside` towards `outside` with which a line fits."""
+    """The last feasible slope from `inside` towards `outside`."""
     if width(outside) >= 0.0:
         return outside
     for _ in range(_HALVINGS):
@@ -108,23 +107,23 @@ def _edge(width: Callable[[float], float], inside: float, outside: float) -> flo
 
 
 def clocks(spans: Mapping[Peer, Iterable[Span]], seconds: Seconds) -> dict[Peer, Clock]:
-    """The clock of each peer; that of the first one is the common one. A peer that nobody can be compared with keeps
-    its own, with an infinite error.
+    """Each peer's clock, relative to the first peer's. A peer without messages in both directions keeps its own clock,
+    with an infinite error.
 
     Args:
-        seconds: that a message takes at least, from whom to whom and with how many bytes.
+        seconds: (source, target, bytes) → the least transfer time.
     """
     pairs = _pairs(spans)
-    ways: dict[Peer, dict[Peer, Clock]] = defaultdict(dict)
+    relative: dict[Peer, dict[Peer, Clock]] = defaultdict(dict)
     for (a, b), there in pairs.items():
         back = pairs.get((b, a))
         if back is None:
             continue
-        # The cluster file may promise too much, and a clock be worse than usual.
+        # A link may be faster than the cluster file says, and a clock may drift more than usual.
         for least, most in product((seconds, lambda source, target, nbytes: 0.0), (DRIFT, MOST_DRIFT)):
             found = difference(_early(there, a, b, least), _early(back, b, a, least), most=most)
             if found is not None:
-                ways[a][b] = found
+                relative[a][b] = found
                 break
     peers = sorted(spans)
     known = {peer: Clock(error_s=float("inf")) for peer in peers}
@@ -135,9 +134,9 @@ def clocks(spans: Mapping[Peer, Iterable[Span]], seconds: Seconds) -> dict[Peer,
         if error >= known[peer].error_s:
             continue
         known[peer] = clock
-        for other, way in ways[peer].items():
-            rate, offset = clock.rate * way.rate, clock.common(way.offset_s)
-            further = Clock(rate=rate, offset_s=offset, error_s=error + way.error_s)
+        for other, hop in relative[peer].items():
+            rate, offset = clock.rate * hop.rate, clock.common(hop.offset_s)
+            further = Clock(rate=rate, offset_s=offset, error_s=error + hop.error_s)
             heapq.heappush(queue, (further.error_s, next(number), other, further))
     return known
 
@@ -147,11 +146,11 @@ def on_one_clock(spans: Iterable[Span], clock: Clock) -> list[Span]:
 
 
 Message = tuple[float, float, int]
-"""When it was sent, when it was there, and its bytes."""
+"""Send time, arrival time and bytes."""
 
 
 def _pairs(spans: Mapping[Peer, Iterable[Span]]) -> dict[tuple[Peer, Peer], list[Message]]:
-    """Messages that somebody waited for, by way. One whose tag was used twice could be either."""
+    """Messages that a peer waited for, by (source, target). Those with a reused tag are ambiguous and skipped."""
     sent: dict[Any, list[Span]] = defaultdict(list)
     waited: dict[Any, list[Span]] = defaultdict(list)
     for peer, mine in spans.items():

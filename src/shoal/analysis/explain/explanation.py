@@ -1,27 +1,30 @@
-"""All that is said of one run."""
+"""The complete analysis of one run."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 from shoal.analysis.explain.advice import Advice, advise
 from shoal.analysis.explain.causes import Cause, Worker, causes_of, graph_of, workers_of
 from shoal.analysis.explain.change import Change, asked
-from shoal.analysis.explain.elastic import company
+from shoal.analysis.explain.elastic import local_totals, remote_totals
+from shoal.analysis.explain.epochs import Epoch, epochs_of, last_trained
 from shoal.analysis.explain.graph import Piece
-from shoal.analysis.explain.recorded import recorded
+from shoal.analysis.explain.recorded import recorded, too_short
 from shoal.analysis.explain.resimulation import Replayer
+from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.runtime.launch.log_reader import Logs
+from shoal.runtime.launch.time_breakdown import Spent
 from shoal.runtime.worker import RunFolder
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """To one "what if": what a step would take. `gain` is the share of its time that is saved, below 0 if it is
-    longer."""
+    """The step time after one what-if change. `gain` is the fraction saved; it is negative if steps get longer."""
 
     change: Change
     step_s: float
@@ -29,24 +32,26 @@ class Answer:
 
     @property
     def by(self) -> str:
-        """How it was found."""
-        return "replay" if self.change.case.same else "rehearsal with measured durations"
+        """The method that gave this answer."""
+        return "replay" if self.change.case.same else "simulation with measured durations"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation:
-    """Where the time of a run went.
+    """Where a run's time went.
 
     Args:
-        steps: that are looked at.
-        step_s: what one took, a mean over them and the workers.
-        replayed_s: the same by the replay; None where nothing was asked of it.
-        clock_error_s: by how much moments of different workers may be off; 0 in virtual time.
-        path: what the end of these steps waited for, without a gap; empty for a run with friends, whose members have
-            only told how they spend their time.
-        causes: what the pieces of `path` add up to in a step, the largest first.
-        advice: what would help, the most first.
-        links_measured: the replay has the link speeds that the run's messages showed, not those of its cluster file.
+        steps: the analysed steps; empty on a spare that knows only the other members' totals.
+        step_s: their mean duration over all workers.
+        replayed_s: the same in the replay; None if there was no replay.
+        clock_error_s: bound on the error between the times of different workers; 0 in a simulation.
+        path: the critical path through these steps; empty if something is `missing`.
+        causes: the pieces of `path` summed by cause, per step, largest first.
+        workers: in an elastic run, also the last totals of members that are not in the `epoch`.
+        advice: largest gain first.
+        links_measured: the replay uses link speeds measured from the run's messages instead of the cluster file's.
+        epoch: the analysed membership epoch of an elastic run.
+        missing: why an elastic run has only per-worker totals.
     """
 
     folder: str
@@ -61,14 +66,18 @@ class Explanation:
     advice: Sequence[Advice]
     answers: Sequence[Answer]
     links_measured: bool = False
+    epoch: Epoch | None = None
+    missing: str = ""
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         seconds = sum(cause.seconds for cause in self.causes) or 1.0
+        first, last = min(self.steps, default=None), max(self.steps, default=None)
         return {
             "run": self.folder,
             "simulated": self.simulated,
-            "steps": {"first": self.steps[0], "last": self.steps[-1], "count": len(self.steps)},
+            "steps": {"first": first, "last": last, "count": len(self.steps)},
+            "epoch": self.epoch and self.epoch.to_json(),
+            "missing": self.missing or None,
             "step_s": self.step_s,
             "replayed_s": self.replayed_s,
             "links_measured": self.links_measured,
@@ -93,69 +102,84 @@ def explain(
     advice: bool = True,
     tell: Callable[[str], None] = lambda doing: None,
 ) -> Explanation:
-    """Why the run in `folder` took as long as it did.
+    """Analyse the run in `folder`; of an elastic run, the last membership epoch.
 
     Args:
-        what_if: questions such as ``"link A-B 2x"``.
-        advice: look for what would help, which takes some seconds.
-        tell: told what is being done.
+        what_if: changes such as ``"link A-B 2x"``.
+        advice: search for changes that would help, which takes a few seconds.
+        tell: called with the name of each phase.
 
     Raises:
-        UserError: it is no run, or too short; or a question cannot be answered.
+        UserError: the folder is not a run or has too few steps, or a change cannot be simulated.
     """
     tell("reading the logs")
     logs = Logs(folder)
-    if logs.open:
+    try:
+        run = recorded(folder, logs)
+    except UserError as error:
+        if not logs.open:
+            raise
         if what_if:
-            hint = "leave it out; without it you see what each member did"
-            raise UserError("a run with friends cannot be run again", key="--what-if", value=what_if[0], hint=hint)
-        return _of_company(logs)
-    run = recorded(folder, logs)
-    begin, end, last = run.window
-    path = graph_of(run).critical_path(begin, end, last)
-    steps = run.steps[-1] - run.steps[0] + 1
-    causes, again, found, answers = causes_of(path, steps), None, [], []
+            problem, hint = f"this run cannot be replayed: {error.problem}", "leave it out to see each member's totals"
+            raise UserError(problem, key="--what-if", value=what_if[0], hint=hint) from None
+        return _totals_only(logs, error)
+    path = graph_of(run).critical_path(*run.window)
+    causes, replayer, found, answers = causes_of(path, run.window_steps), None, [], []
     if advice or what_if:
-        tell("running it again")
-        again = Replayer(run)
-        questions = [asked(question, again.as_it_was, folder) for question in what_if]
-        for change in questions:
-            left = again.left(change.case)
+        tell("replaying the run")
+        replayer = Replayer(run)
+        for change in [asked(question, replayer.as_it_was, folder) for question in what_if]:
+            left = replayer.left(change.case)
             answers.append(Answer(change=change, step_s=run.step_s * left, gain=1.0 - left))
         if advice:
-            tell("looking for what would help")
-            found = advise(again, causes)
+            tell("trying changes")
+            found = advise(replayer, causes)
+    workers = {worker.peer: worker for worker in (*_workers(remote_totals(logs)), *workers_of(run))}
     return Explanation(
         folder=str(folder.root),
         simulated=run.simulated,
         steps=run.steps,
         step_s=run.step_s,
-        replayed_s=None if again is None else again.step_s,
+        replayed_s=None if replayer is None else replayer.step_s,
         clock_error_s=run.clock_error_s,
         path=path,
         causes=causes,
-        workers=workers_of(run, steps),
+        workers=[workers[peer] for peer in sorted(workers)],
         advice=found,
         answers=answers,
-        links_measured=again is not None and again.links_measured,
+        links_measured=replayer is not None and replayer.links_measured,
+        epoch=run.epoch,
     )
 
 
-def _of_company(logs: Logs) -> Explanation:
-    steps, step_s, workers = company(logs)
+def _totals_only(logs: Logs, reason: UserError) -> Explanation:
+    (steps, local), remote = local_totals(logs), remote_totals(logs)
+    epoch = last_trained(epochs_of(logs), logs)
+    timed = local or {peer: totals for peer, totals in remote.items() if epoch and peer in epoch.members}
+    if not timed:
+        raise reason if epoch and not {*epoch.members} & {*logs.peers} else too_short(logs.folder)
     return Explanation(
         folder=str(logs.folder.root),
         simulated=False,
         steps=steps,
-        step_s=step_s,
+        step_s=fmean(totals.step_s for totals in timed.values()),
         replayed_s=None,
         clock_error_s=0.0,
         path=(),
         causes=(),
-        workers=workers,
+        workers=_workers(remote | local),
         advice=(),
         answers=(),
+        epoch=epoch,
+        missing=f"{reason.problem}; {reason.hint}" if epoch else reason.problem,
     )
+
+
+def _workers(totals: Mapping[Peer, Spent]) -> list[Worker]:
+    return [
+        Worker(peer=peer, computing_s=each.computing_s, waiting_s=each.waiting_s, fetching_s=0.0)
+        for peer, each in sorted(totals.items())
+    ]
 
 
 def _change(change: Change, step_s: float, gain: float) -> dict[str, Any]:

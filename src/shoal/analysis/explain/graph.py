@@ -1,8 +1,8 @@
-"""A recorded run as a graph: computations and transfers, and what each moment of a peer had to wait for.
+"""A recorded run as a dependency graph of computations and transfers.
 
-Spans say when something ran and, at both ends of a message, which one it was. Whatever a peer did next follows what had
-ended there last: a computation, a message that it waited for, or one of its own that had to leave. Walking back so from
-the end of a run gives its *critical path*, which is as long as the run.
+Spans give the time of each activity and identify each message at both ends. An activity is taken to depend on whatever
+ended last on its peer: a computation, a message that the peer waited for, or one that it had to finish sending.
+Following these dependencies back from the end of the run gives the *critical path*, which is as long as the run.
 
 Source: Hu et al., "dPRO: A Generic Performance Diagnosis and Optimization Toolkit for Expediting Distributed DNN
 Training", MLSys 2022.
@@ -19,23 +19,23 @@ from typing import Any, Literal
 from shoal.core.world import Peer
 from shoal.utils.trace import Span
 
-TALKING = ("send", "wait")
-"""Lanes of messages; on all others something is computed."""
+MESSAGE_LANES = ("send", "wait")
+"""All other lanes compute."""
 
 EXACT_S = 1e-9
-"""How far apart two moments may be that are the same, in virtual time."""
+"""Tolerance within which two virtual times count as equal."""
 
 REAL_S = 2e-3
-"""And in processes, where a loop has to notice that something has ended."""
+"""The same in real processes, where the event loop needs time to notice that something has ended."""
 
 Kind = Literal["computing", "transfer", "idle"]
-Way = Callable[[Peer, Peer, int], float]
-"""Seconds that so many bytes take from one peer to another."""
+TransferTime = Callable[[Peer, Peer, int], float]
+"""(source, target, bytes) → seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Computation:
-    """On one lane of one peer. What runs on a lane runs in order."""
+    """A computation on one lane of one peer. Each lane runs its computations in order."""
 
     peer: Peer
     lane: str
@@ -46,8 +46,7 @@ class Computation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transfer:
-    """A message. `left`: when its last byte had left; `arrived`: when `target`, which waited for it, had it. None:
-    nobody waited."""
+    """A message. `left`: when its last byte was sent. `arrived`: when `target` got it; None if it did not wait."""
 
     source: Peer
     target: Peer
@@ -61,11 +60,11 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Collective:
-    """A sum over several peers in one go. It begins when the `last` of them has joined.
+    """A sum over several peers, which begins when the `last` of them has joined.
 
     Args:
-        slowest: of the ring's ways, from whom to whom.
-        joined, stopped: when each peer came to it, and had the sum.
+        slowest: the slowest link of the ring, as (source, target).
+        joined, stopped: when each peer entered the collective, and when it had the result.
     """
 
     name: str
@@ -79,10 +78,10 @@ class Collective:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Piece:
-    """A stretch of the critical path.
+    """A segment of the critical path.
 
     Args:
-        peer: who computed, sent, or did nothing that is known.
+        peer: that computed, sent or was idle.
         target: of a transfer.
         name: of the computation, or the kind of message.
     """
@@ -101,22 +100,24 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class _End:
-    """Something was over at a peer: at `stop`, having begun at `since`, when `before` was ready for it."""
+    """An activity that ended on a peer at `stop`. It began at `since`, when the peer `before` was ready for it."""
 
     stop: float
     since: float
     before: Peer
     kind: Kind
     name: str
-    way: tuple[Peer, Peer | None]
-    own: bool = False  # a message of this peer has left, for which it may not have waited
+    ends: tuple[Peer, Peer | None]
+    own: bool = False  # the peer finished sending a message, and may not have waited for that
 
 
 class Graph:
-    """Args:
-    computations: of each peer, by start.
-    transfers: by start.
-    slack_s: how much later than its cause something may begin.
+    """The dependencies of a run.
+
+    Args:
+        computations: of each peer, ordered by start.
+        transfers: ordered by start.
+        slack_s: how long after its cause an activity may begin.
     """
 
     def __init__(
@@ -140,45 +141,39 @@ class Graph:
         *,
         slack_s: float = EXACT_S,
         beside: frozenset[str] = frozenset(),
-        seconds: Way = lambda source, target, nbytes: 0.0,
+        seconds: TransferTime = lambda source, target, nbytes: 0.0,
     ) -> Graph:
-        """What `spans` tell.
+        """Build the graph from spans.
 
         Args:
             spans: of each peer, on one clock.
-            beside: kinds of messages that hold nothing up.
-            seconds: by which the slowest way of a collective is found.
+            beside: kinds of background messages, which delay nothing.
+            seconds: used to find the slowest link of a collective.
         """
         computations: dict[Peer, list[Computation]] = {}
-        talks: dict[str, list[Span]] = {"send": [], "wait": []}
+        messages: dict[str, list[Span]] = {"send": [], "wait": []}
         for peer, found in spans.items():
             mine = computations[peer] = []
             for s in found:
-                if s.lane not in TALKING:
+                if s.lane not in MESSAGE_LANES:
                     mine.append(Computation(peer=peer, lane=s.lane, name=s.name, start=s.start, stop=s.stop))
                 elif s.name not in beside:
-                    talks[s.lane].append(s)
+                    messages[s.lane].append(s)
             mine.sort(key=lambda c: (c.start, c.stop))
-        for said in talks.values():
-            said.sort(key=lambda s: (s.start, s.stop))
-        alone = [s for s in talks["send"] if "ring" not in s.args]
-        together = [s for s in talks["send"] if "ring" in s.args]
-        return cls(
-            computations, list(_transfers(alone, talks["wait"])), list(_collectives(together, seconds)), slack_s=slack_s
-        )
+        for lane in messages.values():
+            lane.sort(key=lambda s: (s.start, s.stop))
+        transfers = _transfers([s for s in messages["send"] if "ring" not in s.args], messages["wait"])
+        collectives = _collectives([s for s in messages["send"] if "ring" in s.args], seconds)
+        return cls(computations, list(transfers), list(collectives), slack_s=slack_s)
 
     def critical_path(self, begin: float, end: float, last: Peer) -> list[Piece]:
-        """What the end of a run waited for, from `begin` to `end`, piece after piece and without a gap.
-
-        Args:
-            last: the peer that ended last.
-        """
+        """The critical path from `begin` to `end`, in order and without gaps. `last` is the peer that ended last."""
         found = [piece for piece in self._back(last, end, begin) if piece.stop > piece.start]
         found.reverse()
         return found
 
     def pauses(self) -> Iterator[float]:
-        """Seconds from what had ended last at a peer to the beginning of each of its computations."""
+        """For each computation, the seconds between the last activity that ended on its peer and its start."""
         for peer, computations in self.computations.items():
             stops = self._stops[peer]
             yield from (c.start - stops[n - 1] for c in computations if (n := bisect_right(stops, c.start)))
@@ -187,13 +182,13 @@ class Graph:
         ends: dict[Peer, list[_End]] = {peer: [] for peer in self.computations}
         for peer, computations in self.computations.items():
             for c in computations:
-                if c.stop > c.start:  # else it held nobody up
+                if c.stop > c.start:  # otherwise it delayed nothing
                     ends[peer].append(_End(c.stop, c.start, peer, "computing", c.name, (peer, None)))
         for t in self.transfers:
-            way = t.source, t.target
-            ends.setdefault(t.source, []).append(_End(t.left, t.start, t.source, "transfer", t.name, way, own=True))
+            link = t.source, t.target
+            ends.setdefault(t.source, []).append(_End(t.left, t.start, t.source, "transfer", t.name, link, own=True))
             if t.arrived is not None:
-                ends.setdefault(t.target, []).append(_End(t.arrived, t.start, t.source, "transfer", t.name, way))
+                ends.setdefault(t.target, []).append(_End(t.arrived, t.start, t.source, "transfer", t.name, link))
         for c in self.collectives:
             for peer, stop in c.stopped.items():
                 begun = min(c.joined[c.last], stop)
@@ -205,7 +200,7 @@ class Graph:
         while now > begin:
             end, running = self._ended(peer, now, used), self._running(peer, now)
             if running is not None and (end is None or now - end.stop > self._slack):
-                # It had reached what was waited for, and went on.
+                # The pass had produced the awaited result and was still running.
                 yield Piece(kind="computing", peer=peer, name=running.name, start=max(begin, running.start), stop=now)
                 now = running.start
                 continue
@@ -215,13 +210,13 @@ class Graph:
                 now = until
                 continue
             used.add(id(end))
-            who, target = end.way
+            source, target = end.ends
             since = min(now, end.since)
-            yield Piece(kind=end.kind, peer=who, target=target, name=end.name, start=max(begin, since), stop=now)
+            yield Piece(kind=end.kind, peer=source, target=target, name=end.name, start=max(begin, since), stop=now)
             peer, now = end.before, since
 
     def _ended(self, peer: Peer, now: float, used: set[int]) -> _End | None:
-        """What was over last at `peer` by `now`. Of things that were over together one that was surely waited for."""
+        """The last activity that ended on `peer` by `now`. Among simultaneous ones, prefer one that was awaited."""
         ends, n = self._ends.get(peer, []), bisect_right(self._stops.get(peer, []), now + EXACT_S)
         found = None
         while n > 0:
@@ -243,12 +238,12 @@ class Graph:
 
 
 def plain(part: Any) -> Any:
-    """Lists, which JSON makes of tuples, as tuples."""
+    """`part` with its lists turned back into the tuples that they were before JSON."""
     return tuple(map(plain, part)) if isinstance(part, (list, tuple)) else part
 
 
 def _transfers(sent: Sequence[Span], waits: Sequence[Span]) -> Iterator[Transfer]:
-    """Messages, by start. Of those with the same tag the first that was sent arrives first."""
+    """Messages, ordered by start. Those with the same tag arrive in the order in which they were sent."""
     waiting: dict[Any, deque[Span]] = defaultdict(deque)
     for wait in waits:
         key = wait.args.get("from"), wait.peer, wait.name, wait.args.get("step"), plain(wait.args.get("part"))
@@ -260,7 +255,7 @@ def _transfers(sent: Sequence[Span], waits: Sequence[Span]) -> Iterator[Transfer
         key = s.peer, s.args.get("to"), s.name, s.args.get("step"), plain(s.args.get("part"))
         following[key].popleft()
         mine, arrived = waiting.get(key), None
-        # A message that was there in time was not waited for: then the next wait is for one that was sent later.
+        # A message that arrived early has no wait span, so the next wait belongs to a later message.
         if mine and not (following[key] and following[key][0] < mine[0].start):
             arrived = mine.popleft().stop
         yield Transfer(
@@ -275,7 +270,7 @@ def _transfers(sent: Sequence[Span], waits: Sequence[Span]) -> Iterator[Transfer
         )
 
 
-def _collectives(sent: Sequence[Span], seconds: Way) -> Iterator[Collective]:
+def _collectives(sent: Sequence[Span], seconds: TransferTime) -> Iterator[Collective]:
     by_tag: dict[Any, dict[Peer, deque[Span]]] = defaultdict(lambda: defaultdict(deque))
     for s in sent:
         by_tag[s.name, s.args.get("step"), plain(s.args.get("part"))][s.peer].append(s)
@@ -283,16 +278,14 @@ def _collectives(sent: Sequence[Span], seconds: Way) -> Iterator[Collective]:
         while left := {peer: mine for peer, mine in spans.items() if mine}:
             group = [left[peer].popleft() for peer in _ring(left)]
             peers = [s.peer for s in group]
-            after = str(group[-1].args.get("to", peers[0]))  # of a killed run some have not told of their part
-            ways = list(zip(peers, [*peers[1:], after], strict=True))
-            last = max(group, key=lambda s: s.start)
+            after = str(group[-1].args.get("to", peers[0]))  # in a killed run some peers have not logged their part
+            links = list(zip(peers, [*peers[1:], after], strict=True))
+            last, nbytes = max(group, key=lambda s: s.start), group[0].args.get("bytes", 0)
             yield Collective(
                 name=name,
                 step=step or 0,
                 nbytes=sum(s.args.get("bytes", 0) for s in group),
-                slowest=max(ways, key=lambda way: seconds(*way, group[0].args.get("bytes", 0)))
-                if ways[1:]
-                else ways[0],
+                slowest=max(links, key=lambda link: seconds(*link, nbytes)) if links[1:] else links[0],
                 last=last.peer,
                 joined={s.peer: s.start for s in group},
                 stopped={s.peer: s.stop for s in group},
@@ -300,7 +293,7 @@ def _collectives(sent: Sequence[Span], seconds: Way) -> Iterator[Collective]:
 
 
 def _ring(spans: Mapping[Peer, Sequence[Span]]) -> list[Peer]:
-    """The peers of one of the rings in which `spans` were sent. An engine does not say who sends to whom: then all."""
+    """The peers of one ring in which `spans` were sent; all peers for NCCL and Gloo, which do not name recipients."""
     first = next(iter(spans))
     if "to" not in spans[first][0].args:
         return sorted(spans)

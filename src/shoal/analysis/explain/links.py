@@ -1,4 +1,4 @@
-"""The latency and bandwidth that a run's links really had, from the messages that workers waited for."""
+"""Estimates the latency and bandwidth of a run's links from the messages that workers waited for."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ Timed = tuple[float, float, int]
 
 
 def with_measured_links(cluster: Cluster, transfers: Iterable[Transfer]) -> Cluster:
-    """`cluster` with each link as fast as it was. A link on which nobody waited is taken to be like the reverse
-    direction; if that is unknown too, it stays as written."""
+    """`cluster` with measured links. A link without awaited messages takes the figures of the reverse direction, or
+    else stays unchanged."""
     seen: dict[str, list[Timed]] = defaultdict(list)
     for t in transfers:
         if t.arrived is not None and t.source != t.target:
@@ -33,7 +33,7 @@ def with_measured_links(cluster: Cluster, transfers: Iterable[Transfer]) -> Clus
     hosts = dict(cluster.hosts)
     for (a, b), link in links.items():
         rate = link.bandwidth_bytes_per_s
-        if a != b and link != cluster.links[a, b]:  # the hosts' own lines carried that much
+        if a != b and link != cluster.links[a, b]:  # the uplink and downlink carried at least this rate
             hosts[a] = replace(hosts[a], up_bytes_per_s=max(hosts[a].up_bytes_per_s, rate))
             hosts[b] = replace(hosts[b], down_bytes_per_s=max(hosts[b].down_bytes_per_s, rate))
     return replace(cluster, links=links, hosts=hosts)

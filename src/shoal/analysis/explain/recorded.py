@@ -1,107 +1,125 @@
-"""A run as its folder tells it: the spans and steps of its newest session, and which steps are looked at."""
+"""A recorded run: the spans and steps of its newest session on one clock, and the steps chosen for analysis."""
 
 from __future__ import annotations
 
-import json
 import math
-from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence, Set
-from contextlib import suppress
-from dataclasses import dataclass
-from itertools import pairwise
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+from statistics import median
 
-from shoal.analysis.explain.clocks import clocks, on_one_clock
+from shoal.analysis.explain.clocks import Clock, clocks, on_one_clock
+from shoal.analysis.explain.epochs import Epoch, Excerpt, epochs_of, excerpt_of, last_trained
+from shoal.analysis.steps import StepTable, covered
 from shoal.core.world import Peer
 from shoal.errors import UserError
-from shoal.runtime.launch.log_reader import Logs
+from shoal.runtime.launch.log_reader import SIMULATED, Logs
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs.steady_state import measured_steps
-from shoal.utils.intervals import Interval
-from shoal.utils.trace import WINDOW, Event, Span
-
-APART = frozenset({"evaluate", "checkpoint", "digest", "mean"})
-"""Computations that training steps don't have. A step with one of them says little of the others."""
+from shoal.utils.trace import Event, Span
 
 STEPS = 40
-"""Steps that are looked at, at most."""
+"""At most this many steps are analysed."""
+
+Ends = Mapping[Peer, Mapping[int, float]]
+"""Worker → step → when it ended."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recorded:
-    """A run. Seconds are of the world that it lived in.
+    """A run, or one membership epoch of an elastic run. Times are virtual if it was simulated.
 
     Args:
-        ends: peer → step → when it ended.
+        prepared: with the plan and cluster of the `epoch`, if there is one.
         first: the step with which a replay begins.
-        steps: those that are timed: whole turns of the mixing and topology, after a warm-up.
-        turn: steps after which these repeat themselves.
-        clock_error_s: by how much moments of different peers may be off.
-        fetching_s: of a step, for which each peer's passes waited for samples.
+        steps: the timed steps: whole cycles, after a warm-up.
+        cycle: the number of steps after which the synchronisation algorithm and its topology repeat.
+        clock_error_s: bound on the error between the times of different workers.
+        fetching_s: per step, how long each worker's passes waited for data.
     """
 
     prepared: Prepared
     simulated: bool
     spans: Mapping[Peer, Sequence[Span]]
-    ends: Mapping[Peer, Mapping[int, float]]
+    ends: Ends
     first: int
     steps: tuple[int, ...]
-    turn: int
+    cycle: int
     clock_error_s: float
     fetching_s: Mapping[Peer, float]
+    epoch: Epoch | None = None
 
     @property
     def step_s(self) -> float:
-        """What a step took, a mean over workers."""
         return mean_step(self.ends, self.steps)
 
     @property
     def window(self) -> tuple[float, float, Peer]:
-        """When the steps that are looked at began and ended for the peer that ended last, and who that is."""
+        """Start and end of the timed steps on the worker that finished last, and that worker."""
         last = max(self.ends, key=lambda peer: self.ends[peer][self.steps[-1]])
         return self.ends[last][self.steps[0] - 1], self.ends[last][self.steps[-1]], last
 
+    @property
+    def window_steps(self) -> int:
+        """The number of steps in `window`, including interrupted ones."""
+        return self.steps[-1] - self.steps[0] + 1
 
-def mean_step(ends: Mapping[Peer, Mapping[int, float]], steps: Sequence[int]) -> float:
-    """Seconds of a step, a mean over these and over workers."""
+
+def mean_step(ends: Ends, steps: Sequence[int]) -> float:
+    """The mean duration of `steps` over all workers."""
     taken = [found[step] - found[step - 1] for found in ends.values() for step in steps]
     return sum(taken) / len(taken)
 
 
-def ends_of(logs: Mapping[Peer, Sequence[Event]]) -> dict[Peer, dict[int, float]]:
-    """When each peer's steps ended, from its events."""
-    return {peer: {e.fields["step"]: e.at for e in events if e.kind == "step"} for peer, events in logs.items()}
-
-
 def recorded(folder: RunFolder, logs: Logs | None = None) -> Recorded:
-    """Read the newest session of a run.
+    """Read the newest session of a run; of an elastic run, its last membership epoch.
 
     Args:
-        logs: its own, if somebody has read them already.
+        logs: of `folder`, if they have been read already.
 
     Raises:
-        UserError: it is no run, or too short to say anything.
+        UserError: the folder is not a run, lacks the logs of a worker, or has too few steps.
     """
     logs = logs or Logs(folder)
-    prepared, events = logs.prepared, logs.events
-    spans = dict[Peer, Sequence[Span]](logs.spans)
-    ends = ends_of(events)
-    wanted = logs.peers if logs.open else prepared.plan.peers  # whoever has joined has the plan of others
-    if missing := [peer for peer in wanted if not ends.get(peer) or not spans[peer]]:
-        problem = f"{missing[0]} has left no steps, or no spans"
-        raise UserError(problem, file=str(folder.root), hint="explain a run that all workers have logged")
-    simulated, error, since = _simulated(folder), 0.0, logs.since
-    if not simulated:
-        shown = clocks(spans, prepared.cluster.seconds)
-        error = max(clock.error_s for clock in shown.values())
-        spans = {peer: on_one_clock(mine, shown[peer]) for peer, mine in spans.items()}
-        ends = {peer: {step: shown[peer].common(at) for step, at in mine.items()} for peer, mine in ends.items()}
-        since = {peer: shown[peer].common(at) for peer, at in since.items()}
-    turn, warmup = measured_steps(prepared.job, prepared.plan)
-    first, steps = _looked_at(turn, warmup, ends, spans, since)
+    if epoch := last_trained(epochs_of(logs), logs):
+        return replace(_aligned(excerpt_of(epoch, logs), logs), epoch=epoch)
+    if logs.open:
+        raise UserError("no plan of a membership epoch is recorded", file=str(folder.root), hint="name another run")
+    return recorded_locally(logs)
+
+
+def recorded_locally(logs: Logs) -> Recorded:
+    """Like `recorded`, but of the workers in `logs` only, across all epochs."""
+    excerpt = Excerpt(prepared=logs.prepared, events=logs.events, spans=logs.spans, since=logs.since)
+    return _aligned(excerpt, logs)
+
+
+def too_short(folder: RunFolder) -> UserError:
+    return UserError("too few steps to analyse", file=str(folder.root), hint="train for 20 steps or more")
+
+
+def _aligned(excerpt: Excerpt, logs: Logs) -> Recorded:
+    """Put `excerpt` on one clock and choose its timed steps."""
+    prepared, table = excerpt.prepared, StepTable(excerpt.events)
+    spans, ends = excerpt.spans, table.ends()
+    if missing := [peer for peer in ends if not ends[peer] or not spans[peer]]:
+        hint = "explain a run in which all workers have logged steps"
+        raise UserError(f"{missing[0]} has logged no steps or no spans", file=str(logs.folder.root), hint=hint)
+    windows = {peer: {n: (own.get(n - 1, -math.inf), at) for n, at in own.items()} for peer, own in ends.items()}
+    common = set.intersection(*(covered(windows[peer], spans[peer], excerpt.since[peer]) for peer in ends))
+    cycle, warmup = measured_steps(prepared.job, prepared.plan)
+    first, steps = _timed_steps(cycle, warmup, common)
     if not steps:
-        hint = "train for 20 steps or more"
-        raise UserError("too short to say where its time went", file=str(folder.root), hint=hint)
+        raise too_short(logs.folder)
+    interrupted = table.interrupted(prepared.job)
+    steps = tuple(step for step in steps if step not in interrupted) or steps
+    simulated, error = logs.world() in SIMULATED, 0.0
+    if not simulated:
+        if logs.open:
+            spans, ends = _converted(spans, ends, _coarse_clocks(ends, steps))
+        found = clocks(spans, prepared.cluster.seconds)
+        error = max(clock.error_s for clock in found.values())
+        spans, ends = _converted(spans, ends, found)
     return Recorded(
         prepared=prepared,
         simulated=simulated,
@@ -109,79 +127,50 @@ def recorded(folder: RunFolder, logs: Logs | None = None) -> Recorded:
         ends=ends,
         first=first,
         steps=steps,
-        turn=turn,
+        cycle=cycle,
         clock_error_s=error,
-        fetching_s={peer: _fetching(found, steps) for peer, found in events.items()},
+        fetching_s={peer: _fetching(events, steps) for peer, events in excerpt.events.items()},
     )
 
 
-def _looked_at(
-    turn: int,
-    warmup: int,
-    ends: Mapping[Peer, Mapping[int, float]],
-    spans: Mapping[Peer, Sequence[Span]],
-    since: Mapping[Peer, float],
-) -> tuple[int, tuple[int, ...]]:
-    """(first, steps) of a `Recorded`: the newest ones in a row that all peers have told of, with the mixing at the same
-    point as in the beginning."""
-    whole = []
-    for peer, found in ends.items():
-        windows = {step: (found.get(step - 1, -math.inf), at) for step, at in found.items()}
-        whole.append(told(windows, spans[peer], since[peer]))
-    common = set.intersection(*whole)
-    rows = [(low, _last(low, common) + 1) for low in sorted(common) if low - 1 not in common]
-    if not rows:
+def _coarse_clocks(ends: Ends, steps: Sequence[int]) -> dict[Peer, Clock]:
+    """Members start their clocks when they join. Assume that they finish steps together, unless messages tell more."""
+    reference = ends[min(ends)]
+    return {peer: Clock(offset_s=median(reference[n] - own[n] for n in steps)) for peer, own in ends.items()}
+
+
+def _converted(
+    spans: Mapping[Peer, Sequence[Span]], ends: Ends, by: Mapping[Peer, Clock]
+) -> tuple[Mapping[Peer, Sequence[Span]], Ends]:
+    return (
+        {peer: on_one_clock(own, by[peer]) for peer, own in spans.items()},
+        {peer: {step: by[peer].common(at) for step, at in own.items()} for peer, own in ends.items()},
+    )
+
+
+def _timed_steps(cycle: int, warmup: int, common: Set[int]) -> tuple[int, tuple[int, ...]]:
+    """`Recorded.first` and `steps`: the newest consecutive steps in `common`, starting where a cycle starts."""
+    runs = [(low, _last(low, common) + 1) for low in sorted(common) if low - 1 not in common]
+    if not runs:
         return 0, ()
-    long = [row for row in rows if row[1] - row[0] >= warmup + turn]
-    low, high = long[-1] if long else max(rows, key=lambda row: row[1] - row[0])
-    start = -(-low // turn) * turn
-    start = start if start + warmup + turn <= high else low
-    turns = max(1, min(STEPS, high - start - warmup) // turn)
-    first = start + max(0, (high - start - warmup - turns * turn) // turn * turn)
-    begin = min(first + warmup, max(low + 1, high - turn))
-    steps = [step for step in range(begin, min(begin + turns * turn, high)) if step - 1 in common and step in common]
-    apart = set(_interrupted(ends, spans))
-    quiet = [step for step in steps if step not in apart]
-    return first, tuple(quiet or steps)
+    long = [run for run in runs if run[1] - run[0] >= warmup + cycle]
+    low, high = long[-1] if long else max(runs, key=lambda run: run[1] - run[0])
+    start = -(-low // cycle) * cycle
+    start = start if start + warmup + cycle <= high else low
+    cycles = max(1, min(STEPS, high - start - warmup) // cycle)
+    first = start + max(0, (high - start - warmup - cycles * cycle) // cycle * cycle)
+    begin = min(first + warmup, max(low + 1, high - cycle))
+    steps = range(begin, min(begin + cycles * cycle, high))
+    return first, tuple(step for step in steps if step - 1 in common and step in common)
 
 
 def _last(step: int, steps: Set[int]) -> int:
-    """The last one of those that follow `step` without a gap."""
+    """The last of the consecutive steps that begin with `step`."""
     while step + 1 in steps:
         step += 1
     return step
 
 
-def told(windows: Mapping[int, Interval], spans: Sequence[Span], since: float = -math.inf) -> set[int]:
-    """The steps of which a peer's spans tell: those of a killed worker end before its log, and of a long run some steps
-    are kept.
-
-    Args:
-        windows: step → from when to when it lasted.
-        since: when they begin to tell.
-    """
-    stops = sorted(span.stop for span in spans)
-    reached = {step: at for step, at in windows.items() if stops and at[0] >= since and at[1] <= stops[-1]}
-    kept = {step // WINDOW for step, (low, high) in reached.items() if stops[bisect_right(stops, low)] <= high}
-    return {step for step in reached if step < WINDOW or step // WINDOW in kept}
-
-
-def _interrupted(ends: Mapping[Peer, Mapping[int, float]], spans: Mapping[Peer, Sequence[Span]]) -> Iterator[int]:
-    """Steps in which a peer did something else, too."""
-    for peer, found in ends.items():
-        apart = [s.start for s in spans[peer] if s.name in APART]
-        if apart:
-            for before, step in pairwise(sorted(found)):
-                if any(found[before] <= at < found[step] for at in apart):
-                    yield step
-
-
 def _fetching(events: Sequence[Event], steps: Sequence[int]) -> float:
     waits = {e.fields["step"]: e.fields["seconds"] for e in events if e.kind == "data"}
     return sum(waits.get(step, 0.0) for step in steps) / len(steps)
-
-
-def _simulated(folder: RunFolder) -> bool:
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        return json.loads(folder.summary.read_text(encoding="utf-8"))["world"] in ("virtual", "timing")
-    return folder.root.resolve().parent.name.endswith("-virtual")

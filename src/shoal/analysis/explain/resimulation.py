@@ -1,7 +1,7 @@
-"""A recorded run again, in virtual time: the workers' own code, with each computation as long as it was.
+"""Replays a recorded run in virtual time, with the workers' own code and the recorded duration of each computation.
 
-So a replay knows also the dependencies that never showed, because something else took longer; and the answer to "what
-if" is the same run with one thing changed.
+A replay therefore includes dependencies that did not show in the run because something else took longer. A what-if
+question is answered by the same replay with one change.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from statistics import fmean
 from shoal.analysis.explain.causes import graph_of
 from shoal.analysis.explain.links import with_measured_links
 from shoal.analysis.explain.overhead import Handling
-from shoal.analysis.explain.recorded import Recorded, ends_of, mean_step
+from shoal.analysis.explain.recorded import Recorded, mean_step
+from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Work
@@ -25,19 +26,21 @@ from shoal.utils.trace import Trace
 
 FOREVER_S = 1e9
 EXPLAINED = 0.08
-"""A replay that is off by no more than this fraction confirms the links of the cluster file."""
+"""A replay within this fraction of the recorded step time confirms the links of the cluster file."""
 Key = tuple[str, str]
 """Lane and name of a computation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """What is run again: the run as it was, or with something changed.
+    """The input of a replay: the run as recorded, or with a change.
 
     Args:
-        faster: peer → how many times faster it computes.
-        same: computations are those of the run, one by one. Otherwise what changed may have changed them too, and each
-            is as much longer than predicted as those of its name were.
+        faster: peer → factor by which it computes faster.
+        same: the computations correspond one to one to the recorded ones. Otherwise each takes its predicted time,
+            scaled by the ratio of recorded to predicted time for computations of its name.
+        elastic: the plan is that of a membership epoch.
+        measured: the members measured `cluster`, so there is no cluster file to edit.
     """
 
     job: Job
@@ -45,57 +48,61 @@ class Case:
     plan: Plan
     faster: Mapping[Peer, float] = field(default_factory=dict)
     same: bool = True
+    elastic: bool = False
+    measured: bool = False
 
 
 class Replayer:
-    """Runs `recorded` again."""
+    """Replays `recorded`, unchanged or as a `Case`."""
 
     def __init__(self, recorded: Recorded) -> None:
         self.recorded = recorded
-        prepared = recorded.prepared
-        self.as_it_was = Case(job=prepared.job, cluster=prepared.cluster, plan=prepared.plan)
-        self._durations = {peer: self._of(peer) for peer in recorded.spans}
+        prepared, elastic = recorded.prepared, recorded.epoch is not None
+        measured = prepared.open or (recorded.epoch is not None and recorded.epoch.placement is not None)
+        self.as_it_was = Case(
+            job=prepared.job, cluster=prepared.cluster, plan=prepared.plan, elastic=elastic, measured=measured
+        )
+        self._durations = {peer: self._durations_of(peer) for peer in recorded.spans}
         self._graph, self._handling = graph_of(recorded), Handling()
         self._sums: dict[tuple[Peer, Key], list[float]] = defaultdict(lambda: [0.0, 0.0])
         self._by_name: float | None = None
         self.step_s = self._replay_on(prepared.cluster)
-        """Of a step of the run as it was, by the replay."""
+        """The step time of the unchanged replay."""
         self.links_measured = False
-        """Whether links are as the run's messages showed them, since the cluster file does not explain the run."""
+        """Whether link speeds were measured from the messages, because the cluster's do not explain the run."""
         if (off := abs(self.step_s - recorded.step_s)) > EXPLAINED * recorded.step_s:
             step_s = self._replay_on(with_measured_links(prepared.cluster, self._graph.transfers))
             self.links_measured = abs(step_s - recorded.step_s) < off
             self.step_s = step_s if self.links_measured else self._replay_on(prepared.cluster)
         self.pace = {at: measured / predicted for at, (measured, predicted) in self._sums.items() if predicted}
-        """(peer, (lane, name)) → how many times longer computations took than the cluster file says."""
+        """(peer, (lane, name)) → recorded time divided by the time that the cluster predicts."""
 
     def _replay_on(self, cluster: Cluster) -> float:
-        """Take `cluster` for that of the run; seconds of a step."""
+        """Adopt `cluster` as the run's, and return the replayed step time."""
         self.as_it_was = replace(self.as_it_was, cluster=cluster)
         self._handling = Handling() if self.recorded.simulated else Handling.of(self._graph, cluster.seconds)
         self._sums.clear()
         return self(self.as_it_was)
 
     def longer(self, peer: Peer, *, passes: bool) -> float:
-        """How many times longer than by the cluster file the model's passes took, or else what is done to blocks; 1
-        where there was nothing."""
+        """Recorded divided by predicted time of the model's passes, or else of the work on buckets; 1 without any."""
         sums = [each for (who, (lane, _)), each in self._sums.items() if who == peer and (lane == "compute") == passes]
         measured, predicted = (sum(column) for column in zip(*sums, strict=True)) if sums else (0.0, 0.0)
         return measured / predicted if measured and predicted else 1.0
 
     def __call__(self, case: Case) -> float:
-        """Seconds of a step.
+        """The step time of `case`.
 
         Raises:
-            ShoalError: this cannot be run.
+            ShoalError: the case cannot be simulated.
         """
         return self.run(case)[0]
 
     def left(self, case: Case) -> float:
-        """What a step would take, as a share of what it took. Both are replayed in the same way.
+        """The step time of `case` as a fraction of the unchanged run's, both replayed by the same method.
 
         Raises:
-            ShoalError: this cannot be run.
+            ShoalError: the case cannot be simulated.
         """
         if not case.same and self._by_name is None:
             self._by_name = self(replace(self.as_it_was, same=False))
@@ -104,10 +111,10 @@ class Replayer:
         return self(case) / before
 
     def run(self, case: Case) -> tuple[float, Mapping[Peer, Trace]]:
-        """Seconds of a step, and what happened."""
+        """The step time of `case`, and each worker's trace."""
         steps = [step - self.recorded.first for step in self.recorded.steps]
-        if not case.same:  # then all turns are alike
-            steps = [step for step in steps if step < steps[0] + self.recorded.turn]
+        if not case.same:  # all cycles take the same time
+            steps = [step for step in steps if step < steps[0] + self.recorded.cycle]
         run = case.job.run.model_copy(update={"steps": steps[-1] + 1, "threads": 1, "wait_deadline": FOREVER_S})
         steady = case.job.simulate.model_copy(update={"jitter": "none", "straggler": None})
         job = case.job.model_copy(update={"run": run, "simulate": steady})
@@ -115,11 +122,11 @@ class Replayer:
         later_s = self._handling.message_s
         cluster = with_links(case.cluster, lambda *_: (1.0, 1.0), later_s) if later_s else case.cluster
         done = rehearse(job, cluster, case.plan, timing=True, paces=paces).or_raise()
-        ends = ends_of({peer: trace.events for peer, trace in done.traces.items()})
+        ends = StepTable({peer: trace.events for peer, trace in done.traces.items()}).ends()
         return mean_step(ends, steps), done.traces
 
-    def _of(self, peer: Peer) -> Mapping[Key, Sequence[float]]:
-        """Seconds of the computations of `peer` from the replay's first step on."""
+    def _durations_of(self, peer: Peer) -> Mapping[Key, Sequence[float]]:
+        """The durations of `peer`'s computations, from the replay's first step on."""
         ends, found = self.recorded.ends[peer], defaultdict[Key, list[float]](list)
         since = ends.get(self.recorded.first - 1, 0.0)
         for span in sorted(self.recorded.spans[peer], key=lambda s: s.start):
@@ -153,7 +160,7 @@ class Replayer:
 
 
 def with_links(cluster: Cluster, factor: Callable[[str, str], tuple[float, float]], later_s: float = 0.0) -> Cluster:
-    """`cluster` with other links: from host to host what to multiply (bandwidth, latency) with, and more latency."""
+    """`cluster` with each link's (bandwidth, latency) multiplied by `factor` of its hosts, and `later_s` added."""
     links = {}
     for pair in cluster.links:
         link, (bandwidth, latency) = cluster.links[pair], factor(*pair)

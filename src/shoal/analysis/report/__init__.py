@@ -1,4 +1,4 @@
-"""What a person sees of a run: progress while it goes on, metrics, the summary at its end, and its timeline."""
+"""What a user sees of a run: live progress, metrics, the final summary and the timeline."""
 
 from shoal.analysis.report.metrics import Metrics
 from shoal.analysis.report.progress import Display, JsonLines, Live, Plain, Progress, display

@@ -1,7 +1,7 @@
-"""Two runs in figures that can be compared: a prediction and what came of it, or two ways to do the same.
+"""Compares two runs: a simulation with the real run, or two configurations.
 
-`compare` is pure: it takes what `summarise` read of each run and gives a `Comparison`, for people (`side_by_side`),
-for scripts (`Comparison.to_json`) and for benchmarks.
+`compare` is a pure function of two results of `summarise`. Its `Comparison` serves the terminal (`side_by_side`),
+scripts (`Comparison.to_json`) and benchmarks.
 """
 
 from __future__ import annotations
@@ -12,19 +12,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from shoal.analysis.report.lanes import WARMUP, Busy, Step
+from shoal.analysis.report.lanes import Busy, Step
 from shoal.analysis.report.measured import Measured
+from shoal.analysis.steps import WARMUP
 
 LANES = ("compute", "update", "serve", "send", "wait")
-"""The order in which lanes are told; others come after them."""
+"""The order in which lanes are listed; other lanes follow."""
 
 NAMES = frozenset({"name", "folder", "cluster"})
-"""Keys of a job or cluster that name things: the contents of the clusters are compared, not their paths."""
+"""Keys that only name things and are not compared: clusters are compared by content, not by path."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Worker:
-    """Seconds per step of one peer. `computing_s` and `exposed_s` are None where no spans tell of it."""
+    """One worker's seconds per step. `computing_s` and `exposed_s` are None without spans."""
 
     step_s: float
     computing_s: float | None
@@ -33,14 +34,14 @@ class Worker:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figures:
-    """What a run did per step, over the compared steps. Means are over steps first, then over peers.
+    """A run's figures per step, over the compared steps. Means are over steps first, then over workers.
 
     Args:
-        steps: how many of the compared steps somebody timed.
-        step_s: 10th, 50th and 90th percentile, over all steps of all peers; empty without any.
-        lane_s: lane → seconds in which it was busy; `lane_share`: the same as a share of the step.
-        hidden_s: seconds in which a peer sent or waited while it computed, `exposed_s`: while it did not.
-        other_s: seconds in which it did neither: Python, data, evaluation, checkpoints.
+        steps: how many of the compared steps a worker timed.
+        step_s: 10th, 50th and 90th percentile over all steps of all workers; empty without any.
+        lane_s: lane → busy seconds; `lane_share`: the same as a fraction of the step.
+        hidden_s: communication that overlaps with computing; `exposed_s`: communication that does not.
+        other_s: neither computing nor communication: Python, data, evaluation, checkpoints.
     """
 
     steps: int
@@ -79,15 +80,15 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """Two runs, the figures of both, and where they part.
+    """Two runs, their figures and their differences.
 
     Args:
-        timed_steps: what `figures_a` and `figures_b` are of; empty if they have no timed step in common, and each run's
-            figures are of its own.
-        left_out: steps that were timed in both, but only one run evaluated or saved before them.
-        losses: step → loss of a and of b, at every step that both logged, over the peers that logged it in both.
+        timed_steps: the steps behind `figures_a` and `figures_b`; empty if the runs have no timed step in common, in
+            which case each run's figures cover its own steps.
+        left_out: steps that both runs timed, but that were interrupted in only one.
+        losses: step → the losses of a and b, at every step that both logged, over the workers that logged it in both.
         worst_loss: the largest difference and its step; infinite where only one of the losses is a number.
-        job, cluster: key → its value in a and in b, where they differ; None where it is not set.
+        job, cluster: differing key → its values in a and b; None where it is not set.
     """
 
     a: Measured
@@ -103,7 +104,7 @@ class Comparison:
     cluster: Mapping[str, tuple[Any, Any]]
 
     def to_json(self) -> dict[str, Any]:
-        """Everything, in seconds, bytes and nats."""
+        """All figures, in seconds, bytes and nats."""
         return {
             "a": _described(self.a, self.figures_a),
             "b": _described(self.b, self.figures_b),
@@ -119,7 +120,6 @@ class Comparison:
 
 
 def compare(a: Measured, b: Measured) -> Comparison:
-    """Put two runs side by side."""
     steps, left_out = _comparable(a, b)
     figures_a, figures_b = figures(a, steps or a.timed_steps), figures(b, steps or b.timed_steps)
     losses = _losses(a, b)
@@ -140,23 +140,22 @@ def compare(a: Measured, b: Measured) -> Comparison:
 
 
 def figures(run: Measured, steps: Iterable[int]) -> Figures:
-    """The figures of `run` over these steps; a peer that timed some of them only counts with those."""
+    """The figures of `run` over `steps`. Each worker counts with those of them that it timed."""
     wanted = frozenset(steps)
     timed = {peer: [step for n, step in known.items() if n in wanted] for peer, known in run.timed.items()}
     timed = {peer: known for peer, known in timed.items() if known}
     times = [step.seconds for known in timed.values() for step in known]
-    told = [[(step, step.busy) for step in known if step.busy] for known in timed.values()]
-    told = [known for known in told if known]
+    traced = [own for known in timed.values() if (own := [(step, step.busy) for step in known if step.busy])]
 
     def mean(what: Callable[[Step, Busy], float]) -> float | None:
-        return statistics.fmean(statistics.fmean(what(*each) for each in known) for known in told) if told else None
+        return statistics.fmean(statistics.fmean(what(*each) for each in own) for own in traced) if traced else None
 
     lane_s: dict[str, float] = {}
     lane_share: dict[str, float] = {}
-    for lane in dict.fromkeys(lane for known in told for _, busy in known for lane in busy.lanes):
-        spent = [sum(busy.lanes.get(lane, 0.0) for _, busy in known) for known in told]
-        lane_s[lane] = statistics.fmean(s / len(known) for s, known in zip(spent, told, strict=True))
-        whole = [sum(step.seconds for step, _ in known) for known in told]
+    for lane in dict.fromkeys(lane for own in traced for _, busy in own for lane in busy.lanes):
+        spent = [sum(busy.lanes.get(lane, 0.0) for _, busy in own) for own in traced]
+        lane_s[lane] = statistics.fmean(s / len(own) for s, own in zip(spent, traced, strict=True))
+        whole = [sum(step.seconds for step, _ in own) for own in traced]
         lane_share[lane] = statistics.fmean(s / seconds for s, seconds in zip(spent, whole, strict=True))
     step_s, computing = mean(lambda step, _: step.seconds), mean(lambda _, busy: busy.computing)
     exposed = mean(lambda _, busy: busy.exposed)
@@ -176,7 +175,7 @@ def figures(run: Measured, steps: Iterable[int]) -> Figures:
 
 
 def _comparable(a: Measured, b: Measured) -> tuple[frozenset[int], frozenset[int]]:
-    """The steps that can be compared, and those that cannot, since only one run evaluated or saved before them."""
+    """The comparable steps, and those that are left out because they were interrupted in only one run."""
     common = a.timed_steps & b.timed_steps
     uneven = common & (a.interrupted ^ b.interrupted)
     return (common - uneven, uneven) if common - uneven else (common, frozenset())
@@ -209,7 +208,7 @@ def _rows(
 
 
 def _held_out(a: Measured, b: Measured) -> Iterator[Row]:
-    """At the end of both; where they ended at different steps, at the last that both evaluated as well."""
+    """The final held-out losses; if the runs ended at different steps, also those at the last common evaluation."""
     ends = [max(run.held_out, default=None) for run in (a, b)]
     common = max(a.held_out.keys() & b.held_out.keys(), default=None)
     if common is not None and ends != [common, common]:
@@ -224,53 +223,53 @@ def _in_order(lanes: Iterable[str]) -> list[str]:
 
 
 def _of_lane(run: Figures, lane: str) -> float | None:
-    """A lane that a run never used was busy for no time, if its spans are known at all."""
+    """0 for a lane that the run never used; None if it has no spans at all."""
     return run.lane_s.get(lane, 0.0 if run.computing_s is not None else None)
 
 
 def _losses(a: Measured, b: Measured) -> dict[int, tuple[float, float]]:
-    """Losses of both at every common step. If the runs have the same peers, a peer whose log lacks the step in one run
-    is left out in both: else the loss of half a batch would be compared with that of the whole one."""
+    """Both runs' losses at every common step. If they have the same workers, one whose log lacks the step in either run
+    is left out of both; otherwise the loss of half a batch would be compared with that of the whole."""
     out = {}
     for step in sorted(a.losses.keys() & b.losses.keys()):
         of_a, of_b = a.losses[step], b.losses[step]
         if a.peers == b.peers:
             both = of_a.keys() & of_b.keys()
-            of_a, of_b = ({peer: told[peer] for peer in a.peers if peer in both} for told in (of_a, of_b))
+            of_a, of_b = ({peer: own[peer] for peer in a.peers if peer in both} for own in (of_a, of_b))
         if of_a and of_b:
             out[step] = (mean_loss(of_a), mean_loss(of_b))
     return out
 
 
 def mean_loss(parts: Mapping[str, tuple[float, float]]) -> float:
-    """Over workers: of each the sum of its losses, and their weight."""
+    """The mean of the workers' (summed loss, weight) pairs."""
     return sum(loss for loss, _ in parts.values()) / sum(weight for _, weight in parts.values())
 
 
 def _distance(a: float, b: float) -> float:
-    """How far two losses are apart; NaN equals NaN and nothing else."""
+    """The absolute difference; NaN equals NaN and nothing else."""
     if a == b or (math.isnan(a) and math.isnan(b)):
         return 0.0
     return abs(a - b) if math.isfinite(a) and math.isfinite(b) else math.inf
 
 
 def _differing(a: Mapping[str, Any], b: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """Key → both values, where they differ. A device or link that only one file has is one key, with all of its own."""
+    """Differing key → both values. A device or link that only one file has becomes a single key."""
     entries_a, entries_b = ({_entry(key) for key in keys} for keys in (a, b))
     out: dict[str, tuple[Any, Any]] = {}
     for key in dict.fromkeys([*a, *b]):
         entry = _entry(key)
         if entry and entry in entries_a ^ entries_b:
             of = a if entry in entries_a else b
-            told = {name.removeprefix(f"{entry}."): value for name, value in of.items() if _entry(name) == entry}
-            out[entry] = (told, None) if of is a else (None, told)
+            values = {name.removeprefix(f"{entry}."): value for name, value in of.items() if _entry(name) == entry}
+            out[entry] = (values, None) if of is a else (None, values)
         elif key not in NAMES and a.get(key) != b.get(key):
             out[key] = (a.get(key), b.get(key))
     return out
 
 
 def _entry(key: str) -> str:
-    """``device[a].speed`` → ``device[a]``; empty for a key of no array of tables."""
+    """``device[a].speed`` → ``device[a]``; empty for a key outside any array of tables."""
     return key[: key.rindex("]") + 1] if "]" in key else ""
 
 
@@ -281,16 +280,16 @@ def _percentile(values: list[float], share: int) -> float:
 
 
 def _worker(steps: list[Step]) -> Worker:
-    told = [step.busy for step in steps if step.busy is not None]
+    traced = [step.busy for step in steps if step.busy is not None]
     return Worker(
         step_s=statistics.median(step.seconds for step in steps),
-        computing_s=statistics.fmean(busy.computing for busy in told) if told else None,
-        exposed_s=statistics.fmean(busy.exposed for busy in told) if told else None,
+        computing_s=statistics.fmean(busy.computing for busy in traced) if traced else None,
+        exposed_s=statistics.fmean(busy.exposed for busy in traced) if traced else None,
     )
 
 
 def _rest(whole: float, part: float) -> float:
-    """What `part` leaves of `whole`; nothing where rounding alone leaves something."""
+    """``whole - part``; 0 if that is negative or only a rounding error."""
     return 0.0 if math.isclose(whole, part, rel_tol=1e-9) else max(0.0, whole - part)
 
 

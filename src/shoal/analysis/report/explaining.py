@@ -1,54 +1,47 @@
-"""Why a run took as long as it did, as people read it."""
+"""The text output of ``shoal explain``."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from shoal.analysis.explain import Answer, Cause, Explanation, Worker
-from shoal.utils.text import aligned, clock
+from shoal.analysis.explain import Answer, Explanation, Worker
+from shoal.analysis.report.tables import LEAST, cause_table, layer_table
+from shoal.utils.text import Table, clock, plural
 from shoal.utils.units import show_share
 
 SHOWN = 3
-"""Causes' rows and pieces of advice beyond these are many small ones."""
-
-LEAST = 0.01
-"""Of a step; what took less is not told."""
+"""Pieces of advice, and waits per worker, that are listed."""
 
 DOUBTFUL = 0.15
 """A replay that is off by more than this fraction gets a warning."""
 
 
 def explanation_lines(found: Explanation) -> list[str]:
-    """The answers to what was asked, then where the time went and what would help."""
+    """The answers to what-if questions; without any, where the time went and what would help."""
     if found.answers:
-        return [_answer(answer, found) for answer in found.answers] + ["", _how_sure(found)]
-    kind = "simulated" if found.simulated else "measured"
-    lines = [f"a step took {clock(found.step_s)} ({kind}; {len(found.steps)} steps, {len(found.workers)} workers)", ""]
+        return [_answer(answer, found) for answer in found.answers] + ["", _accuracy(found)]
+    lines = [*_heading(found), ""]
     if not found.path:
-        return [
-            *lines,
-            *aligned([*_workers(found)]),
-            "",
-            "with friends nobody's steps are run again to see what would help",
-        ]
-    total = sum(cause.seconds for cause in found.causes) or 1.0
-    rows = [("of a step", "share", "was waited for")]
-    rows += [
-        (clock(cause.seconds), show_share(cause.seconds / total), cause_text(cause))
-        for cause in found.causes
-        if cause.seconds >= LEAST * total
-    ]
-    lines += [*aligned(rows), "", *aligned([*_workers(found)]), ""]
+        return [*lines, *_workers(found).lines(), "", f"no critical path, replay or advice: {found.missing}"]
+    lines += [*cause_table(found.causes).lines(), "", *_workers(found).lines(), ""]
     if not found.advice:
-        return [*lines, "nothing that was tried would help by 3 % or more"]
+        return [*lines, "none of the changes that were tried would save 3 % or more"]
     lines.append("what would help most:")
     for n, advice in enumerate(found.advice[:SHOWN], start=1):
-        lines.append(
-            f"{n}. {advice.cause}: {advice.change.what}: {clock(advice.step_s)} a step, {show_share(advice.gain)} less"
-        )
+        gain = f"{clock(advice.step_s)} a step, {show_share(advice.gain)} less"
+        lines.append(f"{n}. {advice.cause}: {advice.change.what}: {gain}")
         if advice.change.lines:
             lines += [f"   in {advice.change.file}:", *(f"     {line}" for line in advice.change.lines.splitlines())]
-    return [*lines, "", _how_sure(found)]
+    return [*lines, "", _accuracy(found)]
+
+
+def _heading(found: Explanation) -> list[str]:
+    epoch, kind = found.epoch, "simulated" if found.simulated else "measured"
+    steps = plural(len(found.steps), "step") if found.steps else "reported by the other members"
+    workers = plural(len(epoch.members if epoch else found.workers), "worker")
+    lines = [f"a step took {clock(found.step_s)} ({kind}; {steps}, {workers})"]
+    if epoch is not None:
+        lines.append(f"in the membership epoch that began at step {epoch.steps.start}")
+        lines += ["", *layer_table(epoch).lines()] if epoch.layers else []
+    return lines
 
 
 def _answer(answer: Answer, found: Explanation) -> str:
@@ -58,33 +51,30 @@ def _answer(answer: Answer, found: Explanation) -> str:
     )
 
 
-def _how_sure(found: Explanation) -> str:
+def _accuracy(found: Explanation) -> str:
     assert found.replayed_s is not None
     off = abs(found.replayed_s / found.step_s - 1.0)
-    said = f"by running it again in virtual time; unchanged, that is {show_share(off)} off"
-    if found.links_measured:
-        said += (
+    text = f"found by replaying the run in virtual time; the unchanged replay is {show_share(off)} off"
+    if found.links_measured and found.epoch is not None:
+        text += "\nthe replay has the link speeds that the run's messages showed"
+    elif found.links_measured:
+        text += (
             "\nthe links were not as the cluster file says, so the replay has the speeds that the run had. `shoal "
-            "probe` measures links, and on one machine `shoal train --world lab` makes them as slow as they are written"
+            "probe` measures links, and on one machine `shoal train --world lab` emulates those of the cluster file"
         )
-    return said if off <= DOUBTFUL else f"{said}\ndo not go by these gains: the replay does not match the run"
+    return text if off <= DOUBTFUL else f"{text}\ndo not go by these gains: the replay does not match the run"
 
 
-def cause_text(cause: Cause) -> str:
-    """What was waited for."""
-    if cause.kind == "computing":
-        return f"{cause.peer} computing"
-    return f"{cause.peer} > {cause.target}" if cause.target else f"{cause.peer} doing nothing that is known"
-
-
-def _workers(found: Explanation) -> Iterator[tuple[str, str, str]]:
-    yield "worker", "computes", "waits, and does not compute"
+def _workers(found: Explanation) -> Table:
+    least, rows = LEAST * found.step_s, []
     for worker in found.workers:
-        data = f" ({clock(worker.fetching_s)} for data)" if worker.fetching_s >= LEAST * found.step_s else ""
-        yield worker.peer, clock(worker.computing_s) + data, _waits(worker, LEAST * found.step_s)
+        earlier = " (earlier epoch)" if found.epoch and worker.peer not in found.epoch.members else ""
+        data = f" ({clock(worker.fetching_s)} for data)" if worker.fetching_s >= least else ""
+        rows.append((worker.peer + earlier, clock(worker.computing_s) + data, _waits(worker, least)))
+    return Table(("worker", "computing", "waiting, while not computing"), rows)
 
 
 def _waits(worker: Worker, least: float) -> str:
     waits = sorted(worker.waiting_s.items(), key=lambda wait: -wait[1])
-    said = [f"{clock(seconds)} for {peer or 'a sum of all'}" for peer, seconds in waits if seconds >= least]
-    return ", ".join([*said[:SHOWN], *(["…"] if len(said) > SHOWN else [])]) or "–"
+    texts = [f"{clock(seconds)} for {peer or 'collectives'}" for peer, seconds in waits if seconds >= least]
+    return ", ".join([*texts[:SHOWN], *(["…"] if len(texts) > SHOWN else [])]) or "–"

@@ -1,32 +1,25 @@
-"""What each peer did in each of its steps, from its spans: how long each lane was busy, what was sent and received.
+"""Each worker's timed steps with their breakdown from the spans: busy time per lane, and bytes sent and received.
 
-A step lasts from one ``step`` event of a peer's log to the next. Spans that overlap on a lane count once.
+Spans that overlap on a lane count once.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 
-from shoal.analysis.explain.recorded import told
+from shoal.analysis.steps import StepTable, covered
 from shoal.runtime.launch.log_reader import Logs
-from shoal.runtime.launch.time_accounting import BESIDE
+from shoal.runtime.launch.time_accounting import BACKGROUND, COMPUTING
 from shoal.utils.intervals import Interval, common, union, within
+from shoal.utils.text import plural
 from shoal.utils.trace import Span
 
-WARMUP = 3
-"""A session's first steps are left out of figures of time: they load code, fill caches and open connections."""
-
-COMPUTING = ("compute", "update")
-TALKING = ("send", "wait", "serve")
-"""``serve`` adds up what a ring's messages bring; in virtual time it lies within the span of the whole collective."""
-
-Ends = Mapping[int, float]
-"""Step → when it ended."""
+COMMUNICATING = ("send", "wait", "serve")
+"""``serve`` sums the messages of a ring; in virtual time it lies within the span of the whole collective."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,10 +27,10 @@ class Busy:
     """Seconds of one step.
 
     Args:
-        lanes: lane → in which it was busy.
-        computing: in which the peer computed or updated.
-        hidden: in which it sent, waited or added up while it computed.
-        exposed: in which it did so and did not compute.
+        lanes: lane → its busy time.
+        computing: passes and updates.
+        hidden: communication that overlaps with computing.
+        exposed: communication that does not.
     """
 
     lanes: Mapping[str, float]
@@ -48,7 +41,7 @@ class Busy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """One step of one peer. `busy` is None where no spans tell of it; then its bytes are not known either."""
+    """One step of one worker. `busy` is None if no spans cover it; its bytes are then unknown too."""
 
     seconds: float
     busy: Busy | None
@@ -56,106 +49,79 @@ class Step:
     received_bytes: int
 
 
-def timed_steps(logs: Logs, ends: Mapping[str, Ends], notes: list[str]) -> tuple[dict[str, dict[int, Step]], int, int]:
-    """Peer → its steps after the warm-up; and how many spans there are, and how many of them have no duration.
-
-    Args:
-        ends: of each peer's steps, in one session.
-        notes: gets what is missing or odd.
-    """
-    steps = {peer: sorted(found) for peer, found in ends.items()}
-    sent, received = Counter[tuple[str, int]](), Counter[tuple[str, int]]()
-
-    def add(into: Counter[tuple[str, int]], peer: object, span: Span, nbytes: int) -> None:
-        """A transfer counts in the step in which it ended, at either end; in none after the last."""
-        if isinstance(peer, str) and peer in ends:
-            n = bisect_left(steps[peer], span.stop, key=ends[peer].__getitem__)
-            if n < len(steps[peer]):
-                into[peer, steps[peer][n]] += nbytes
-
-    busy: dict[str, dict[int, Busy]] = {}
-    windows = {peer: _windows(peer, found, notes) for peer, found in ends.items()}
-    count = empty = 0
-    for peer in ends:
-        spans = _spans(logs, peer, notes)
-        count += len(spans)
-        empty += sum(span.stop <= span.start for span in spans)
-        for span in spans:
-            nbytes = span.args.get("bytes")
-            if span.lane == "send" and isinstance(nbytes, int):
-                add(sent, span.peer, span, nbytes)
-                # without "to" an engine's collective: as much comes in as goes out
-                add(received, span.args.get("to", span.peer), span, nbytes)
-        busy[peer] = _busy(spans, windows[peer], logs.since[peer])
-        missing = sum(low >= logs.since[peer] for low, _ in windows[peer].values()) - len(busy[peer])
-        if spans and missing > 1:
-            notes.append(f"the spans of {peer} lack {missing} steps: its lanes and bytes are of the others")
-    timed = {
-        peer: {
-            step: Step(
-                seconds=high - low,
-                busy=busy[peer].get(step),
-                sent_bytes=sent[peer, step],
-                received_bytes=received[peer, step],
-            )
-            for step, (low, high) in at.items()
+def timed_steps(logs: Logs, table: StepTable, notes: list[str]) -> dict[str, dict[int, Step]]:
+    """Worker → its steps after the warm-up. Gaps and oddities of the logs are appended to `notes`."""
+    spans = {peer: _spans(logs, peer, notes) for peer in logs.peers}
+    (sent, received), timed = _bytes(spans, table), {}
+    for peer, own in spans.items():
+        found, since = table.windows(peer), logs.since[peer]
+        windows = {step: (start, stop) for step, (start, stop) in found.items() if stop > start}
+        if empty := len(found) - len(windows):
+            notes.append(f"left out of the averages: {plural(empty, 'step')} of {peer} without duration")
+        busy = _busy(own, windows, since)
+        missing = sum(start >= since for start, _ in windows.values()) - len(busy)
+        if own and missing > 1:
+            notes.append(f"the spans of {peer} lack {missing} steps: its lanes and bytes are from its other steps")
+        timed[peer] = {
+            n: Step(seconds=stop - start, busy=busy.get(n), sent_bytes=sent[peer, n], received_bytes=received[peer, n])
+            for n, (start, stop) in windows.items()
         }
-        for peer, at in windows.items()
-    }
-    return timed, count, empty
-
-
-def _windows(peer: str, ends: Ends, notes: list[str]) -> dict[int, Interval]:
-    """Step → its interval, for all but the first steps. A step whose predecessor is not in the log has none."""
-    pairs = list(pairwise(sorted(ends)))[WARMUP - 1 :]
-    found = {step: (ends[before], ends[step]) for before, step in pairs if step == before + 1}
-    timed = {step: window for step, window in found.items() if window[1] > window[0]}
-    if len(timed) < len(found):
-        notes.append(f"{len(found) - len(timed)} steps of {peer} have no duration and are not averaged in")
     return timed
 
 
+def valid_spans(spans: Sequence[Span]) -> list[Span]:
+    def finite(at: object) -> bool:
+        return isinstance(at, int | float) and math.isfinite(at)
+
+    return [span for span in spans if isinstance(span.args, Mapping) and finite(span.start) and finite(span.stop)]
+
+
 def _spans(logs: Logs, peer: str, notes: list[str]) -> list[Span]:
-    found, dropped = logs.spans[peer], logs.dropped[peer]
-    spans = [span for span in found if _whole(span)]
+    spans = valid_spans(logs.spans[peer])
     if not spans:
-        notes.append(f"{peer} left no spans: its lanes are unknown, and what others received is too low")
-    if dropped:
-        notes.append(f"{peer} left out {dropped:,} spans for want of room")
-    if len(spans) < len(found):
-        notes.append(f"{len(found) - len(spans)} spans of {peer} have no times")
+        notes.append(f"{peer} logged no spans: its lanes are unknown, and the others' received bytes are too low")
+    if dropped := logs.dropped[peer]:
+        notes.append(f"{peer} dropped {plural(dropped, 'span')} to stay within its limit")
+    if invalid := len(logs.spans[peer]) - len(spans):
+        notes.append(f"left out: {plural(invalid, 'span')} of {peer} without times")
     return spans
 
 
-def _whole(span: Span) -> bool:
-    times = (span.start, span.stop)
-    return isinstance(span.args, Mapping) and all(isinstance(at, int | float) and math.isfinite(at) for at in times)
+def _bytes(spans: Mapping[str, Sequence[Span]], table: StepTable) -> list[Counter[tuple[str, int]]]:
+    """Bytes sent and received by (worker, step). At both ends, a transfer counts in the step in which it ended."""
+    ends = table.ends()
+    steps = {peer: list(own) for peer, own in ends.items()}
+    totals = [Counter[tuple[str, int]](), Counter[tuple[str, int]]()]
+    for span in (span for own in spans.values() for span in own if span.lane == "send"):
+        if isinstance(nbytes := span.args.get("bytes"), int):
+            # A collective of NCCL or Gloo has no "to": the worker receives as much as it sends.
+            for total, peer in zip(totals, (span.peer, str(span.args.get("to", span.peer))), strict=True):
+                own = steps.get(peer, ())
+                if own and (n := bisect_left(own, span.stop, key=ends[peer].__getitem__)) < len(own):
+                    total[peer, own[n]] += nbytes
+    return totals
 
 
 def _busy(spans: Sequence[Span], windows: Mapping[int, Interval], since: float) -> dict[int, Busy]:
-    """Step → what its lanes did, for the steps of which the spans tell."""
-    known = told(windows, spans, since)
-    steps = [step for step in windows if step in known]
+    """The breakdown of each step that `spans` cover."""
+    steps = sorted(covered(windows, spans, since))
     at = [windows[step] for step in steps]
-    by_lane: dict[str, list[Interval]] = {}
+    by_lane = defaultdict[str, list[Interval]](list)
     for span in spans:
-        if span.lane in ("send", "wait") and span.name in BESIDE:
-            continue
-        by_lane.setdefault(span.lane, []).append((span.start, span.stop))
+        if span.lane not in ("send", "wait") or span.name not in BACKGROUND:
+            by_lane[span.lane].append((span.start, span.stop))
     joined = {lane: union(intervals) for lane, intervals in by_lane.items()}
-    computing, talking = _of(joined, COMPUTING), _of(joined, TALKING)
+    computing, messages = (
+        union(i for lane in lanes for i in joined.get(lane, ())) for lanes in (COMPUTING, COMMUNICATING)
+    )
     busy = {lane: within(intervals, at) for lane, intervals in joined.items()}
-    rows = zip(within(computing, at), within(talking, at), within(common(computing, talking), at), strict=True)
+    rows = zip(within(computing, at), within(messages, at), within(common(computing, messages), at), strict=True)
     return {
         step: Busy(
             lanes={lane: seconds[n] for lane, seconds in busy.items()},
             computing=computed,
             hidden=hidden,
-            exposed=max(0.0, talked - hidden),
+            exposed=max(0.0, communicated - hidden),
         )
-        for n, (step, (computed, talked, hidden)) in enumerate(zip(steps, rows, strict=True))
+        for n, (step, (computed, communicated, hidden)) in enumerate(zip(steps, rows, strict=True))
     }
-
-
-def _of(joined: Mapping[str, Sequence[Interval]], lanes: Iterable[str]) -> list[Interval]:
-    return union(interval for lane in lanes for interval in joined.get(lane, ()))

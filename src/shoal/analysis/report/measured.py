@@ -1,13 +1,11 @@
-"""What a run folder says about time, bytes and losses, step by step, whatever world the run lived in.
+"""Step times, bytes and losses from the folder of a real or simulated run.
 
-Everything comes from the files that a run leaves also when it is killed: the event log and the spans of each peer, of
-the newest session. What is missing, empty or torn is left out and noted.
+The source is each worker's event log and spans of the newest session, which also survive a kill. Missing, empty or torn
+data is left out and noted.
 """
 
 from __future__ import annotations
 
-import json
-import math
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -15,38 +13,38 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from shoal.analysis.report.lanes import WARMUP, Ends, Step, timed_steps
+from shoal.analysis.explain.epochs import epochs_of
+from shoal.analysis.report.lanes import Step, timed_steps, valid_spans
+from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.summary import PACE_DEBT_LIMIT
+from shoal.analysis.steps import WARMUP, StepTable
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import is_going_on
-from shoal.runtime.launch.log_reader import Logs
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.log_reader import SIMULATED, UNKNOWN, Logs
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event
 
-SIMULATED = ("virtual", "timing")
-RUNNING, UNKNOWN = "running", "unknown"
+RUNNING = "running"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measured:
-    """One run. Seconds and bytes are of the world that the run lived in.
+    """The measurements of one run. Times are virtual if it was simulated.
 
     Args:
-        world: ``processes``, ``lab``, ``virtual``, ``timing``, or ``"unknown"``.
-        status: as in its summary; ``"running"``, or ``"unknown"`` for a run that did not live to write one.
-        cluster_name: as its cluster file says.
-        job: dotted key → value as in the run's own job file, in which every key is written out.
-        cluster: the same of its cluster file; ``device[a].speed``.
-        peers: those of the plan; where the run is somebody else's, ours.
-        steps: the numbers of the steps that some peer logged in the newest session.
-        losses: step → peer → (sum of losses, weight). Steps that computed no values (timing mode) have none.
-        held_out: step → held-out loss, nats per token.
-        timed: peer → step → what is known of it, without each peer's first `WARMUP` steps.
-        memory: peer → bytes that its training has taken at most, as it says: on an accelerator, else in main memory.
-        interrupted: steps before which this run evaluated or saved a checkpoint, which counts as part of their time.
-        spans: how many there are, `empty_spans` without a duration among them.
-        notes: what is missing or odd.
+        world: ``processes``, ``lab``, ``virtual``, ``timing``, ``open``, ``joined`` or ``unknown``.
+        status: from the summary; else ``"running"``, or ``"unknown"`` if the run ended without writing one.
+        job: dotted key → value from the run's own job file, which lists every key.
+        cluster: the same from its cluster file, e.g. ``device[a].speed``.
+        peers: the workers that log into this folder.
+        steps: logged by at least one worker in the newest session.
+        losses: step → worker → (summed loss, weight); empty in timing mode.
+        held_out: step → held-out loss in nats per token.
+        timed: worker → step → its breakdown, without each worker's first `WARMUP` steps.
+        memory: worker → peak bytes used for training, on its accelerator or else in main memory.
+        interrupted: see `StepTable.interrupted`.
+        spans: their number; `empty_spans` of them have no duration.
+        notes: gaps and oddities of the logs.
     """
 
     folder: str
@@ -72,7 +70,7 @@ class Measured:
 
     @property
     def timed_steps(self) -> frozenset[int]:
-        """Steps that at least one peer timed."""
+        """Steps that at least one worker timed."""
         return frozenset(step for steps in self.timed.values() for step in steps)
 
 
@@ -80,40 +78,39 @@ def summarise(folder: RunFolder, logs: Logs | None = None) -> Measured:
     """Read the newest session of a run.
 
     Args:
-        logs: its own, if somebody has read them already.
+        logs: of `folder`, if they have been read already.
 
     Raises:
-        UserError: `folder` is not the folder of a run.
+        UserError: `folder` is not a run folder.
     """
-    read = logs or logs_of(folder)
-    prepared, peers, events = read.prepared, read.peers, read.events
-    ends = {peer: _ends(events[peer]) for peer in peers}
-    steps = sorted({step for found in ends.values() for step in found})
-    summary, losses = _summary(folder, steps), _losses(events)
-    world = _world(folder, prepared, summary, timing=bool(steps) and not losses)
-    notes = [*_told_by_logs(folder, ends, events)]
+    logs = logs or logs_of(folder)
+    table, world = StepTable(logs.events), logs.world()
+    steps = sorted(table.ended)
+    summary = _current(logs.summary(), steps)
+    notes = [*_gaps(logs, table)]
     status = RUNNING if is_going_on(folder.root) else str(summary.get("status", UNKNOWN))
     if status == UNKNOWN:
         notes.append("no summary of the newest session: killed, or still running")
-    timed, count, empty = timed_steps(read, ends, notes)
+    timed = timed_steps(logs, table, notes)
     if steps and not any(timed.values()):
         notes.append(f"nothing to time: no worker logged more than the {WARMUP} steps of warm-up")
+    spans = [span for own in logs.spans.values() for span in valid_spans(own)]
     return Measured(
         folder=str(folder.root),
-        world=world,
+        world="timing" if world == "virtual" and steps and not table.with_loss else world,
         status=status,
-        cluster_name=prepared.cluster.name,
+        cluster_name=logs.prepared.cluster.name,
         job=flat(_toml(folder.job)),
         cluster=flat(_toml(folder.cluster)),
-        peers=tuple(peers),
+        peers=logs.peers,
         steps=tuple(steps),
-        losses=losses,
+        losses={step: _losses(table, step) for step in table.with_loss},
         held_out=reported(folder)[0] or _held_out_at_end(summary),
         timed=timed,
-        memory=_memory(events),
-        interrupted=frozenset() if world == "timing" else _interrupted(prepared, steps, events),
-        spans=count,
-        empty_spans=empty,
+        memory=_memory(logs.events),
+        interrupted=table.interrupted(logs.prepared.job),
+        spans=len(spans),
+        empty_spans=sum(span.stop <= span.start for span in spans),
         notes=tuple(notes),
     )
 
@@ -122,7 +119,7 @@ def run_folder(path: Path) -> RunFolder:
     """The run at `path`, or the newest one if `path` holds several (``runs/job``).
 
     Raises:
-        UserError: there is none.
+        UserError: there is no run.
     """
     folder = RunFolder(path)
     found = folder if folder.job.is_file() else RunFolder.latest(path.parent, path.name)
@@ -133,7 +130,7 @@ def run_folder(path: Path) -> RunFolder:
 
 
 def flat(value: Any, prefix: str = "") -> dict[str, Any]:
-    """Tables as dotted keys; an entry of an array of tables goes by its name: ``device[a].speed``."""
+    """Flatten tables to dotted keys. Entries of an array of tables are keyed by name: ``device[a].speed``."""
     if isinstance(value, Mapping) and value:
         below = {f"{prefix}.{name}".removeprefix("."): inner for name, inner in value.items()}
         return {key: v for name, inner in below.items() for key, v in flat(inner, name).items()}
@@ -150,15 +147,15 @@ def _entry_name(entry: Mapping[str, Any], number: int) -> str:
 
 
 def logs_of(folder: RunFolder, *, most_spans: int | None = None) -> Logs:
-    """Arguments as of `Logs`.
+    """`Logs`, with a readable error.
 
     Raises:
-        UserError: `folder` is not the folder of a run, or of one whose files were cut.
+        UserError: `folder` is not a run folder, or its files are damaged.
     """
     try:
         return Logs(folder, most_spans=most_spans)
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        hint = "name another run; this one's job.toml, cluster.toml or plan.json was cut or changed"
+        hint = "name another run; this one's job.toml, cluster.toml or plan.json is truncated or was edited"
         raise UserError(f"cannot be read as a run ({error})", file=str(folder.root), hint=hint) from error
 
 
@@ -166,92 +163,47 @@ def _toml(path: Path) -> dict[str, Any]:
     return tomllib.loads(path.read_text(encoding="utf-8"))
 
 
-def _ends(events: Sequence[Event]) -> Ends:
-    """Step → when it ended."""
-    return {event.fields["step"]: event.at for event in _steps(events)}
+def _losses(table: StepTable, step: int) -> dict[str, tuple[float, float]]:
+    rows = ((peer, own[step]) for peer, own in table.rows.items() if step in own)
+    return {peer: (row.loss, row.weight) for peer, row in rows if row.weight > 0}
 
 
-def _steps(events: Sequence[Event]) -> Iterator[Event]:
-    """The whole ``step`` events among them."""
-    for event in events:
-        if event.kind == "step" and isinstance(event.fields.get("step"), int) and math.isfinite(event.at):
-            yield event
-
-
-def _losses(logs: Mapping[str, Sequence[Event]]) -> dict[int, dict[str, tuple[float, float]]]:
-    found: dict[int, dict[str, tuple[float, float]]] = {}
-    for peer, events in logs.items():
-        for event in _steps(events):
-            with suppress(KeyError, TypeError, ValueError):
-                loss, weight = float.fromhex(event.fields["loss"]), float(event.fields["weight"])
-                if weight > 0:
-                    found.setdefault(event.fields["step"], {})[peer] = (loss, weight)
-    return dict(sorted(found.items()))
-
-
-def _told_by_logs(folder: RunFolder, ends: Mapping[str, Ends], logs: Mapping[str, Sequence[Event]]) -> Iterator[str]:
-    """What the event logs lack, who was lost, and whose pace was not kept."""
-    last = max((step for found in ends.values() for step in found), default=None)
-    for peer, found in ends.items():
-        if not found:
-            yield f"{peer} logged no step in the newest session ({_what_is_wrong(folder.events(peer))})"
-        elif last is not None and max(found) < last:
-            yield f"{peer} logged nothing after step {max(found)}, others went on to step {last}"
-    lost = {str(event.fields.get("peer")) for events in logs.values() for event in events if event.kind == "peer-lost"}
+def _gaps(logs: Logs, table: StepTable) -> Iterator[str]:
+    """Notes on missing steps, failed workers, and workers that could not keep their device's pace."""
+    last, epochs = max(table.ended, default=0), epochs_of(logs)
+    spares = epochs[-1].spares if epochs else ()
+    for peer, rows in table.rows.items():
+        if not rows and peer not in spares:
+            yield f"{peer} logged no step in the newest session ({_what_is_wrong(logs.folder.events(peer))})"
+        elif rows and max(rows) < last:
+            yield f"{peer} logged nothing after step {max(rows)}, others went on to step {last}"
+    lost = {str(e.fields.get("peer")) for events in logs.events.values() for e in events if e.kind == "peer-lost"}
     yield from (f"{peer} was lost" for peer in sorted(lost))
-    debts = pace_debts(logs)
+    debts = pace_debts(logs.events)
     worst = max(debts, key=lambda peer: debts[peer], default=None)
     if worst is not None and debts[worst] > PACE_DEBT_LIMIT:
         yield f"the pace was not kept: {worst} computed {debts[worst]:.0%} longer than its device would"
 
 
 def _what_is_wrong(path: Path) -> str:
-    """Why nothing was found in the file at `path`."""
     name = f"{path.parent.name}/{path.name}"
     if not path.exists():
         return f"{name} is missing"
-    return f"nothing of use in {name}" if path.stat().st_size else f"{name} is empty"
+    return f"{name} has none" if path.stat().st_size else f"{name} is empty"
 
 
 def pace_debts(logs: Mapping[str, Sequence[Event]]) -> dict[str, float]:
-    """By which share each worker that kept a device's pace computed longer than the device would."""
+    """Paced worker → the fraction by which it computed longer than its emulated device would."""
     paces = {peer: event.fields for peer, events in logs.items() for event in events if event.kind == "pace"}
-    told = {peer: (fields.get("debt_s"), fields.get("asked_s")) for peer, fields in paces.items()}
-    whole = {peer: pair for peer, pair in told.items() if all(isinstance(part, int | float) for part in pair)}
-    return {peer: owed / asked for peer, (owed, asked) in whole.items() if asked}
+    pairs = {peer: (fields.get("debt_s"), fields.get("asked_s")) for peer, fields in paces.items()}
+    valid = {peer: pair for peer, pair in pairs.items() if all(isinstance(part, int | float) for part in pair)}
+    return {peer: owed / asked for peer, (owed, asked) in valid.items() if asked}
 
 
-def _summary(folder: RunFolder, steps: Sequence[int]) -> dict[str, Any]:
-    """The run's summary; of one that an earlier session wrote, only its world; empty if there is none."""
-    with suppress(OSError, ValueError):
-        found = json.loads(folder.summary.read_text(encoding="utf-8"))
-        if isinstance(found, dict):
-            stale = found.get("status") == "done" and bool(steps) and found.get("step", steps[-1] + 1) <= steps[-1]
-            return {"world": found.get("world", UNKNOWN)} if stale else found
-    return {}
-
-
-def _world(folder: RunFolder, prepared: Prepared, summary: Mapping[str, Any], *, timing: bool) -> str:
-    """As the summary says; else as the folder's name does (``runs/job-lab/3``), which is where `prepare` put it."""
-    if "world" in summary:
-        return str(summary["world"])
-    name, above = prepared.job.name, folder.root.resolve().parent.name
-    named = {name: "processes", f"{name}-lab": "lab", f"{name}-virtual": "timing" if timing else "virtual"}
-    return named.get(above, UNKNOWN)
-
-
-def reported(folder: RunFolder) -> tuple[dict[int, float], int]:
-    """Step → held-out loss, and the bytes that all workers have sent, as far as that has been reported."""
-    found, sent = dict[int, float](), 0
-    with suppress(OSError):
-        for line in folder.metrics.read_bytes().splitlines():
-            with suppress(ValueError, TypeError, KeyError):
-                told = json.loads(line)
-                if told["kind"] == "eval" and told["loss"] is not None:
-                    found[int(told["step"])] = float(told["loss"])
-                elif told["kind"] == "step":
-                    sent = int(told["sent_bytes"])
-    return found, sent
+def _current(summary: Mapping[str, Any], steps: Sequence[int]) -> Mapping[str, Any]:
+    """`summary`, or nothing if an earlier session wrote it."""
+    stale = summary.get("status") == "done" and bool(steps) and summary.get("step", steps[-1] + 1) <= steps[-1]
+    return {} if stale else summary
 
 
 def _held_out_at_end(summary: Mapping[str, Any]) -> dict[int, float]:
@@ -260,20 +212,13 @@ def _held_out_at_end(summary: Mapping[str, Any]) -> dict[int, float]:
 
 
 def _memory(logs: Mapping[str, Sequence[Event]]) -> dict[str, int]:
-    """Without what a process held before there was a model."""
+    """Peak memory, without what the process held before it loaded the model."""
     found: dict[str, int] = {}
     for peer, events in logs.items():
         for event in events:
             if event.kind == "memory":
                 with suppress(KeyError, TypeError, ValueError):
-                    told = event.fields
-                    taken = told["device"] if "device" in told else told["host"] - told["before"]
+                    fields = event.fields
+                    taken = fields["device"] if "device" in fields else fields["host"] - fields["before"]
                     found[peer] = max(int(taken), found.get(peer, 0))
     return found
-
-
-def _interrupted(prepared: Prepared, steps: Sequence[int], logs: Mapping[str, Sequence[Event]]) -> frozenset[int]:
-    run = prepared.job.run
-    every = [n for n in (run.eval_every, run.checkpoint_every) if n]
-    by_clock = {event.fields["step"] + 1 for events in logs.values() for event in events if event.kind == "saving"}
-    return frozenset(step for step in steps if step in by_clock or (step and any(step % n == 0 for n in every)))

@@ -1,12 +1,13 @@
-"""Metrics of a run on disk: ``metrics.jsonl``, and TensorBoard's event files where the job asks for them."""
+"""A run's metrics on disk: ``metrics.jsonl``, and TensorBoard event files if the job asks for them."""
 
 from __future__ import annotations
 
 import json
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from shoal.errors import UserError
+from shoal.runtime.launch.logs import objects
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.files import Notes, write_whole
 from shoal.utils.text import to_json
@@ -17,12 +18,12 @@ _KEPT = ("step", "eval", "drifting")
 class Metrics(ExitStack):
     """Writes one JSON object per ``step`` and ``eval`` report, with its kind.
 
-    A run that continues from a checkpoint does some steps again: when its ``start`` report comes, the lines of those
-    steps are dropped, so every step is in the file once.
+    A resumed run repeats the steps after its checkpoint. Their lines are dropped when its ``start`` report arrives, so
+    the file has every step once.
 
     Args:
         folder: gets ``metrics.jsonl`` and, with `tensorboard`, ``tensorboard/``.
-        resume: keep what is there, up to the step that the run resumes from.
+        resume: keep the existing lines up to the step from which the run resumes.
 
     Raises:
         UserError: TensorBoard is asked for and not installed.
@@ -65,6 +66,19 @@ class Metrics(ExitStack):
                 self._writer.add_scalar(f"{where}/{name}", value, step)
 
 
+def reported(folder: RunFolder) -> tuple[dict[int, float], int]:
+    """From ``metrics.jsonl``: step → held-out loss, and the bytes that all workers have sent so far."""
+    found, sent = dict[int, float](), 0
+    with suppress(OSError):
+        for line in objects(folder.metrics.read_bytes()):
+            with suppress(ValueError, TypeError, KeyError):
+                if line["kind"] == "eval" and line["loss"] is not None:
+                    found[int(line["step"])] = float(line["loss"])
+                elif line["kind"] == "step":
+                    sent = int(line["sent_bytes"])
+    return found, sent
+
+
 def _summary_writer() -> Any:
     try:
         from torch.utils.tensorboard import SummaryWriter
@@ -79,7 +93,7 @@ def _summary_writer() -> Any:
 
 
 def _step_of(line: bytes) -> float:
-    """The step of a line; a torn line is of no step that could be kept."""
+    """The step of a line; infinite for a torn line, so that it is dropped."""
     try:
         return json.loads(line)["step"]
     except (ValueError, KeyError, TypeError):

@@ -1,4 +1,4 @@
-"""Planners side by side, as people read them."""
+"""The text output of a comparison of planners."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ DISPENSABLE = ("stages", "full", "÷ fastest", "learned", "devices", "sent")
 
 
 def candidate_lines(found: Candidates, job: Job, objective: Objective, *, columns: int | None = None) -> list[str]:
-    """The table, the best first, and who has no plan and why.
+    """The table of planners, best first, and the planners that found no plan, with their reasons.
 
     Args:
-        columns: of the terminal; None: lines may be as long as they are.
+        columns: the terminal's width; None for no limit.
     """
     ranked = found.ranked(objective)
     best, least_s = ranked[0], min(each.prediction.step_s for each in ranked)
-    lines = ["", "memory, full: of a device, at most; learned: a step by experience alone, in nine cases of ten"]
+    lines = ["", "memory, full: the maximum over devices; learned: the step time from past runs, a 90 % interval"]
     for name, error in found.refused.items():
         about = f"{error.key}: " if error.key not in (None, "plan") else ""
         lines.append(f"left out: {name}: {about}{error.problem}" + (f" ({error.hint})" if about and error.hint else ""))
     if found.slow:
-        lines.append(f"not asked, since it takes long for so many devices: {', '.join(found.slow)}; --planner asks")
+        lines.append(f"skipped as too slow for so many devices: {', '.join(found.slow)}; --planner runs them")
     if any(each.dollars is not None and each.prediction.source == "estimate" for each in ranked):
-        lines.append("an estimate's price is that of machines alone; a rehearsal adds that of links")
-    steps, told = job.run.steps, best.prediction
+        lines.append("an estimate's price covers machines only; a simulation adds the price of traffic")
+    steps, predicted = job.run.steps, best.prediction
     price = "" if best.dollars is None else f", {best.dollars * steps:.4g} $"
-    took = f"{steps} steps in {text.clock(told.step_s * steps)}{price}"
-    lines += ["", f'least {objective}: plan.name = "{best.planner}", by {told.source}: {took}']
-    return fitted([HEADS, *(_row(each, least_s) for each in ranked)], lines, columns, DISPENSABLE)
+    took = f"{text.plural(steps, 'step')} in {text.clock(predicted.step_s * steps)}{price}"
+    lines += ["", f'least {objective}: plan.name = "{best.planner}", by {predicted.source}: {took}']
+    return fitted(text.Table(HEADS, [_row(each, least_s) for each in ranked]), lines, columns, DISPENSABLE)
 
 
 def _row(each: Candidate, least_s: float) -> tuple[str, ...]:

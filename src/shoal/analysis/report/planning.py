@@ -1,4 +1,4 @@
-"""A plan as people read it: who does what, what it fills, how long it takes, and a picture of one step."""
+"""The output of ``shoal plan``: each device's layers, memory and time, and a picture of one step."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from shoal.utils import registry, text
 
 COLUMNS = 72
 ROUTES = 8
-"""So many pipelines are shown."""
+"""Pipeline replicas that are shown."""
 LINKS = 4
-"""So many links are named for each codec."""
+"""Links that are named for each codec."""
 
 
 def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str]:
@@ -26,11 +26,11 @@ def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str
     lines = _shared(plan, cluster) if plan.shared else []
     shown = plan.routes[:ROUTES] if plan.pipelined else plan.routes
     for route in () if plan.shared else shown:
-        lines += [*_table(plan, route, cluster), *_below(plan, route.devices, cluster), ""]
+        lines += [*_table(plan, route, cluster), *_offloading(plan, route.devices, cluster), ""]
         if len(route.segments) > 1:
             lines += [*_picture(plan, route, cluster), ""]
     if not plan.shared and (more := len(plan.routes) - len(shown)):
-        lines.append(f"not shown: {more} of {len(plan.routes)} routes; --json has all")
+        lines.append(f"not shown: {more} of {len(plan.routes)} pipeline replicas; --json has all")
     if factored := [block for block in plan.blocks if block.rows]:
         names, nbytes = tuple(piece.name for b in factored for piece in b.slices), sum(map(block_bytes, factored))
         lines.append(f"factors travel instead of {text.size(nbytes)} of gradients: {_span(names)}")
@@ -42,8 +42,8 @@ def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str
         for sync in plan.sync:
             some = "" if len(plan.sync) == 1 else f" for {', '.join(sync.blocks)}"
             name, options = registry.split(sync.mixing)
-            told = "".join(f", {key} = {value}" for key, value in options.items())
-            lines.append(f"mixing{some}: {name}" + (f" on {sync.topology}" if sync.topology else "") + told)
+            settings = "".join(f", {key} = {value}" for key, value in options.items())
+            lines.append(f"mixing{some}: {name}" + (f" on {sync.topology}" if sync.topology else "") + settings)
     if plan.prediction is not None:
         samples = sum(route.share for route in plan.routes)
         step = plan.prediction.step_s
@@ -65,21 +65,17 @@ def codec_lines(plan: Plan) -> list[str]:
 
 
 def bucket_line(plan: Plan, usual_s: float) -> str:
-    """What blocks of the best sizes gain.
-
-    Args:
-        usual_s: of a step with blocks of the usual size.
-    """
+    """The optimised bucket sizes, and their gain over `usual_s`, the step time with the default size."""
     sizes = [block_bytes(block) for block in plan.blocks]
-    told = f"blocks: {len(sizes)}, of {text.size(min(sizes))} to {text.size(max(sizes))}"
+    line = f"buckets: {len(sizes)}, of {text.size(min(sizes))} to {text.size(max(sizes))}"
     if plan.prediction is None:
-        return told
+        return line
     gain = 1.0 - plan.prediction.step_s / usual_s
-    return f"{told}; with the usual size a step takes {text.clock(usual_s)}, so they save {gain:.1%}"
+    return f"{line}; with the default size a step takes {text.clock(usual_s)}, so they save {gain:.1%}"
 
 
 def plan_json(plan: Plan, cluster: Cluster) -> dict[str, Any]:
-    """What `plan_lines` says, as data."""
+    """The content of `plan_lines` as JSON data."""
     return {
         "routes": [
             {
@@ -104,7 +100,7 @@ def plan_json(plan: Plan, cluster: Cluster) -> dict[str, Any]:
 
 
 def constants(plan: Plan, cluster: Cluster) -> list[str]:
-    """Every number that the prediction hangs on, and where it is from."""
+    """Every input of the prediction, with its source."""
     lines = ["inputs of the prediction:"]
     for peer in plan.peers:
         device = cluster.device(peer)
@@ -117,7 +113,7 @@ def constants(plan: Plan, cluster: Cluster) -> list[str]:
         codec = plan.codec(src, dst)
         lines.append(
             f"  {src} > {dst}: {text.size(link.bandwidth_bytes_per_s)}/s, {text.clock(link.latency_s)} (cluster file); "
-            f"sent {'as it is' if codec is None else codec.name}"
+            f"sent {'uncompressed' if codec is None else codec.name}"
         )
     lines.append("  FLOPs and bytes of operators: torch's formulas, from the captured graph")
     for route in plan.routes:
@@ -135,12 +131,12 @@ def constants(plan: Plan, cluster: Cluster) -> list[str]:
 
 def _table(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
     done = {name: "; ".join(_done(plan, route, name)) for name in dict.fromkeys(s.device for s in route.segments)}
-    return [f"{route.name}: {route.share} samples of a step", *_loads(plan, done, cluster)]
+    return [f"{route.name}: {text.plural(route.share, 'sample')} of a step", *_loads(plan, done, cluster)]
 
 
 def _shared(plan: Plan, cluster: Cluster) -> list[str]:
-    """Routes that share devices, as the one pipeline that they are."""
-    stages, done = [("stage", "layers", "samples of a step")], dict[str, list[str]]()
+    """Pipeline replicas that share devices, shown as one pipeline."""
+    stages, done = [], dict[str, list[str]]()
     for k, segment in enumerate(plan.routes[0].segments):
         samples = Counter[str]()
         for route in plan.routes:
@@ -148,43 +144,32 @@ def _shared(plan: Plan, cluster: Cluster) -> list[str]:
         stages.append((str(k), _span(segment.layers), ", ".join(f"{name}: {n}" for name, n in sorted(samples.items()))))
         for name in sorted(samples):
             done.setdefault(name, []).append(str(k))
-    lines = [*(f"  {line}" for line in text.aligned(stages)), ""]
+    lines = [*(f"  {line}" for line in text.Table(("stage", "layers", "samples of a step"), stages).lines()), ""]
     lines += _loads(plan, {name: f"of stage {', '.join(own)}" for name, own in done.items()}, cluster)
-    lines += [*_below(plan, [*done], cluster), ""]
+    lines += [*_offloading(plan, [*done], cluster), ""]
     turns = in_turns([-(-route.share // plan.micro) for route in plan.routes])
     schedule = registry.strategy("schedule", plan.schedule or "1f1b")
-    if order := _rehearsed(plan, shared_orders(schedule, [*map(Stages.of_route, plan.routes)], turns)):
+    if order := _simulated(plan, shared_orders(schedule, [*map(Stages.of_route, plan.routes)], turns)):
         lines += [*(f"  {line}" for line in draw(order, columns=COLUMNS).splitlines()), ""]
     return lines
 
 
 def _loads(plan: Plan, done: Mapping[str, str], cluster: Cluster) -> list[str]:
-    """A table of these devices, and the layers that they compute."""
-    prediction = plan.prediction
-    rows = [("device", "layers", "memory", "of", "compute", "send", "sent", "idle")]
+    """A table of the devices in `done`, which gives the layers of each."""
+    prediction, rows = plan.prediction, []
     for device, layers in done.items():
-        has = text.size(cluster.device(device).memory_bytes)
-        if prediction is None:
-            rows.append((device, layers or "all", "–", has, "–", "–", "–", "–"))
-            continue
-        load = prediction.loads[device]
-        rows.append(
-            (
-                device,
-                layers or "all",
-                text.size(load.memory_bytes),
-                has,
-                text.clock(load.compute_s),
-                text.clock(load.send_s),
-                text.size(load.sent_bytes),
-                f"{prediction.bubble(device):.0%}",
-            )
-        )
-    return [f"  {line}" for line in text.aligned(rows)]
+        memory, figures = "–", ["–"] * 4
+        if prediction is not None:
+            load = prediction.loads[device]
+            memory, idle = text.size(load.memory_bytes), f"{prediction.bubble(device):.0%}"
+            figures = [text.clock(load.compute_s), text.clock(load.send_s), text.size(load.sent_bytes), idle]
+        rows.append((device, layers or "all", memory, text.size(cluster.device(device).memory_bytes), *figures))
+    table = text.Table(("device", "layers", "memory", "of", "compute", "send", "sent", "idle"), rows)
+    return [f"  {line}" for line in table.lines()]
 
 
 def _done(plan: Plan, route: Route, device: str) -> Iterator[str]:
-    """What `device` does, stage by stage: its layers, and how much of them if others compute them with it."""
+    """The layers of each stage of `device`, with its share of them in a tensor-parallel group."""
     for _, stage in groupby(range(len(route.segments)), key=route.stages.__getitem__):
         segments = [route.segments[k] for k in stage]
         own = [s for s in segments if s.device == device]
@@ -195,12 +180,12 @@ def _done(plan: Plan, route: Route, device: str) -> Iterator[str]:
         yield layers if own == segments or not flops[1] else f"{flops[0] / flops[1]:.0%} of {layers}"
 
 
-def _below(plan: Plan, devices: Sequence[str], cluster: Cluster) -> Iterator[str]:
-    """What devices do not hold all the time, where it is then, and how much longer that makes their computing."""
+def _offloading(plan: Plan, devices: Sequence[str], cluster: Cluster) -> Iterator[str]:
+    """What each device offloads or recomputes, and by how much that slows it down."""
     for device in devices:
         own, there = plan.segments_of(device), cluster.device(device)
         name, options = registry.split(own[0].memory)[0], registry.options("memory", own[0].memory)
-        place, parts, told = "its disk" if there.kind == "cpu" else "its host's memory", list[str](), list[str]()
+        place, parts, texts = "disk" if there.kind == "cpu" else "host memory", list[str](), list[str]()
         if name == "window":
             nbytes, room = sum(page.nbytes for s in own for page in s.pages), getattr(options, "room", None)
             through = "two buffers" if room is None else text.size(room)
@@ -208,11 +193,11 @@ def _below(plan: Plan, devices: Sequence[str], cluster: Cluster) -> Iterator[str
         if name == "offload" or getattr(options, "activations", None) is not None:
             parts.append("activations")
         if parts:
-            told.append(f"in {place} are {', and '.join(parts)}")
+            texts.append(f"offloaded to {place}: {', and '.join(parts)}")
         if any(s.recompute for s in own):
-            told.append("activations are computed twice")
-        if told:
-            yield f"  {device}: {'; '.join(told)}{_slower(plan, there)}"
+            texts.append("activations are recomputed")
+        if texts:
+            yield f"  {device}: {'; '.join(texts)}{_slower(plan, there)}"
 
 
 def _slower(plan: Plan, device: Device) -> str:
@@ -231,7 +216,7 @@ def _span(layers: tuple[str, ...]) -> str:
 
 
 def _picture(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
-    """One step of the route as it was rehearsed, or else by the cluster file, in which case messages do not queue."""
+    """One step of a pipeline replica as simulated, or else from the cluster file, ignoring queues on links."""
     devices = Stages.of_route(route)
     samples = min(plan.micro, route.share)
     count = -(-route.share // samples)
@@ -243,22 +228,22 @@ def _picture(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
         return cluster.device(segment.device).seconds(*cost)
 
     def transfer(source: int, target: int) -> float:
-        way = devices[source], devices[target]
-        codec = plan.codec(*way)
+        ends = devices[source], devices[target]
+        codec = plan.codec(*ends)
         low, high = sorted((source, target))
         crossing = [e for e in route.edges if e.source == low and high in e.targets and not e.per_step]
         if source > target:  # gradients
             crossing = [edge for edge in crossing if edge.gradient]
-        link = cluster.link(*way)
+        link = cluster.link(*ends)
         return link.latency_s + sum(e.nbytes(samples, codec) for e in crossing) / link.bandwidth_bytes_per_s
 
-    drawn = _rehearsed(plan, actions) or replay(actions, devices, count, seconds=seconds, transfer=transfer)
+    drawn = _simulated(plan, actions) or replay(actions, devices, count, seconds=seconds, transfer=transfer)
     order = _together(route, drawn if isinstance(drawn, list) else drawn.order)
     return [f"  {line}" for line in draw(order, columns=COLUMNS).splitlines()]
 
 
 def _together(route: Route, order: Sequence[Timed]) -> list[Timed]:
-    """`order` with one action for all that a member of a team does of a pass."""
+    """`order` with each tensor-parallel worker's segments of a pass merged into one action."""
     whole, found = route.stages, dict[tuple[str, Action], Timed]()
     for start, stop, device, action in order:
         action = replace(action, stage=whole[action.stage])
@@ -267,8 +252,8 @@ def _together(route: Route, order: Sequence[Timed]) -> list[Timed]:
     return list(found.values())
 
 
-def _rehearsed(plan: Plan, actions: Mapping[str, Sequence[Action]]) -> list[Timed]:
-    """What the devices of a route did in the step that was rehearsed; nothing if none was."""
+def _simulated(plan: Plan, actions: Mapping[str, Sequence[Action]]) -> list[Timed]:
+    """The timed actions of the plan's simulated step; empty if it has none that match `actions`."""
     kinds, order = {"forward": "F", "backward": "B", "backward-input": "I", "backward-weight": "W"}, list[Timed]()
     for device, own in actions.items():
         spans = [s for s in (plan.prediction.spans if plan.prediction else ()) if s.peer == device and s.name in kinds]

@@ -1,4 +1,4 @@
-"""Predictions as people read them: a table of mixings, the best of them, and a chart of where which one wins."""
+"""The text output of predictions: a table of synchronisation algorithms, the best one, and a crossover chart."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from shoal.utils import text, toml
 from shoal.utils.units import show_bandwidth, show_seconds
 
 WINS = 1.05
-"""From this gain on a decentralised mixing is said to win: a difference that predictions can tell."""
+"""A decentralised algorithm wins from this speed-up on; predictions cannot resolve less."""
 
 
 HEADS = ("mixing", "step", "by", "computing", "traffic", "exposed", "hides", "sent", "$ a step", "formula")
 DISPENSABLE = ("formula", "traffic", "computing", "by", "sent", "exposed")
-"""Columns that a narrow terminal goes without, in this order."""
+"""Columns that are dropped in a narrow terminal, in this order."""
 
 
 def forecast_lines(
@@ -32,18 +32,16 @@ def forecast_lines(
     everything: bool = False,
     columns: int | None = None,
 ) -> list[str]:
-    """The table, the best first, what was left out and why, and the best.
+    """The table of algorithms, best first, the omitted ones with reasons, and a recommendation.
 
     Args:
-        workers: how many there are.
-        everything: every topology and codec, instead of each mixing's best, and all names of what was left out.
-        columns: of the terminal; None: lines may be as long as they are.
+        everything: list every topology and codec instead of each algorithm's best, and name all omitted algorithms.
+        columns: the terminal's width; None for no limit.
     """
     shown = sorted(found.all, key=lambda each: (each.cost(objective), each.step_s))
-    rows: Sequence[tuple[str, ...]] = [HEADS, *map(_row, shown)]
     if not everything:
         shown = _first([each for each in shown if each not in found.lighter])
-        rows = _with_lighter([HEADS, *map(_row, shown)], shown, found.lighter)
+    table = _table(shown, () if everything else found.lighter)
     lines = []
     if len(shown) < len(found.all):
         lines += ["", f"each on its best topology; --all shows all {len(found.all)}"]
@@ -52,34 +50,34 @@ def forecast_lines(
     scatter = job.simulate
     if scatter.jitter != "none":
         lines.append(f"with {scatter.jitter} jitter of {scatter.spread:.0%}; exposed time includes waiting for others")
-    return fitted(rows, lines, columns, DISPENSABLE)
+    return fitted(table, lines, columns, DISPENSABLE)
 
 
-def fitted(
-    rows: Sequence[tuple[str, ...]], lines: Sequence[str], columns: int | None, dispensable: Sequence[str]
-) -> list[str]:
-    """A table, heads first, and the `lines` below it in so many `columns`, if need be without some of its own."""
+def fitted(table: text.Table, lines: Sequence[str], columns: int | None, dispensable: Sequence[str]) -> list[str]:
+    """`table` and the `lines` below it within a width of `columns`, dropping `dispensable` columns as needed."""
     if columns is None:
-        return [*text.aligned(rows), *lines]
-    fitting = _narrowed(rows, columns, dispensable)
-    if missing := [head for head in rows[0] if head not in fitting[0]]:
+        return [*table.lines(), *lines]
+    narrow = table
+    for head in dispensable:
+        if max(map(len, narrow.lines())) > columns:
+            narrow = narrow.without(head)
+    if missing := [head for head in table.head if head not in narrow.head]:
         lines = [f"no room for: {', '.join(missing)}; a wider terminal shows them, and --json", *lines]
-    return [*text.aligned(fitting), *_wrapped(lines, columns)]
+    return [*narrow.lines(), *_wrapped(lines, columns)]
 
 
-def _with_lighter(
-    rows: Sequence[tuple[str, ...]], shown: Sequence[Forecast], lighter: Sequence[Forecast]
-) -> Sequence[tuple[str, ...]]:
-    """`rows`, a head and one for each of `shown`, with what the mixing's step takes in the lighter codec."""
-    if not lighter:
-        return rows
-    steps = {each.choice.mixing: text.clock(each.step_s) for each in lighter}
-    column = [f"in {lighter[0].choice.codec}", *(steps.get(each.choice.mixing, "–") for each in shown)]
-    return [(*row[:2], cell, *row[2:]) for row, cell in zip(rows, column, strict=True)]
+def _table(shown: Sequence[Forecast], lighter: Sequence[Forecast]) -> text.Table:
+    """A row for each of `shown`, and a column for each algorithm's step time with the codec of `lighter`."""
+    rows = [HEADS, *map(_row, shown)]
+    if lighter:
+        steps = {each.choice.mixing: text.clock(each.step_s) for each in lighter}
+        column = [f"in {lighter[0].choice.codec}", *(steps.get(each.choice.mixing, "–") for each in shown)]
+        rows = [(*row[:2], cell, *row[2:]) for row, cell in zip(rows, column, strict=True)]
+    return text.Table(rows[0], rows[1:])
 
 
 def _first(shown: Sequence[Forecast]) -> list[Forecast]:
-    """The first of each mixing and codec."""
+    """The first forecast of each algorithm and codec."""
     first: dict[tuple[str, str], Forecast] = {}
     for each in shown:
         first.setdefault((each.choice.mixing, each.choice.said_codec), each)
@@ -99,7 +97,7 @@ def _left_out(found: Forecasts, *, everything: bool) -> list[str]:
 
 
 def _best(found: Forecasts, job: Job, objective: Objective, workers: int) -> list[str]:
-    """What is best of those that lose nothing; and what is better, at the price of something."""
+    """The best exact algorithm, and faster approximate ones."""
     least = found.best(objective, exact=found.any_exact)
     lines = [f"least {objective}: {_total(least, job)}"]
     if found.any_exact:
@@ -108,7 +106,7 @@ def _best(found: Forecasts, job: Job, objective: Objective, workers: int) -> lis
             lines.append(f"with nearly the same loss after as many steps: {_total(near, job)}")
         other = found.best(objective, exact=False)
         if other not in (least, near):
-            lines.append(f"less with {_total(other, job)}; what that does to the loss, a rehearsal tells")
+            lines.append(f"less with {_total(other, job)}; shoal simulate shows the effect on the loss")
     if found.alone and found.alone[objective][1].cost(objective) < least.cost(objective):
         lines += ["", *_one_machine(found, least, objective)]
     lines += _patience(least.step_s, job)
@@ -121,8 +119,8 @@ def _best(found: Forecasts, job: Job, objective: Objective, workers: int) -> lis
 
 
 def remarks(before: Job, job: Job, cluster: Cluster, plan: Plan) -> list[str]:
-    """What its predicted time does not say of a data-parallel plan: that one machine alone would be faster, and what
-    else to look at if `before`, the job as it was written, left the mixing open and gossips now."""
+    """Remarks on a data-parallel plan: whether one machine alone would be faster, and what else to tune if `before`,
+    the job as written, left the algorithm to Shoal, which chose gossip."""
     if plan.pipelined:
         return []
     lines = [] if plan.prediction is None else _patience(plan.prediction.step_s, job)
@@ -137,44 +135,44 @@ def remarks(before: Job, job: Job, cluster: Cluster, plan: Plan) -> list[str]:
 
 
 def _patience(step_s: float, job: Job) -> list[str]:
-    """That a run would give up before a step is over."""
+    """A warning if a step takes longer than the run's deadline for waiting."""
     if step_s < job.run.wait_deadline:
         return []
     limit = text.clock(job.run.wait_deadline)
-    return [f"a run would give up waiting after {limit}: write a longer run.wait_deadline than such a step"]
+    return [f"a run would give up waiting after {limit}: set run.wait_deadline above the step time"]
 
 
 def advice_lines(suggestions: Sequence[Suggestion]) -> list[str]:
-    """What to try who comes from all-reduce, each with its reason."""
+    """Settings to try when switching from all-reduce to gossip, each with its reason."""
     return _suggested("from all-reduce to gossip, if the job is tuned for the former:", suggestions)
 
 
 def _one_machine(found: Forecasts, least: Forecast, objective: Objective) -> list[str]:
-    """That one machine beats the least of those that exchange everything, and what would beat it."""
+    """Says that one machine beats the best exact algorithm, and what would beat that machine."""
     device, alone = found.alone[objective]
 
-    def said(each: Forecast) -> str:
+    def cost(each: Forecast) -> str:
         return text.clock(each.step_s) if objective == "time" else f"{each.dollars:.3g} $"
 
     lines = [
         f"one machine alone is {'faster' if objective == 'time' else 'cheaper'}: a step's whole batch takes"
-        f" {device} {said(alone)}, and all {said(least)} with {least.choice}"
+        f" {device} {cost(alone)}, and all {cost(least)} with {least.choice}"
     ]
     others = found.better_than_alone(objective)
     local = [each for each in others if each.every > 1 and each.choice.codec in (None, "none")]
-    coded = [each for each in others if each.every == 1 and each.choice.said_codec != "none"]
-    lines += [f"  local steps would help: {said(each)} with {each.choice}" for each in local[:1]]
-    lines += [f"  fewer bytes would help: {said(each)} with {each.choice}" for each in coded[:1]]
+    compressed = [each for each in others if each.every == 1 and each.choice.said_codec != "none"]
+    lines += [f"  local steps would help: {cost(each)} with {each.choice}" for each in local[:1]]
+    lines += [f"  fewer bytes would help: {cost(each)} with {each.choice}" for each in compressed[:1]]
     if not others:
-        lines.append("  nothing that was looked at beats it; a larger batch.size gives more to compute per byte")
+        lines.append("  no algorithm that was compared beats it; a larger batch.size gives more to compute per byte")
     return lines
 
 
 def _suggested(head: str, suggestions: Sequence[Suggestion]) -> list[str]:
-    return [head, *(f"  {_said(each)}: {each.why}" for each in suggestions)]
+    return [head, *(f"  {_setting(each)}: {each.why}" for each in suggestions)]
 
 
-def _said(suggestion: Suggestion) -> str:
+def _setting(suggestion: Suggestion) -> str:
     if suggestion.value is None:
         return f"keep {suggestion.key}"
     return f"{suggestion.key} = {toml.inline(suggestion.value)}"
@@ -182,14 +180,15 @@ def _said(suggestion: Suggestion) -> str:
 
 def _total(each: Forecast, job: Job) -> str:
     price = "" if each.dollars is None else f", {each.dollars * job.run.steps:.4g} $"
-    return f"{each.choice}, by {each.source}: {job.run.steps} steps in {text.clock(each.step_s * job.run.steps)}{price}"
+    took = f"{text.plural(job.run.steps, 'step')} in {text.clock(each.step_s * job.run.steps)}"
+    return f"{each.choice}, by {each.source}: {took}{price}"
 
 
 def crossover_lines(chart: Crossover) -> list[str]:
-    """The better all-reduce's step time over the best decentralised one's, bandwidth across and latency down."""
+    """The speed-up of the best decentralised algorithm over all-reduce, by bandwidth (columns) and latency (rows)."""
     bandwidths = list(dict.fromkeys(cell.bandwidth_bytes_per_s for cell in chart.cells))
     letters = {choice: chr(ord("a") + n) for n, choice in enumerate(dict.fromkeys(cell.best for cell in chart.cells))}
-    rows = [(f"{chart.varied}", *(show_bandwidth(bandwidth) for bandwidth in bandwidths))]
+    head, rows = (f"{chart.varied}", *map(show_bandwidth, bandwidths)), []
     for latency in dict.fromkeys(cell.latency_s for cell in chart.cells):
         cells = [cell for cell in chart.cells if cell.latency_s == latency]
         marks = [
@@ -199,12 +198,12 @@ def crossover_lines(chart: Crossover) -> list[str]:
         rows.append((show_seconds(latency), *marks))
     named = [f"{letter} {choice}" for choice, letter in letters.items()]
     return [
-        "the step of the better all-reduce, around a ring or direct, over the best decentralised one's, by formula",
+        "step time of all-reduce (the faster of ring and direct) ÷ that of the best decentralised one, by formula",
         "",
-        *text.aligned(rows),
+        *text.Table(head, rows).lines(),
         "",
         f"a letter: decentralised wins by {WINS - 1:.0%} or more, with {', '.join(named)}",
-        "~ rough: a formula of the two is no number to go by; rehearse such a cluster",
+        "~ rough: one of the two formulas is unreliable here; simulate such a cluster",
     ]
 
 
@@ -227,18 +226,8 @@ def _row(each: Forecast) -> tuple[str, ...]:
     )
 
 
-def _narrowed(rows: Sequence[tuple[str, ...]], columns: int, dispensable: Sequence[str]) -> Sequence[tuple[str, ...]]:
-    """`rows`, heads first, without as many of the `dispensable` columns as it takes to fit."""
-    for head in dispensable:
-        if max(map(len, text.aligned(rows))) <= columns:
-            break
-        k = rows[0].index(head)
-        rows = [row[:k] + row[k + 1 :] for row in rows]
-    return rows
-
-
 def _wrapped(lines: Sequence[str], columns: int) -> Iterator[str]:
-    """Text of at most so many columns; what goes on is indented."""
+    """`lines` wrapped at `columns`, with continuation lines indented."""
     for line in lines:
         indent = line[: len(line) - len(line.lstrip())]
         yield from textwrap.wrap(line, columns, subsequent_indent=f"{indent}    ") or [""]

@@ -1,6 +1,6 @@
-"""Progress while a run goes on: a live display on a terminal, a line per report elsewhere, or JSON lines.
+"""Progress of a running job: a live display on a terminal, a line per report elsewhere, or JSON lines.
 
-`Progress` keeps what the leader's reports said; the displays only show it, and the summary is made from it.
+`Progress` accumulates the leader's reports. The displays only show it, and the summary is built from it.
 """
 
 from __future__ import annotations
@@ -20,19 +20,23 @@ from rich.table import Table
 from rich.text import Text
 
 from shoal.runtime.worker import Report
-from shoal.utils.text import baselines, clock, count, nats, size, to_json
+from shoal.utils.text import baselines, clock, count, nats, plural, size, to_json
 from shoal.utils.units import show_seconds
 
 UNPRINTED = ("sample", "done", "members", "refused")
-"""Reports that may give no line."""
+"""Reports that may print no line."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Progress:
-    """What is known of a run, from its leader's reports. Losses are nats per token, `seconds` the world's time.
+    """The state of a run according to its leader's reports. Losses are nats per token; `seconds` is the run's own time.
 
     Args:
-        clock: wall clock in seconds, from which the time left is computed.
+        clock: wall clock in seconds, for the estimate of the time left.
+        parameters: the trainable ones.
+        tokens_per_step: all input tokens, including padding and prompts.
+        tokens_per_s: labelled tokens only, since the previous report.
+        pretrained: training began with trained weights, so n-gram baselines say nothing about its progress.
     """
 
     clock: Callable[[], float] = time.monotonic
@@ -54,21 +58,26 @@ class Progress:
     sample: str | None = None
     held_out_before: float | None = None
     sample_before: str | None = None
-    """Both of a pretrained model, before the first step."""
+    """Both from a pretrained model, before the first step."""
+    pretrained: bool = False
     prompt: str = ""
     started: float | None = None
     waiting: str = ""
-    """Why this member of a pooled run does not train at the moment."""
+    """Why this member of a pooled run is not training at the moment."""
     again: int = 0
-    """Samples that were lost with a worker, and drawn again."""
+    """Samples that were lost with a failed worker and drawn again."""
     twice: int = 0
-    """Samples that two halves of the run have both seen."""
+    """Samples that both sides of a network partition trained on."""
     refused: dict[str, str] = field(default_factory=dict)
-    """Whose contributions were left out, and who said so first."""
+    """Worker whose contributions were rejected → the first worker that reported it."""
+    _timed_from: tuple[int, float] | None = field(default=None, init=False)
+    """Step and wall-clock time of the first step report since the start or the last membership change."""
 
     def __call__(self, report: Report) -> None:
-        """Take in what `report` says."""
+        """Update the state from `report`."""
         fields = report.fields
+        if report.kind in ("start", "members", "plan", "waiting"):
+            self._timed_from = None
         match report.kind:
             case "start":
                 self.started = self.clock()
@@ -80,9 +89,11 @@ class Progress:
                 self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
                 self.sent_bytes, self.received_bytes = fields["sent_bytes"], fields["received_bytes"]
                 self.seconds = fields["seconds"]
+                self._timed_from = self._timed_from or (self.step, self.clock())
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
-                self.held_out_before = self.held_out_before if fields["step"] else fields["loss"]
+                if not fields["step"]:
+                    self.held_out_before, self.pretrained = fields["loss"], True
                 self.baselines = fields.get("baselines") or self.baselines
             case "checkpoint":
                 self.checkpoint = fields["path"]
@@ -97,6 +108,7 @@ class Progress:
             case "plan":
                 self.started, self.waiting = self.started or self.clock(), ""
                 self.steps, self.step = fields["steps"], fields["step"]
+                self.peers = (*fields["layers"], *fields["spares"])
             case "waiting":
                 self.steps, self.waiting = fields["steps"], fields["text"]
             case "refused":
@@ -106,7 +118,7 @@ class Progress:
 
     @property
     def activity(self) -> str:
-        """What the workers are doing, as far as their reports tell."""
+        """What the workers are doing, according to their reports."""
         if self.waiting:
             return self.waiting
         if self.started is None:
@@ -117,26 +129,33 @@ class Progress:
 
     @property
     def time_left(self) -> float | None:
-        """Wall-clock seconds to the last step at the speed so far, or None before the first report of a step."""
-        done = self.step - self.first_step
-        if self.started is None or done <= 0:
+        """Wall-clock seconds to the last step. None until the second step report: the first one includes start-up."""
+        if self._timed_from is None or self.step <= self._timed_from[0]:
             return None
-        return (self.clock() - self.started) / done * (self.steps - self.step)
+        step, at = self._timed_from
+        return (self.clock() - at) / (self.step - step) * (self.steps - self.step)
+
+    @property
+    def reference(self) -> str:
+        """The losses with which the held-out loss is compared; may be empty."""
+        if not self.pretrained:
+            return baselines(self.baselines)
+        return f"{nats(self.held_out_before)} before training" if self.held_out_before and self.held_out_step else ""
 
 
 class Display(ExitStack):
-    """Shows the reports of one run. Entered while the run goes on; leaves the terminal as a line-by-line one."""
+    """Shows the reports of one run while it is entered, and restores the terminal afterwards."""
 
     def __init__(self, progress: Progress) -> None:
         super().__init__()
         self.progress = progress
 
     def __call__(self, report: Report) -> None:
-        """Show `report`, which `progress` has taken in already."""
+        """Show `report`, which `progress` has already received."""
         raise NotImplementedError
 
     def note(self, text: str) -> None:
-        """Say something beside the reports (where the run's folder is)."""
+        """Show a line that is not a report, such as the run's folder."""
         raise NotImplementedError
 
 
@@ -151,17 +170,17 @@ class JsonLines(Display):
         self.write({"kind": report.kind, **report.fields})
 
     def note(self, text: str) -> None:
-        """Scripts find what is said here in the last line, the summary."""
+        """Ignored: scripts find the same facts in the last line, the summary."""
 
     def write(self, line: Mapping[str, Any]) -> None:
         json_line(line, self._out)
 
 
-def json_line(said: Mapping[str, Any], out: TextIO | None = None) -> None:
-    """Write an object as a line, in one piece: other threads write theirs at any moment."""
-    there = sys.stdout if out is None else out
-    there.write(f"{to_json(said)}\n")
-    there.flush()
+def json_line(value: Mapping[str, Any], out: TextIO | None = None) -> None:
+    """Write `value` as one line in a single call, because other threads write lines too."""
+    file = sys.stdout if out is None else out
+    file.write(f"{to_json(value)}\n")
+    file.flush()
 
 
 class Plain(Display):
@@ -181,7 +200,7 @@ class Plain(Display):
 
 
 class Live(Plain):
-    """A bar with the latest figures at the bottom of a terminal; what is worth keeping scrolls above it."""
+    """A progress bar with the latest figures at the bottom of a terminal; other reports scroll above it."""
 
     def __init__(self, progress: Progress, console: Console) -> None:
         super().__init__(progress, console)
@@ -209,13 +228,13 @@ class Live(Plain):
             Text(f"{clock(p.clock() - p.started)} elapsed", style="dim"),
         )
         figures = Table.grid(padding=(0, 2))
-        figures.add_row("loss", Text(nats(p.loss), style="bold"), "held-out", nats(p.held_out), baselines(p.baselines))
+        figures.add_row("loss", Text(nats(p.loss), style="bold"), "held-out", nats(p.held_out), p.reference)
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         return Group(head, figures)
 
 
 def display(progress: Progress, *, as_json: bool = False, console: Console | None = None) -> Display:
-    """The display for where standard output goes: JSON lines if asked, live on a terminal, else plain lines."""
+    """The display for standard output: JSON lines if requested, live on a terminal, else plain lines."""
     if as_json:
         return JsonLines(progress)
     console = console or Console()
@@ -223,30 +242,30 @@ def display(progress: Progress, *, as_json: bool = False, console: Console | Non
 
 
 def _speed(p: Progress) -> str:
-    """Tokens per second, or, where no tokens are counted (timing mode), how long a step takes."""
+    """The throughput, or the step time where no tokens are counted (timing mode)."""
     if p.tokens_per_s:
-        return f"{count(p.tokens_per_s)} tokens/s"
+        return f"{count(p.tokens_per_s)} labelled tokens/s"
     return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
 def _line(report: Report, p: Progress) -> str:
-    """The line that says what `report` says; empty where the summary will say it."""
+    """The text for `report`; empty if the summary will show it."""
     fields = report.fields
     match report.kind:
         case "start":
             where = f", from step {p.first_step}" if p.first_step else ""
-            work = f"{p.parameters:,} parameters, {p.steps:,} steps of {p.tokens_per_step:,} tokens"
-            return f"{len(p.peers)} worker{'s' * (len(p.peers) != 1)}, {work}{where}"
+            steps = f"{plural(p.steps, 'step')} of {plural(p.tokens_per_step, 'input token')}"
+            return f"{plural(len(p.peers), 'worker')}, {plural(p.parameters, 'trainable parameter')}, {steps}{where}"
         case "step":
             left = f"  {clock(p.time_left)} left" if p.time_left is not None else ""
             moved = f"sent {size(p.sent_bytes)}  received {size(p.received_bytes)}"
             loss = f"loss {nats(p.loss)}  " if p.loss is not None else ""
             return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}"
         case "eval":
-            beside = f"  ({baselines(p.baselines)})" if p.baselines else ""
+            more = f"  ({p.reference})" if p.reference else ""
             if fields.get("consensus"):
-                beside += f"  consensus distance {fields['consensus']:.3g} ({fields['drift']:.2%})"
-            return f"step {fields['step']}/{p.steps}  held-out loss {nats(fields['loss'])}{beside}"
+                more += f"  consensus distance {fields['consensus']:.3g} ({fields['drift']:.2%})"
+            return f"step {fields['step']}/{p.steps}  held-out loss {nats(fields['loss'])}{more}"
         case "refused" if p.refused.get(fields["source"]) != fields["by"]:
             return ""
         case "compression" | "drifting" | "untrained" | "note" | "unsaved" | "refused":
@@ -254,7 +273,7 @@ def _line(report: Report, p: Progress) -> str:
         case "waiting":
             return fields["text"]
         case "plan":
-            back = f", {fields['rolled_back']} steps are repeated" if fields["rolled_back"] else ""
+            back = f", rolled back by {plural(fields['rolled_back'], 'step')}" if fields.get("rolled_back") else ""
             held = [f"  {peer}  {layers}" for peer, layers in fields["layers"].items()]
             held += [f"  {peer}  spare" for peer in fields["spares"]]
             return "\n".join([f"step {fields['step']}/{p.steps}  plan {fields['epoch']}{back}", *held])
@@ -262,5 +281,5 @@ def _line(report: Report, p: Progress) -> str:
             return f"step {fields['step']}/{p.steps}  checkpoint {fields['path']}"
         case "stopping":
             return f"asked to stop: all workers have stopped after step {fields['step']}"
-        case "sample" | "done" | "members":  # who is connected is told by whoever connects them
+        case "sample" | "done" | "members":  # the launcher announces members that come and go
             return ""

@@ -1,4 +1,4 @@
-"""What the ranks of a training loop did in their steps, as PyTorch's profiler saw it, for people."""
+"""Text and JSON output for the ranks of a training loop that PyTorch's profiler recorded."""
 
 from __future__ import annotations
 
@@ -10,32 +10,31 @@ from shoal.analysis.profiled import Rank
 from shoal.utils import text
 from shoal.utils.units import show_seconds
 
-WORTH = 0.1
-"""Of a step: so much is worth a word."""
-MEANS = {
-    "talking": "communication that nothing hides: fewer bytes or fewer exchanges help, as in docs/drop-in.md",
-    "copying": "copies that nothing hides: pin the data's memory, and copy with non_blocking=True",
+NOTABLE = 0.1
+"""Activities above this fraction of a step get a remark."""
+REMARKS = {
+    "talking": "exposed communication: send fewer bytes or synchronise less often, see docs/wrapper.md",
+    "copying": "exposed copying: pin the data's memory, and copy with non_blocking=True",
     "data": "waiting for samples: give the DataLoader more workers",
 }
 
 
 def rank_lines(ranks: Sequence[Rank]) -> list[str]:
-    """A row for each rank, what is worth a change, and what took longest."""
-    rows = [["rank", "steps", "step", "computing", "talking", "copying", "data", "idle"]]
+    """A row per rank, remarks on bottlenecks, and the longest operators."""
+    rows = []
     for rank in ranks:
-        shares = [*rank.spent.values(), rank.idle_s]
-        told = [f"{seconds / rank.step_s:.0%}" for seconds in shares]
-        rows.append([rank.name, str(rank.steps or "all"), show_seconds(rank.step_s), *told])
-    slow = slowest(ranks)
-    lines = [*text.aligned(rows), ""]
-    if len(ranks) > 1 and _own(slow) > (1.0 + WORTH) * min(map(_own, ranks)):
+        shares = [f"{seconds / rank.step_s:.0%}" for seconds in (*rank.spent.values(), rank.idle_s)]
+        rows.append([rank.name, str(rank.steps or "all"), show_seconds(rank.step_s), *shares])
+    head = ("rank", "steps", "step", "computing", "communicating", "copying", "data", "idle")
+    slow, lines = slowest(ranks), [*text.Table(head, rows).lines(), ""]
+    if len(ranks) > 1 and _own(slow) > (1.0 + NOTABLE) * min(map(_own, ranks)):
         lines.append(f"{slow.name} is busy longest, {show_seconds(_own(slow))} a step: the others wait for it")
-    for kind, meaning in MEANS.items():
+    for kind, remark in REMARKS.items():
         share = max(rank.spent[kind] / rank.step_s for rank in ranks)
-        if share > WORTH:
-            lines.append(f"{share:.0%} of a step is {meaning}")
+        if share > NOTABLE:
+            lines.append(f"{share:.0%} of a step is {remark}")
     idle = max(rank.idle_s / rank.step_s for rank in ranks)
-    if idle > WORTH:
+    if idle > NOTABLE:
         what = (
             "the GPU has nothing to do: the host launches too slowly, or waits"
             if slow.gpu
@@ -47,7 +46,7 @@ def rank_lines(ranks: Sequence[Rank]) -> list[str]:
 
 
 def slowest(ranks: Sequence[Rank]) -> Rank:
-    """The one for which the others wait."""
+    """The rank for which the others wait."""
     return max(ranks, key=_own)
 
 
@@ -56,5 +55,5 @@ def ranks_json(ranks: Sequence[Rank]) -> dict[str, Any]:
 
 
 def _own(rank: Rank) -> float:
-    """Seconds of a step in which it does something that needs no other."""
+    """The rank's busy time per step, without communication."""
     return sum(seconds for kind, seconds in rank.spent.items() if kind != "talking")

@@ -1,4 +1,4 @@
-"""A comparison of two runs as people read it: one table, and what no table can say in words."""
+"""The text output of ``shoal compare``: a table, and remarks below it."""
 
 from __future__ import annotations
 
@@ -8,49 +8,37 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
-from rich.text import Text
 
 from shoal.analysis.report.compare import Comparison, Figures, Row, Worker
-from shoal.analysis.report.lanes import WARMUP
-from shoal.analysis.report.measured import UNKNOWN, Measured
-from shoal.utils.text import aligned
+from shoal.analysis.report.measured import Measured
+from shoal.analysis.steps import WARMUP
+from shoal.runtime.launch.log_reader import UNKNOWN
+from shoal.utils.text import Table, plural
 from shoal.utils.units import show_bytes, show_seconds, show_share
 
 WORKERS_SHOWN = 8
 KEYS_SHOWN = 12
 APART = 0.05
-"""A worker that is less above the median than this is not called slow."""
+"""A worker is called slow if it is more than this fraction above the median."""
 
 Cells = tuple[str, str, str, str]
 
 
 def show(found: Comparison, console: Console) -> None:
-    """Print `found`: with emphasis on a terminal, elsewhere as plain text."""
-    if not console.is_terminal:
-        console.print("\n".join(lines(found)), markup=False, highlight=False, soft_wrap=True)
-        return
-    head, *rows = table(found)
-    drawn = Table(*head, box=None, padding=(0, 2, 0, 0), header_style="bold")
-    for name, a, b, compared in rows:
-        drawn.add_row(
-            Text(name), Text(a), Text(b), Text(compared, style="bold" if name.startswith("step time") else "")
-        )
-    console.print(drawn)
-    console.print()
-    console.print("\n".join(words(found)), markup=False, highlight=False, soft_wrap=True)
+    """Print `found`; on a terminal, with the heading and the step time in bold."""
+    for n, line in enumerate(lines(found)):
+        style = "bold" if n == 0 or line.startswith("step time") else None
+        console.print(line, style=style, markup=False, highlight=False, soft_wrap=True)
 
 
 def lines(found: Comparison) -> list[str]:
-    """The table and the words, a line each, for logs and pipes."""
-    return [*aligned(table(found)), "", *words(found)]
+    return [*table(found).lines(), "", *remarks(found)]
 
 
-def table(found: Comparison) -> list[Cells]:
-    """Name, A, B, and B / A (of losses B - A). A column is of one kind, simulated or measured: its head says which."""
+def table(found: Comparison) -> Table:
+    """Name, A, B and B / A (for losses, B - A). The heading says whether each run is simulated or measured."""
     a, b = found.a, found.b
     rows: list[Cells] = [
-        ("", f"A: {_kind(a)}", f"B: {_kind(b)}", "B / A"),
         ("run", a.folder, b.folder, ""),
         ("world", a.world, b.world, ""),
         ("ended", a.status, b.status, ""),
@@ -63,15 +51,15 @@ def table(found: Comparison) -> list[Cells]:
         rows.append(_cells(row))
         if row.name.strip() == "90th percentile":
             rows += [_cells(worker) for worker in _workers(found.figures_a.workers, found.figures_b.workers)]
-    return rows
+    return Table(("", f"A: {_kind(a)}", f"B: {_kind(b)}", "B / A"), rows)
 
 
-def words(found: Comparison) -> Iterator[str]:
-    """How the runs were compared, how far their losses are apart, who is slow, what differs, and what is missing."""
+def remarks(found: Comparison) -> Iterator[str]:
+    """The compared steps, the difference in loss, slow workers, differing settings and gaps in the logs."""
     yield from _how(found)
     yield from _losses(found)
     for letter, run in (("A", found.figures_a), ("B", found.figures_b)):
-        yield from (f"{text} of {letter}: {who}" for text, who in _slowest(run))
+        yield from (f"{text} of {letter}: {worker}" for text, worker in _slowest(run))
     yield from _differences("job", found.job)
     yield from _differences("cluster", found.cluster)
     for letter, measured in (("A", found.a), ("B", found.b)):
@@ -85,7 +73,8 @@ def _how(found: Comparison) -> Iterator[str]:
     elif found.figures_a.steps or found.figures_b.steps:
         yield f"steps: no timed step in common, so each run's figures are over its own steps, {warmup}"
     if found.left_out:
-        yield f"steps: {len(found.left_out)} left out, before which only one run evaluated or saved a checkpoint"
+        causes = "an evaluation, a checkpoint or a membership change"
+        yield f"steps: {len(found.left_out)} left out, interrupted in only one run by {causes}"
 
 
 def _losses(found: Comparison) -> Iterator[str]:
@@ -96,8 +85,8 @@ def _losses(found: Comparison) -> Iterator[str]:
     far = (
         f"{apart:.3g} apart at most, at step {step}" if math.isfinite(apart) else f"only one is a number at step {step}"
     )
-    equal = f"losses: equal to the bit at all {len(found.losses)} common steps"
-    yield equal if apart == 0.0 else f"losses: at {len(found.losses)} common steps {far}"
+    common = plural(len(found.losses), "common step")
+    yield f"losses: equal to the bit at all {common}" if apart == 0.0 else f"losses: at {common} {far}"
     runs = (found.a, found.b)
     lacking = {peer for step in found.losses for run in runs for peer in run.peers if peer not in run.losses[step]}
     if lacking:
@@ -105,9 +94,9 @@ def _losses(found: Comparison) -> Iterator[str]:
 
 
 def _slowest(run: Figures) -> Iterator[tuple[str, str]]:
-    """Who takes longest per step, and who computes longest: where all wait for one another, only the latter differs."""
+    """The workers with the longest step and computing time. In a synchronous run only the latter differs."""
     steps = {peer: worker.step_s for peer, worker in run.workers.items()}
-    computing = {peer: told.computing_s for peer, told in run.workers.items() if told.computing_s is not None}
+    computing = {peer: each.computing_s for peer, each in run.workers.items() if each.computing_s is not None}
     for text, seconds in (("slowest worker", steps), ("longest computing worker", computing)):
         if len(seconds) > 1:
             peer = max(seconds, key=lambda peer: seconds[peer])
@@ -118,7 +107,7 @@ def _slowest(run: Figures) -> Iterator[tuple[str, str]]:
 
 
 def _workers(a: Mapping[str, Worker], b: Mapping[str, Worker]) -> Iterator[Row]:
-    """Step times of the workers, in their order; of many only the slowest."""
+    """The workers' step times, in their order; of many workers, only the slowest."""
     peers = list(dict.fromkeys([*a, *b]))
     longest = [max((worker.step_s for worker in run.values()), default=0.0) for run in (a, b)]
     slowness = {

@@ -1,4 +1,4 @@
-"""The end of a run: what came of it, where things lie, and what to type next. Also written to ``summary.json``."""
+"""The summary of a finished run: results, files and the commands to type next. Also written to ``summary.json``."""
 
 from __future__ import annotations
 
@@ -9,29 +9,30 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Literal
 
+from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.progress import Progress
 from shoal.runtime.launch.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
-from shoal.utils.text import baselines, clock, count, size, to_json
+from shoal.utils.text import baselines, clock, count, plural, size, to_json
 
 World = Literal["processes", "lab", "virtual", "timing", "open", "joined"]
 PACE_DEBT_LIMIT = 0.02
-"""Beyond this share, a lab's figures of time are those of this machine, not of the cluster's devices."""
-
-_MEANING = {
-    "unigram": "how often each token occurs",
-    "bigram": "how often each token follows the one before it",
-}
+"""Above this fraction, a lab run's times reflect this machine rather than the cluster's devices."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Summary:
-    """What a run came to. Losses are nats per token; `seconds` is the world's time; `next` are commands to type.
+    """The result of a run. Losses are nats per token; `seconds` is the run's own time.
 
-    `pace_debt`: in a lab, by which share each worker's computations took longer than on its device. `again`: samples
-    that were lost with a worker and drawn again; `twice`: those that two halves of an open run have both seen.
-    `held_out_before` and `sample_before` are of a pretrained model before the first step; samples begin with `prompt`.
+    Args:
+        verdict: the loss compared with n-gram baselines; empty for a pretrained model.
+        tokens_per_s: all input tokens over `seconds`, which include start-up, evaluation and checkpoints.
+        next: commands to type.
+        pace_debt: in a lab, the fraction by which each worker computed longer than its emulated device would.
+        again: samples that were lost with a failed worker and drawn again.
+        twice: samples that both sides of a network partition trained on.
+        held_out_before, sample_before: from a pretrained model, before the first step. Samples begin with `prompt`.
     """
 
     name: str
@@ -65,12 +66,12 @@ class Summary:
     prompt: str = ""
 
     def write(self, folder: RunFolder) -> None:
-        """Write ``summary.json``, whole or not at all."""
+        """Write ``summary.json`` atomically."""
         write_whole(folder.summary, to_json(asdict(self), indent=1) + "\n")
 
     @classmethod
     def read(cls, folder: RunFolder) -> Summary | None:
-        """What `write` wrote; None if there is nothing, or nothing of this version."""
+        """Read ``summary.json``; None if it is missing or from another version."""
         with suppress(OSError, ValueError, TypeError, LookupError):
             raw = json.loads(folder.summary.read_text(encoding="utf-8"))
             failures = tuple(Failure(**failure) for failure in raw["failures"])
@@ -78,60 +79,64 @@ class Summary:
         return None
 
     def lines(self) -> list[str]:
-        """The summary for a terminal, a label and a text per line."""
+        """The summary for a terminal: a label and a text per line."""
         rows = [*self._ending(), *self._learned(), *self._speed(), *self._files()]
         rows += self._samples()
         rows += [("next" if n == 0 else "", command) for n, command in enumerate(self.next)]
         return [f"{label:<12}{text}".rstrip() for label, text in rows]
 
     def complaints(self) -> list[str]:
-        """What went wrong, the cause first: a line per failure that names its worker."""
+        """One line per failure, naming its worker; the cause comes first."""
         return [f"{failure.peer}: {failure.text}" for failure in _grouped(self.failures)]
 
     def _ending(self) -> list[tuple[str, str]]:
         virtual = " of virtual time" if self.world in ("virtual", "timing") else ""
-        spent = f"{self.step:,} of {self.steps:,} steps in {clock(self.seconds)}{virtual}"
-        rows = [(self.status, f"{spent if self.steps else 'before the first step'}, {self.workers} workers")]
+        steps = f"{self.step:,} of {plural(self.steps, 'step')}" if self.steps else plural(self.step, "step")
+        spent = f"{steps} in {clock(self.seconds)}{virtual}" if self.steps or self.step else "before the first step"
+        rows = [(self.status, f"{spent}, {plural(self.workers, 'worker')}")]
         lost = ", ".join(sorted({failure.peer for failure in self.failures}))
         return rows + [("lost", f"{lost}; the others continued")] * (self.status == "done" and bool(lost))
 
     def _learned(self) -> list[tuple[str, str]]:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]
-        said = ", ".join(f"{name} {value:.4f}" for name, value in losses if value is not None)
-        rows = [("loss", f"{said} nats per token")] if said else []
+        text = ", ".join(f"{name} {value:.4f}" for name, value in losses if value is not None)
+        texts = [f"{text} nats per token"] if text else []
         if self.held_out_before is not None and self.step:
-            rows += [("" if rows else "loss", f"held-out {self.held_out_before:.4f} before training")]
-        if self.verdict:
-            rows += [("" if rows else "loss", self.verdict)]
-        counts = {"drawn again, as their worker was lost": self.again, "seen by two halves of the run": self.twice}
-        if said := ", ".join(f"{number:,} {what}" for what, number in counts.items() if number):
-            rows += [("samples", said)]
+            after = "" if self.held_out_loss is None else f", {self.held_out_loss:.4f} after"
+            texts.append(f"held-out {self.held_out_before:.4f} before training{after}")
+        rows = [("" if n else "loss", text) for n, text in enumerate(filter(None, [*texts, self.verdict]))]
+        counts = {"drawn again after a failure": self.again, "trained twice during a network partition": self.twice}
+        if text := ", ".join(f"{number:,} {what}" for what, number in counts.items() if number):
+            rows += [("samples", text)]
         return rows
 
     def _samples(self) -> list[tuple[str, str]]:
-        """Where there is one from before training too, their prompt is shown once."""
+        """With samples from before and after training, their common prompt is shown once."""
         texts = {"sample": self.sample} if self.sample else {}
         if self.sample and self.sample_before:
             before, after = (text.removeprefix(self.prompt) for text in (self.sample_before, self.sample))
             texts = {"prompt": self.prompt.strip(), "before": before, "after": after}
-        quoted = {label: [("", f"| {_harmless(line)}") for line in text.split("\n")] for label, text in texts.items()}
+        quoted = {label: [("", f"| {_printable(line)}") for line in text.split("\n")] for label, text in texts.items()}
         return [row for label, lines in quoted.items() for row in ((label, ""), *lines)]
 
     def _speed(self) -> list[tuple[str, str]]:
         moved = f"{size(self.sent_bytes)} sent, {size(self.received_bytes)} received"
-        speed = f"{count(self.tokens_per_s)} tokens/s, " if self.tokens_per_s is not None else ""
+        speed = "" if self.tokens_per_s is None else f"{count(self.tokens_per_s)} input tokens/s including start-up, "
         return [("speed", f"{speed}{moved}"), *self._pace()]
 
     def _pace(self) -> list[tuple[str, str]]:
-        """A warning, if this machine could not compute as fast as the devices in the cluster file."""
+        """A warning if this machine could not compute as fast as the devices in the cluster file."""
         slow = {peer: debt for peer, debt in self.pace_debt.items() if debt > PACE_DEBT_LIMIT}
         if not slow:
             return []
         worst = max(slow, key=lambda peer: slow[peer])
         return [
-            ("pace", f"NOT KEPT by {len(slow)} of {len(self.pace_debt)} workers: on this machine {worst} took"),
+            (
+                "pace",
+                f"NOT KEPT by {len(slow)} of {plural(len(self.pace_debt), 'worker')}: on this machine {worst} took",
+            ),
             ("", f"{slow[worst]:.0%} longer to compute than its device would; do not trust the times of this run"),
-            ("", "(slower devices in the cluster file, fewer workers or a smaller batch would be kept)"),
+            ("", "(try slower devices in the cluster file, fewer workers or a smaller batch)"),
         ]
 
     def _files(self) -> list[tuple[str, str]]:
@@ -156,11 +161,11 @@ def summarize(
     command: str,
     pace_debt: Mapping[str, float] | None = None,
 ) -> Summary:
-    """Put together what `progress` saw and what the workers ended with.
+    """Combine `progress` with the workers' outcomes.
 
     Args:
-        checkpoint: the newest whole checkpoint in `folder`, for a run that did not live to name its own.
-        command: the one that started the run, without options for resuming.
+        checkpoint: the newest complete checkpoint in `folder`, for a run that ended without reporting one.
+        command: that started the run, without options for resuming.
     """
     ends = [outcomes[peer] for peer in sorted(outcomes)]
     status: Literal["done", "stopped", "failed"] = "done"
@@ -173,6 +178,8 @@ def summarize(
     seconds = max([progress.seconds, *(e.seconds for e in ends)])
     done = (step - progress.first_step) * progress.tokens_per_step
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
+    before = progress.held_out_before or reported(folder)[0].get(0)  # a resumed run has it from an earlier session
+    compared = status != "failed" and before is None and not progress.pretrained
     return Summary(
         name=name,
         folder=str(folder.root),
@@ -186,7 +193,7 @@ def summarize(
         train_loss=train_loss,
         held_out_loss=held_out,
         baselines=dict(progress.baselines),
-        verdict="" if status == "failed" else verdict(train_loss if held_out is None else held_out, progress.baselines),
+        verdict=verdict(train_loss if held_out is None else held_out, progress.baselines) if compared else "",
         tokens_per_s=done / seconds if seconds > 0 and done > 0 else None,
         sent_bytes=sum(e.sent_bytes for e in ends) or progress.sent_bytes,
         received_bytes=sum(e.received_bytes for e in ends) or progress.received_bytes,
@@ -194,7 +201,7 @@ def summarize(
         timeline=str(folder.timeline),
         metrics=str(folder.metrics),
         sample=progress.sample,
-        held_out_before=progress.held_out_before,
+        held_out_before=before,
         sample_before=progress.sample_before,
         prompt=progress.prompt,
         digests={e.peer: e.digest for e in ends},
@@ -211,32 +218,24 @@ def summarize(
 
 
 def verdict(loss: float | None, table: Mapping[str, float]) -> str:
-    """`loss` next to what trivial models reach on the same corpus, in words; empty where there is nothing to say.
+    """`loss` compared with n-gram baselines of the same corpus, in words; empty without either.
 
-    A baseline is the entropy of a table of frequencies: no table of pairs reaches a loss below the bigram's.
+    A baseline is the entropy of the n-gram frequencies, so no bigram model reaches a loss below the bigram baseline.
     """
-    if loss is None or not table:
+    if loss is None:
         return ""
-    beside = f"the corpus's {baselines(table).replace(', ', ' and ')}"
-    beaten = [name for name, value in table.items() if loss < value]
-    if not beaten:
-        easiest = max(table, key=lambda name: table[name])
-        return f"not yet below {beside}: it knows less than {_meaning(easiest)}"
-    if len(beaten) == len(table):
-        hardest = min(table, key=lambda name: table[name])
-        return f"below {beside}: it knows more than {_meaning(hardest)}"
-    best = min(beaten, key=lambda name: table[name])
-    missed = min(set(table) - set(beaten), key=lambda name: -table[name])
-    return f"next to {beside}: it knows more than {_meaning(best)}, not yet {_meaning(missed)}"
+    beaten = {name: value for name, value in table.items() if loss < value}
+    groups = {"below": beaten, "not yet below": {name: value for name, value in table.items() if name not in beaten}}
+    return "; ".join(
+        f"{relation} the corpus's baseline{'s' * (len(group) > 1)}: {baselines(group)}"
+        for relation, group in groups.items()
+        if group
+    )
 
 
-def _harmless(line: str) -> str:
-    """A line that a model wrote, without characters that would do something to the terminal."""
+def _printable(line: str) -> str:
+    """A generated line without control characters, which could affect the terminal."""
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in line.expandtabs(4))
-
-
-def _meaning(baseline: str) -> str:
-    return _MEANING.get(baseline, f"the {baseline} baseline")
 
 
 def _next(
@@ -254,7 +253,7 @@ def _next(
 def _next_open(
     status: str, folder: RunFolder, world: World, command: str, steps: int, checkpoint: str | None, *, alone: bool
 ) -> tuple[str, ...]:
-    """Args: alone: nobody else is in the run."""
+    """The commands after an elastic run. `alone`: no other machine is in it."""
     if status == "done" and world == "joined":
         return (f"shoal export {shlex.quote(str(folder.root))}",) if checkpoint else ()
     if world == "joined" and not checkpoint:
@@ -271,7 +270,7 @@ def _next_open(
 
 
 def _grouped(failures: Sequence[Failure]) -> list[Failure]:
-    """One failure for all workers that say the same (a data file that none of them finds)."""
+    """Merge failures with the same text, such as a data file that no worker finds."""
     by_text: dict[str, list[Failure]] = {}
     for failure in failures:
         by_text.setdefault(failure.text, []).append(failure)

@@ -1,4 +1,4 @@
-"""The timeline of a run: all workers' spans and events in one file that Perfetto (ui.perfetto.dev) opens."""
+"""A run's timeline: all workers' spans and events in one file for Perfetto (ui.perfetto.dev)."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from shoal.utils.text import to_json
 from shoal.utils.trace import timeline
 
 SPAN_LIMIT = 1_000_000
-"""Spans in one timeline, shared out evenly; the tools that show it do not take more."""
+"""Spans in one timeline, divided evenly among the workers; viewers cannot handle more."""
 HIDDEN = frozenset({"take", "digest"})
 """Events that only a replay needs; there may be one per message."""
 
 
 def write_timeline(folder: RunFolder, peers: Sequence[str]) -> Path:
-    """Merge what `peers` left in `folder` into ``timeline.json``, whole or not at all, and return its path.
+    """Merge the logs of `peers` into ``timeline.json``, atomically, and return its path.
 
-    Peers that left nothing, or a last line that is torn, are no obstacle: a failed run has a timeline too. Spans that
-    were dropped for want of room are counted under ``otherData``.
+    Missing logs and torn lines are skipped, so a failed run has a timeline too. Spans that were dropped because of a
+    limit are counted under ``otherData``.
     """
     spans, dropped, limit = [], {}, SPAN_LIMIT // max(1, len(peers))
     for peer in sorted(peers):

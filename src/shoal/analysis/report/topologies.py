@@ -1,4 +1,4 @@
-"""A topology as people read it: how fast it agrees, what it sends, how long a round takes, and a drawing of it."""
+"""Describes a topology: its rate of consensus, traffic and round time, as text, JSON or a Graphviz drawing."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _STEPS, _LINKS = 16, 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """One round. `links` are (from, to, weight) by the workers' places, a symmetric pair once, with from < to.
+    """One round. `links` are (from, to, weight) by worker index; a symmetric pair appears once, with from < to.
 
-    `groups` are the groups that average, where the round is a partition. `partners` are, per worker, the others that
-    it takes from; `sent` the bytes that each worker sends. `seconds` is None without a network to take them from.
+    `groups` are the groups that average, if the round is a partition. Per worker, `partners` counts those that it
+    receives from, and `sent` its bytes. `seconds` is None without a network.
     """
 
     symmetric: bool
@@ -35,7 +35,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shape:
-    """What there is to say about a topology for some workers. `contraction` is per period."""
+    """The properties of a topology on a given set of workers. `contraction` is per period."""
 
     name: str
     peers: tuple[str, ...]
@@ -50,12 +50,12 @@ class Shape:
 
     @property
     def per_step(self) -> float:
-        """The contraction of a step, if all steps of a period did the same."""
+        """The geometric mean of the contraction over the steps of a period."""
         return 0.0 if self.exact else self.contraction ** (1.0 / len(self.steps))
 
     @property
     def seconds(self) -> float | None:
-        """Of a mean round."""
+        """The mean time of a round."""
         found = [step.seconds for step in self.steps if step.seconds is not None]
         return sum(found) / len(found) if found else None
 
@@ -69,7 +69,7 @@ def shape_of(
     nbytes: float,
     underlay: Underlay | None = None,
 ) -> Shape:
-    """Look at one period. Args: nbytes: of the parameters. underlay: the network that the rounds share."""
+    """Analyse one period, for `nbytes` of parameters on the network `underlay`."""
     steps = tuple(
         _step(topology, tuple(peers), island, t, nbytes, underlay) for t in range(topology.period(peers, island))
     )
@@ -127,7 +127,7 @@ def shape_lines(shape: Shape) -> list[str]:
         else f"{shape.contraction:.6g} ({shape.per_step:.6g} per step)"
     )
     lines = [
-        f"{shape.name}: {n} worker{'s' * (n > 1)}, period {period}, {'directed' if shape.directed else 'symmetric'}",
+        f"{shape.name}: {text.plural(n, 'worker')}, period {period}, {'directed' if shape.directed else 'symmetric'}",
         f"  contraction per period  {agreed}",
         f"  spectral gap            {1.0 - shape.contraction:.6g}",
         f"  partners per step       {_span(min(partners), max(partners))}; links: {len(links)} in all",
@@ -146,7 +146,7 @@ def shape_lines(shape: Shape) -> list[str]:
 def _drawn(step: Step) -> str:
     if step.groups is not None:
         numbers = [" ".join(map(str, group)) for group in step.groups]
-        parts = [f"[{said}]" if " " in said else f"({said})" for said in numbers]
+        parts = [f"[{group}]" if " " in group else f"({group})" for group in numbers]
     else:
         parts = [f"{i}{'─' if step.symmetric else '→'}{j} {weight:.4g}" for i, j, weight in step.links]
         parts += [f"({i})" for i, count in enumerate(step.partners) if count == 0]
@@ -158,7 +158,7 @@ def _span(low: int, high: int) -> str:
 
 
 def shape_json(shape: Shape) -> dict[str, Any]:
-    """Everything, in bytes and seconds."""
+    """All figures, in bytes and seconds."""
     return {
         "topology": shape.name,
         "workers": list(shape.peers),
@@ -185,7 +185,7 @@ def shape_json(shape: Shape) -> dict[str, Any]:
 
 
 def shape_dot(shape: Shape) -> str:
-    """All links of a period in Graphviz's language; the label says at which steps and with which weight."""
+    """All links of a period as a Graphviz graph, labelled with their steps and weights."""
     lines = ["digraph topology {", "  layout=circo; node [shape=circle, fontname=sans-serif];"]
     lines += [f'  w{i} [label="{peer}"];' for i, peer in enumerate(shape.peers)]
     seen: dict[tuple[int, int], list[str]] = {}
@@ -193,5 +193,5 @@ def shape_dot(shape: Shape) -> str:
         for i, j, weight in step.links:
             seen.setdefault((i, j), []).append(f"{t}: {weight:.3g}")
     arrow = "forward" if shape.directed else "none"
-    lines += [f'  w{i} -> w{j} [dir={arrow}, label="{", ".join(said)}"];' for (i, j), said in sorted(seen.items())]
+    lines += [f'  w{i} -> w{j} [dir={arrow}, label="{", ".join(uses)}"];' for (i, j), uses in sorted(seen.items())]
     return "\n".join([*lines, "}", ""])

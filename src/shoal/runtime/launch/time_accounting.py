@@ -1,4 +1,4 @@
-"""What a worker spent its time on in some steps, from its spans."""
+"""Computes a worker's time breakdown from its spans."""
 
 from __future__ import annotations
 
@@ -8,25 +8,28 @@ from collections.abc import Iterable
 from shoal.core.world import Peer
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.runtime.worker.checkpointing import WHOLE
+from shoal.runtime.worker.replication import HEADER, PIECE, STORED
+from shoal.runtime.worker.spares import NOTICE
 from shoal.runtime.worker.stopping import AFTER, ASK, AT, WHEN
 from shoal.utils.intervals import Interval, common, length, union
 from shoal.utils.trace import Span
 
-BESIDE = frozenset({AFTER, ASK, AT, WHEN, WHOLE, "shard-written", "metric", "eval"})
-"""Messages of the worker's own protocols, which run beside training and hold nothing up: one waits for the end of the
-run from its beginning. Their bytes count, their time does not. Recorded runs may hold "shard-written", too."""
+BACKGROUND = frozenset({AFTER, ASK, AT, WHEN, WHOLE, HEADER, PIECE, STORED, NOTICE, "shard-written", "metric", "eval"})
+"""Kinds of messages that run in the background and never delay training; one waits from the start of the run to its
+end. Their bytes count, their time does not. Only runs of earlier versions contain "shard-written"."""
 
-PASSES = ("compute", "update")
+COMPUTING = ("compute", "update")
+"""Lanes that count as computing."""
 
 
 def spent(spans: Iterable[Span], window: Interval, steps: int) -> Spent:
-    """Of the spans of one worker, what lies within the `window`, which so many `steps` took."""
+    """One worker's mean step within `window`, which contains `steps` steps."""
     begin, end = window
     spans = [span for span in spans if span.stop > begin and span.start < end]
-    computing = common(union((s.start, s.stop) for s in spans if s.lane in PASSES), [window])
+    computing = common(union((s.start, s.stop) for s in spans if s.lane in COMPUTING), [window])
     waits, sent = defaultdict[Peer, list[Interval]](list), Counter[Peer]()
     for s in spans:
-        if s.lane == "wait" and s.name not in BESIDE:
+        if s.lane == "wait" and s.name not in BACKGROUND:
             waits[s.args.get("from", "")].append((s.start, s.stop))
         elif "ring" in s.args:
             waits[""].append((s.start, s.stop))

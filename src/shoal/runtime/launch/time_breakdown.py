@@ -1,4 +1,4 @@
-"""What a worker spends its time on, in a form that is told to others. Loads no torch."""
+"""A worker's time breakdown, in the form that members send each other. Does not import torch."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from typing import Any
 
 MOST = 8
-"""Others of whom is told: those who were waited for most, and to whom most was sent."""
+"""Peers listed in a message: those with the longest waits, and those that were sent the most bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spent:
-    """A step of one worker, a mean over `steps` of them.
+    """One worker's step, averaged over `steps` steps.
 
     Args:
-        waiting_s: whom it waited for → seconds in which it did not compute meanwhile; "" for a sum of all.
-        sent_bytes: by who got them.
+        waiting_s: peer → seconds spent waiting for it while not computing; the key "" stands for collectives.
+        sent_bytes: by recipient.
     """
 
     steps: int
@@ -28,14 +28,14 @@ class Spent:
     sent_bytes: Mapping[str, float]
 
     def told(self) -> list[Any]:
-        """Ready for JSON, and of bounded size."""
+        """Encode as a JSON value of bounded size."""
         most = [dict(Counter(each).most_common(MOST)) for each in (self.waiting_s, self.sent_bytes)]
         short = [{peer: float(f"{value:.3g}") for peer, value in each.items()} for each in most]
         return [self.steps, float(f"{self.step_s:.4g}"), float(f"{self.computing_s:.4g}"), *short]
 
     @classmethod
     def heard(cls, said: object) -> Spent | None:
-        """What somebody has `told`; None if it makes no sense."""
+        """Decode the result of `told`; None if it is malformed."""
         match said:
             case [int(steps), float() | int() as step_s, float() | int() as computing_s, dict(waits), dict(sent)]:
                 values = [step_s, computing_s, *waits.values(), *sent.values()]

@@ -1,9 +1,8 @@
-"""A run while it goes on: ``shoal watch``.
+"""Live view of a run: ``shoal watch``.
 
-`await_run` waits for a run to begin and gives a `Follower` of it, which reads what the run adds to its files and knows
-what the page of `shoal.analysis.report.page` would show. `watch_page` serves that page to a browser of this machine
-and tells it
-what changes; `watch_text` shows the run in a terminal.
+`await_run` waits for a run to begin and returns a `Follower`, which reads the run's files as they grow and keeps the
+content of its page (`shoal.analysis.report.page`) up to date. `watch_page` serves that page, with updates, to a browser
+on this machine; `watch_text` shows the run in a terminal.
 """
 
 from shoal.analysis.report.live.following import Follower

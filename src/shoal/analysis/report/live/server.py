@@ -1,7 +1,7 @@
-"""The page of a run that is watched, on this machine alone.
+"""The HTTP server of ``shoal watch``, for this machine only.
 
-Only a browser of this machine reaches the server, and pages of other places get nothing from it: it answers only under
-names of this machine, since others may lead here, too (DNS rebinding), and only to its own page and to persons.
+It listens on the loopback address. It answers only requests under a local host name, because other names can resolve to
+this address too (DNS rebinding), and only those from its own page or typed by the user.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from shoal.utils.text import to_json
 
 HOST = "127.0.0.1"
 HERE = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d{1,5})?", re.ASCII)
-"""As what a browser may know this server: through a tunnel it may have another port."""
+"""Accepted values of the Host header. The port may differ, as through a tunnel."""
 
 REMEMBERED = 8
-"""Versions of the page to which what is new can be told; who has seen an older one gets all."""
+"""Versions of the page that can be updated by a difference; a client with an older one gets everything."""
 BEAT_S = 10.0
-"""So often something is said to whoever listens: else nobody would notice that he has gone."""
+"""Interval of keep-alive messages, without which a closed connection would go unnoticed."""
 
 HEADERS = {
     "Cache-Control": "no-store",
@@ -38,8 +38,7 @@ HEADERS = {
 
 
 def allowed(headers: Mapping[str, str]) -> bool:
-    """Whether a request is one of a person's, or of the page itself: under a name of this machine, and from no other
-    origin."""
+    """Whether a request uses a local host name and does not come from another origin."""
     host = headers.get("Host", "")
     if not HERE.fullmatch(host):
         return False
@@ -50,10 +49,10 @@ def allowed(headers: Mapping[str, str]) -> bool:
 
 
 class Server:
-    """Serves what it is told to `show`, while it is entered.
+    """Serves the page last passed to `show`, while it is entered.
 
     Args:
-        port: 0 takes any free one.
+        port: 0 takes any free port.
 
     Raises:
         UserError: the port is taken.
@@ -64,7 +63,7 @@ class Server:
         try:
             self._http = _Http((HOST, port), self)
         except (OSError, OverflowError) as error:
-            hint = "name another one, or leave it out: then any free one is taken"
+            hint = "name another one, or leave it out to take any free port"
             raise UserError("cannot be used", key="--port", value=port, hint=hint) from error
         self._thread = threading.Thread(target=self._http.serve_forever, args=(0.1,), name="page", daemon=True)
 
@@ -85,7 +84,7 @@ class Server:
         self._thread.join()
 
     def show(self, shown: Shown) -> None:
-        """Tell every page that is open what is new."""
+        """Send the update to every open page."""
         with self._news:
             self._versions = [*self._versions[-REMEMBERED + 1 :], shown]
             self._news.notify_all()
@@ -95,14 +94,14 @@ class Server:
         return self._versions[-1]
 
     def version(self, name: str) -> Shown | None:
-        """The version with this name, if it is remembered."""
+        """The version with this name, if it is still kept."""
         return next((shown for shown in self._versions if shown.version == name), None)
 
     def after(self, old: Shown | None, within: float) -> Shown | None:
-        """What is newer than `old`, once there is something; None if there is nothing by then.
+        """Wait up to `within` seconds for a version newer than `old`; None on timeout.
 
         Raises:
-            BrokenPipeError: the server ends.
+            BrokenPipeError: the server is shutting down.
         """
         with self._news:
             self._news.wait_for(lambda: self._over or self.shown is not old, within)
@@ -112,7 +111,7 @@ class Server:
 
 
 class _Http(ThreadingTCPServer):
-    """`http.server` has one of its own, which asks the network for the name of this machine."""
+    """Used instead of `http.server.HTTPServer`, which looks up this machine's name on the network."""
 
     daemon_threads = True
     allow_reuse_address = True
@@ -133,7 +132,7 @@ class _Answer(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         asked = urlsplit(self.path)
-        if not allowed(self.headers):  # type: ignore[arg-type] - it is a mapping in all that is asked of it
+        if not allowed(self.headers):  # type: ignore[arg-type] - it has the mapping methods that are used
             self._refuse(HTTPStatus.FORBIDDEN)
         elif asked.path == "/":
             self._give("text/html; charset=utf-8", self._pages.shown.document().encode("utf-8", "replace"))
@@ -143,7 +142,7 @@ class _Answer(BaseHTTPRequestHandler):
             self._refuse(HTTPStatus.NOT_FOUND)
 
     def _follow(self, since: str) -> None:
-        """Server-sent events, as long as somebody listens."""
+        """Stream server-sent events until the client disconnects."""
         pages = self._pages
         self._begin("text/event-stream")
         known = pages.version(since)
@@ -153,8 +152,8 @@ class _Answer(BaseHTTPRequestHandler):
                 if new is None:
                     self.wfile.write(b": still there\n\n")
                     continue
-                said = to_json(new.since(known))
-                self.wfile.write(f"id: {new.version}\ndata: {said}\n\n".encode("utf-8", "replace"))
+                update = to_json(new.since(known))
+                self.wfile.write(f"id: {new.version}\ndata: {update}\n\n".encode("utf-8", "replace"))
                 known = new
         except OSError:
             self.close_connection = True
@@ -175,4 +174,4 @@ class _Answer(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Nobody wants to read who has asked for what."""
+        """Requests are not logged."""

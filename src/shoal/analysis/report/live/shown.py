@@ -1,4 +1,4 @@
-"""What a page shows at one time, and what must be said to whoever has seen it at an earlier one."""
+"""One version of the live page, and its difference from an earlier version."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ Chart = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shown:
-    """Args:
-    version: names it among all that any server has shown.
-    parts: name → its HTML, in their order; empty for one that is left out.
+    """One version of the page.
+
+    Args:
+        version: unique across servers.
+        parts: name → HTML, in page order; empty for a part that is left out.
     """
 
     version: str
@@ -24,14 +26,14 @@ class Shown:
     charts: Charts
 
     def document(self) -> str:
-        """The page, which asks for what is newer."""
+        """The page as HTML, with the script that asks for updates."""
         return page(self.title, self.parts, self.charts, version=self.version)
 
     def since(self, old: Shown | None) -> dict[str, Any]:
-        """Ready for JSON: the parts that are new, and of curves the points from the first new one on.
+        """The update from `old` as JSON data: changed parts, and each chart from its first changed point on.
 
         Args:
-            old: None if it is not known what the page shows.
+            old: None if the client's version is unknown.
         """
         parts = {} if old is None else old.parts
         charts = {} if old is None else old.charts
@@ -49,12 +51,12 @@ class Shown:
 
 
 def _grown(old: Chart | None, new: Chart | None) -> dict[str, Any]:
-    """`new` from the first point on in which it differs."""
+    """`new` from the first point that differs from `old`."""
     if new is None:
         return {"from": 0}
     first = 0
     if old is not None and [curve["name"] for curve in old["curves"]] == [curve["name"] for curve in new["curves"]]:
-        first = min(_alike(a, b) for a, b in zip(_lists(old), _lists(new), strict=True))
+        first = min(_common_prefix(a, b) for a, b in zip(_lists(old), _lists(new), strict=True))
     curves = [{**curve, "values": curve["values"][first:]} for curve in new["curves"]]
     return {**new, "from": first, "steps": new["steps"][first:], "seconds": new["seconds"][first:], "curves": curves}
 
@@ -63,8 +65,7 @@ def _lists(chart: Chart) -> list[list[Any]]:
     return [chart["steps"], chart["seconds"], *(curve["values"] for curve in chart["curves"])]
 
 
-def _alike(a: Iterable[Any], b: Iterable[Any]) -> int:
-    """How many elements they begin with in common."""
+def _common_prefix(a: Iterable[Any], b: Iterable[Any]) -> int:
     count = 0
     for one, other in zip(a, b, strict=False):
         if one != other:

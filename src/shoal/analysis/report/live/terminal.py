@@ -1,4 +1,4 @@
-"""A run in a terminal: its own progress display, made from what it has written down, with its workers below."""
+"""``shoal watch`` in a terminal: the progress display, rebuilt from the run's files, and a table of workers."""
 
 from __future__ import annotations
 
@@ -7,32 +7,32 @@ from contextlib import suppress
 from typing import Any, cast, get_args
 
 from rich.console import Console, Group
-from rich.table import Table
 from rich.text import Text
 
-from shoal.analysis.report.explaining import cause_text
 from shoal.analysis.report.live.following import Follower
 from shoal.analysis.report.live.watching import looks
-from shoal.analysis.report.page.content import Told
+from shoal.analysis.report.page import sections
+from shoal.analysis.report.page.content import Epochs, Told
 from shoal.analysis.report.progress import Display, JsonLines, Live, Plain, Progress
 from shoal.analysis.report.summary import Summary
+from shoal.analysis.report.tables import cause_table, layer_table
 from shoal.runtime.launch.log_reader import Tail
 from shoal.runtime.worker import Report
 from shoal.runtime.worker.reporting import Kind
-from shoal.utils.text import clock
-from shoal.utils.units import show_share
 
 MOST_WORKERS, MOST_CAUSES = 12, 3
-"""That a terminal has room for: the slowest, and what was waited for most."""
+"""Only the slowest workers and the largest causes fit into a terminal."""
 
 
 def watch_text(follower: Follower, *, as_json: bool = False, console: Console | None = None) -> None:
     """Show a run until it has ended, and then its summary.
 
     Raises:
-        KeyboardInterrupt: somebody presses Ctrl-C.
+        KeyboardInterrupt: the user pressed Ctrl-C.
     """
-    progress, console, reports = Progress(), console or Console(), Tail(follower.folder.metrics)
+    model = follower.told.prepared.job.model
+    progress = Progress(pretrained=bool(model.pretrained or model.weights))
+    console, reports = console or Console(), Tail(follower.folder.metrics)
     for report in _new(reports):
         _tell(report, progress)
     shown: Display = Plain(progress, console)
@@ -42,17 +42,20 @@ def watch_text(follower: Follower, *, as_json: bool = False, console: Console | 
         shown = _Watched(progress, console, follower)
     with shown:
         _tell(_start(follower.told, progress.step), progress, shown)
+        _tell(placed := _placement(follower.told.epochs, progress), progress, shown)
         if follower.told.going:
             for _ in looks(follower):
                 for report in _new(reports):
                     _tell(report, progress, shown)
+                if _differs(now := _placement(follower.told.epochs, progress), placed):
+                    _tell(placed := now, progress, shown)
                 if not follower.told.going:
                     break
     summary = Summary.read(follower.folder)
     if as_json:
         JsonLines(progress).write({"kind": "summary", **follower.told.summary})
     elif summary is None:
-        console.print("killed: it has left no summary")
+        console.print("killed: the run wrote no summary")
     else:
         console.print("\n".join(summary.lines()), markup=False, highlight=False, soft_wrap=True)
 
@@ -63,34 +66,39 @@ class _Watched(Live):
         super().__init__(progress, console)
 
     def _render(self) -> Group:
-        told = self._follower.told
-        return Group(super()._render(), *_causes(told), _workers(told))
+        return Group(super()._render(), *(Text(line, no_wrap=True) for line in _details(self._follower.told)))
 
 
-def _causes(told: Told) -> Iterator[Text]:
-    if isinstance(told.why, str):
-        return
-    total = sum(cause.seconds for cause in told.why.causes) or 1.0
-    most = [f"{cause_text(c)} {show_share(c.seconds / total)}" for c in told.why.causes[:MOST_CAUSES]]
-    yield Text(f"waited for  {', '.join(most)}")
+def _details(told: Told) -> Iterator[str]:
+    if not isinstance(told.why, str) and told.why.causes:
+        largest = [f"{name} {share}" for name, _, share in cause_table(told.why.causes).rows[:MOST_CAUSES]]
+        yield f"critical path  {', '.join(largest)}"
+    yield from sections.workers(told, slowest_first=True).without(*sections.MEMORY).first(MOST_WORKERS).lines()
+    if told.epochs.waiting:
+        yield f"waiting for members: {told.epochs.waiting}"
+    elif told.epochs.current is not None and told.epochs.current.layers:
+        yield from layer_table(told.epochs.current).first(MOST_WORKERS).lines()
 
 
-def _workers(told: Told) -> Table:
-    """The slowest first."""
-    drawn = Table("worker", "a step", "computing", "messages, and not computing", box=None, padding=(0, 2, 0, 0))
-    workers = sorted(told.figures.workers.items(), key=lambda found: -found[1].step_s)
-    for peer, worker in workers[:MOST_WORKERS]:
-        spent = ("–" if seconds is None else clock(seconds) for seconds in (worker.computing_s, worker.exposed_s))
-        drawn.add_row(Text(peer), clock(worker.step_s), *spent)
-    if len(workers) > MOST_WORKERS:
-        drawn.add_row(f"and {len(workers) - MOST_WORKERS} more")
-    return drawn
+def _placement(epochs: Epochs, progress: Progress) -> Report | None:
+    """The present plan of a pooled run, or why it waits, as the run itself reports it."""
+    epoch, fields = epochs.current, {"step": progress.step, "steps": progress.steps}
+    if epochs.waiting:
+        return Report(kind="waiting", fields={**fields, "text": f"waiting for members: {epochs.waiting}"})
+    if epoch is None or not epoch.layers:
+        return None
+    return Report(kind="plan", fields={**fields, "epoch": epoch.number, "layers": epoch.layers, "spares": epoch.spares})
 
 
-def _tell(report: Report, progress: Progress, shown: Callable[[Report], None] = lambda report: None) -> None:
-    with suppress(KeyError):  # a line of another version
-        progress(report)
-        shown(report)
+def _differs(a: Report | None, b: Report | None) -> bool:
+    return any((a and a.fields.get(key)) != (b and b.fields.get(key)) for key in ("epoch", "text"))
+
+
+def _tell(report: Report | None, progress: Progress, shown: Callable[[Report], None] = lambda report: None) -> None:
+    if report is not None:
+        with suppress(KeyError):  # a line written by another version
+            progress(report)
+            shown(report)
 
 
 def _new(reports: Tail) -> Iterator[Report]:
@@ -100,10 +108,10 @@ def _new(reports: Tail) -> Iterator[Report]:
 
 
 def _start(told: Told, step: int) -> Report:
-    """What the run said at its beginning, as if it were `step`: what is left is reckoned from there."""
-    prepared = told.prepared
+    """The run's start report, as if the run began at `step`."""
+    prepared, epoch = told.prepared, told.epochs.current
     fields: Mapping[str, Any] = {
-        "peers": list(told.measured.peers),
+        "peers": list(told.measured.peers if epoch is None else epoch.members),
         "steps": prepared.job.run.steps,
         "first_step": step,
         "parameters": sum(piece.numel for spec in prepared.plan.blocks for piece in spec.slices),

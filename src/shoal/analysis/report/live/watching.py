@@ -1,4 +1,4 @@
-"""Looking at a run as often as it costs next to nothing, and showing it in a browser."""
+"""Polls a run as often as a small CPU budget allows, and shows it in a browser."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from shoal.runtime.launch.credentials import is_going_on
 from shoal.runtime.worker import RunFolder
 
 LOOK_S, LOOK_CLOSELY_S = 1.0, 5.0
-"""Between two looks, at least."""
+"""The least time between two polls, and between two analyses of the spans."""
 
 SHARE = 0.01
-"""Of a processor's time that each of the two kinds of looks may take."""
+"""The fraction of one core that each of the two may use."""
 
 BEGIN_S, POLL_S = 60.0, 0.25
-"""How long a run is waited for that is not there yet, and how often it is looked for."""
+"""How long to wait for a run that does not exist yet, and how often to check."""
 
 
 def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None], within: float = BEGIN_S) -> Follower:
-    """The run that `find` finds, once it has begun.
+    """A `Follower` of the run that `find` returns, once that run has begun.
 
     Args:
-        tell: told what is waited for.
+        tell: called once with a message if there is a wait.
 
     Raises:
-        UserError: that of `find`, if it finds none by then.
+        UserError: from `find`, if there is still no run after `within` seconds.
     """
-    until, said = time.monotonic() + within, False
+    until, announced = time.monotonic() + within, False
     while True:
         late = time.monotonic() >= until
         try:
@@ -46,9 +46,9 @@ def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None], wit
             if late:
                 raise
             doing = "no such run yet"
-        if not said:
+        if not announced:
             tell(f"{doing}: waiting for it to begin, for {within:g} s at most")
-            said = True
+            announced = True
         time.sleep(POLL_S)
 
 
@@ -57,10 +57,7 @@ def _has_begun(folder: RunFolder) -> bool:
 
 
 def looks(follower: Follower) -> Iterator[News]:
-    """Look again and again, without end; each time what is new.
-
-    What the caller does between two looks counts as theirs.
-    """
+    """Poll forever, yielding what has changed. The caller's work between polls counts towards the CPU budget."""
     due, closely_due = time.monotonic() + LOOK_S, time.monotonic() + LOOK_CLOSELY_S
     while True:
         time.sleep(max(0.0, due - time.monotonic()))
@@ -73,14 +70,14 @@ def looks(follower: Follower) -> Iterator[News]:
 
 
 def watch_page(follower: Follower, *, port: int = 0, ready: Callable[[str], None]) -> None:
-    """Serve the page of a run until somebody presses Ctrl-C.
+    """Serve a run's page until the user presses Ctrl-C.
 
     Args:
-        port: 0 takes any free one.
-        ready: told its address.
+        port: 0 takes any free port.
+        ready: called with the page's address.
 
     Raises:
-        KeyboardInterrupt: somebody does.
+        KeyboardInterrupt: the user pressed Ctrl-C.
         UserError: the port is taken.
     """
     made, numbers = secrets.token_hex(4), count()

@@ -1,7 +1,7 @@
-"""One HTML file about a run, which needs nothing beside it: ``shoal report``.
+"""A self-contained HTML page about a run: ``shoal report``.
 
-`gather` reads the run's logs into a `Told`, `document` makes the page of it, `write_page` does both. Texts of people
-and models get into the page by `element.tag` alone, which keeps them text.
+`gather` reads the run's logs into a `Told`, `document` renders it, and `write_page` does both. Text from users and
+models enters the page only through `element.tag`, which escapes it.
 """
 
 from shoal.analysis.report.page.content import Told, gather

@@ -1,4 +1,4 @@
-"""The curves of a run over time, as the page's program draws them."""
+"""The data of a run's charts, in the form that ``page.js`` draws."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.analysis.report.page.thinning import Curve, kept
 
 
 def loss_chart(told: Told) -> dict[str, Any] | None:
-    """Training and held-out loss; None of a run that computed no values."""
+    """Training and held-out loss; None in timing mode."""
     steps = told.steps.with_loss
     held_out = {done - 1: loss for done, loss in told.held_out.items()}
     curves = {"training": [told.steps.loss(step) for step in steps], "held-out": [held_out.get(step) for step in steps]}
@@ -18,14 +18,15 @@ def loss_chart(told: Told) -> dict[str, Any] | None:
 
 
 def step_chart(told: Told) -> dict[str, Any] | None:
-    """How long steps took: the median and the slowest worker, and the prediction beside them."""
+    """Step times of the median and the slowest worker, and the prediction."""
     steps = told.steps.timed
     taken = [told.steps.taken(step) for step in steps]
     curves: dict[str, Curve] = {"median worker": [median for median, _ in taken]}
     if len(told.measured.peers) > 1:
         curves["slowest worker"] = [most for _, most in taken]
     if told.prediction is not None:
-        curves["predicted"] = [told.prediction.step_s] * len(steps)
+        first = told.epochs.first_step
+        curves["predicted"] = [told.prediction.step_s if step >= first else None for step in steps]
     return _chart(told, steps, curves, "s") | {"from_zero": True} if steps else None
 
 

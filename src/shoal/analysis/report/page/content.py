@@ -1,4 +1,4 @@
-"""All that the page of a run shows, from the run's own files."""
+"""Collects everything that a run's page shows from the run's folder."""
 
 from __future__ import annotations
 
@@ -13,28 +13,30 @@ from typing import Any
 
 from shoal.analysis.explain import Cause, Piece
 from shoal.analysis.explain.causes import causes_of, graph_of
-from shoal.analysis.explain.elastic import others
-from shoal.analysis.explain.recorded import Recorded, recorded
+from shoal.analysis.explain.elastic import remote_totals
+from shoal.analysis.explain.epochs import Epoch, epochs_of, last_trained, waiting_for
+from shoal.analysis.explain.recorded import Recorded, recorded, recorded_locally
 from shoal.analysis.predict import at_once
 from shoal.analysis.report.compare import Figures, Worker, figures
-from shoal.analysis.report.measured import RUNNING, Measured, logs_of, reported, summarise
-from shoal.analysis.report.page.steps import Steps
+from shoal.analysis.report.measured import RUNNING, Measured, logs_of, summarise
+from shoal.analysis.report.metrics import reported
+from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster, Link
 from shoal.core.plan import Prediction
 from shoal.errors import ShoalError, UserError
-from shoal.runtime.launch.log_reader import Logs
+from shoal.runtime.launch.log_reader import Logs, Tail
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 
-QUIET = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory"})
-"""Events of every run, many of them in every step."""
+ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory"})
+"""Events that every run has; the page does not list them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Flow:
-    """What went from one worker to another. `use`: the share of time for which its link, or what it shares with others,
-    was needed at full speed; None where the cluster has no such link."""
+    """The traffic from one worker to another. `use`: the utilisation of its link, including other traffic that shares
+    it; None if the cluster has no such link."""
 
     source: str
     target: str
@@ -44,7 +46,7 @@ class Flow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Happening:
-    """An event, and who logged it."""
+    """An event, and the workers that logged it."""
 
     at: float
     kind: str
@@ -54,35 +56,50 @@ class Happening:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Why:
-    """Where the time went: `path` is what the end of the steps of `run` waited for."""
+    """The critical `path` through the steps of `run`, and its causes; both are empty if something is `missing`."""
 
     run: Recorded
-    path: Sequence[Piece]
-    causes: Sequence[Cause]
+    path: Sequence[Piece] = ()
+    causes: Sequence[Cause] = ()
+    missing: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Epochs:
+    """The membership of an elastic run.
+
+    Args:
+        current: the last epoch.
+        first_step: of the epoch that the figures of a pooled run cover: earlier ones had other stages.
+        waiting: why the members are not training; empty if they are.
+    """
+
+    current: Epoch | None = None
+    first_step: int = 0
+    waiting: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Told:
-    """A run.
+    """The content of a run's page.
 
     Args:
-        figures: of all its timed steps.
-        summary: as the run wrote it at its end; empty if it did not.
-        steps: all of them.
-        recent: `figures`, `flows` and `why` are of the newest steps only.
+        figures: over all timed steps from `epochs.first_step` on.
+        summary: the contents of ``summary.json``; empty without one.
+        recent: `figures`, `flows` and `why` cover only the newest steps.
         held_out: step → held-out loss.
         sent_bytes: by all workers.
-        flows: the largest first.
-        unplaced_bytes: that were sent without a word of where to, by collectives of an engine.
-        why: or in words why that is not known.
-        prediction: of a step, from before the run or by the formula.
+        flows: largest first.
+        unplaced_bytes: sent by NCCL or Gloo collectives, which do not name recipients.
+        why: or the reason why there is no analysis.
+        prediction: of a step, from the plan or by formula.
     """
 
     prepared: Prepared
     measured: Measured
     figures: Figures
     summary: Mapping[str, Any]
-    steps: Steps
+    steps: StepTable
     recent: bool
     held_out: Mapping[int, float]
     sent_bytes: int
@@ -91,114 +108,135 @@ class Told:
     why: Why | str
     prediction: Prediction | None
     happened: Sequence[Happening]
+    epochs: Epochs = Epochs()
 
     @property
     def going(self) -> bool:
-        """Does somebody work on it?"""
+        """Whether the run is in progress."""
         return self.measured.status == RUNNING
 
     @property
     def workers(self) -> list[str]:
-        """All who have taken part, this machine's first."""
-        return list(dict.fromkeys([*self.measured.peers, *sorted(self.figures.workers)]))
+        """All workers that have taken part, this machine's first."""
+        members = () if self.epochs.current is None else self.epochs.current.members
+        return list(dict.fromkeys([*self.measured.peers, *sorted({*self.figures.workers, *members})]))
 
     @property
     def step_s(self) -> float | None:
-        """What a step took, a mean over workers; of steps in which nothing else was done where that is known."""
-        if not isinstance(self.why, str):
+        """The mean step time over workers; of uninterrupted steps if the run has been analysed."""
+        if not isinstance(self.why, str) and not self.why.missing:
             return self.why.run.step_s
         means = [mean for peer in self.measured.peers if (mean := self.step_of(peer)) is not None]
         return statistics.fmean(means) if means else None
 
     def step_of(self, peer: str) -> float | None:
-        """What a step took this worker, a mean over all that are timed."""
+        """The mean of this worker's timed steps."""
         if peer not in self.measured.timed:
-            return self.figures.workers[peer].step_s
+            return self.figures.workers[peer].step_s if peer in self.figures.workers else None
         steps = self.measured.timed[peer].values()
         return statistics.fmean(step.seconds for step in steps) if steps else None
 
 
 @contextmanager
-def _all_kept() -> Iterator[None]:
-    """No search for garbage among millions of spans, none of which is: it would take as long as reading them."""
-    searches = gc.isenabled()
+def _without_gc() -> Iterator[None]:
+    """Scanning millions of spans for garbage would take as long as reading them."""
+    enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if searches:
+        if enabled:
             gc.enable()
 
 
 def gather(folder: RunFolder) -> Told:
-    """Read the newest session of a run, whatever became of it.
+    """Read the newest session of a run, however it ended.
 
     Raises:
-        UserError: `folder` is not the folder of a run.
+        UserError: `folder` is not a run folder.
     """
-    with _all_kept():
-        logs, steps = logs_of(folder), Steps()
-        for events in logs.events.values():
-            steps.add(events)
+    with _without_gc():
+        logs = logs_of(folder)
+        steps = StepTable(logs.events)
+        add_metrics(steps, logs, Tail(folder.metrics))
         return put_together(logs, steps, predicted(logs.prepared))
 
 
-@_all_kept()
-def put_together(logs: Logs, steps: Steps, prediction: Prediction | None) -> Told:
-    """What `logs` tell, beside that of all `steps`."""
-    folder, prepared = logs.folder, logs.prepared
-    measured, why = summarise(folder, logs), _why(folder, logs)
+def add_metrics(steps: StepTable, logs: Logs, metrics: Tail) -> bool:
+    """Add new lines of `metrics` where the event logs are not enough, and return whether there were any.
+
+    A simulation writes its event logs at the end, and in a pooled run only the last stage logs losses.
+    """
+    if not any(logs.events.values()):
+        return steps.add_metrics(metrics.read()[0])
+    starts = [e.fields["step"] for log in logs.events.values() for e in log if e.kind == "epoch"] if logs.open else []
+    return bool(starts) and steps.add_metrics(metrics.read()[0], since=min(starts))
+
+
+@_without_gc()
+def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) -> Told:
+    """The page's content. `steps` is complete even if `logs` is not; `prediction` is that of the run's first plan."""
+    folder, prepared, epochs = logs.folder, logs.prepared, epochs_of(logs)
+    measured, epoch, first = summarise(folder, logs), last_trained(epochs, logs), 0
     since = max(0.0, min(logs.since.values()))
-    flows, unplaced = _flows(logs.spans, prepared.cluster, _covered(measured) * (steps.time_s - since))
+    seconds = _covered(measured) * (steps.time_s - since)
+    if epoch is not None and epoch.number is not None:
+        first, placement = epoch.steps.start, epoch.placement
+        timed = {
+            peer: {n: step for n, step in own.items() if n in epoch.steps[1:] and peer in epoch.members}
+            for peer, own in measured.timed.items()
+        }
+        measured, prediction = replace(measured, timed=timed), placement.plan.prediction if placement else None
+        if placement is not None and logs.open:
+            prepared = replace(prepared, plan=placement.plan, cluster=placement.cluster)
+    elif any({*each.members} != {*prepared.plan.peers} for each in epochs):
+        prediction = None
+    flows, unplaced = _flows(logs.spans, prepared.cluster, seconds)
     return Told(
         prepared=prepared,
         measured=measured,
-        figures=_with_others(figures(measured, measured.timed_steps), logs),
-        summary=_summary(folder),
+        figures=_with_remote(figures(measured, measured.timed_steps), logs),
+        summary=logs.summary(),
         steps=steps,
         recent=since > 0.0,
         held_out=measured.held_out,
         sent_bytes=max(reported(folder)[1], sum(flow.nbytes for flow in flows) + unplaced),
         flows=flows,
         unplaced_bytes=unplaced,
-        why=why,
+        why=_why(logs),
         prediction=prediction,
         happened=list(_happened(logs.events)),
+        epochs=Epochs(current=epochs[-1] if epochs else None, first_step=first, waiting=waiting_for(logs)),
     )
 
 
-def _with_others(found: Figures, logs: Logs) -> Figures:
-    """In a run with friends, what members on other machines have told of themselves."""
-    told = {
+def _with_remote(found: Figures, logs: Logs) -> Figures:
+    """Add the totals that members on other machines have reported."""
+    remote = {
         peer: Worker(
             step_s=spent.step_s,
             computing_s=spent.computing_s,
             exposed_s=min(sum(spent.waiting_s.values()), max(0.0, spent.step_s - spent.computing_s)),
         )
-        for peer, spent in others(logs).items()
+        for peer, spent in remote_totals(logs).items()
     }
-    return replace(found, workers={**found.workers, **told})
+    return replace(found, workers={**found.workers, **remote})
 
 
-def _why(folder: RunFolder, logs: Logs) -> Why | str:
+def _why(logs: Logs) -> Why | str:
     try:
-        run = recorded(folder, logs)
+        run = recorded(logs.folder, logs)
     except UserError as error:
+        if logs.open:
+            with suppress(UserError):  # the lanes of this machine's workers can still be drawn
+                return Why(run=recorded_locally(logs), missing=error.problem)
         return error.problem
-    path, steps = graph_of(run).critical_path(*run.window), run.steps[-1] - run.steps[0] + 1
-    return Why(run=run, path=path, causes=causes_of(path, steps))
-
-
-def _summary(folder: RunFolder) -> Mapping[str, Any]:
-    with suppress(OSError, ValueError):
-        found = json.loads(folder.summary.read_text(encoding="utf-8"))
-        if isinstance(found, dict):
-            return found
-    return {}
+    path = graph_of(run).critical_path(*run.window)
+    return Why(run=run, path=path, causes=causes_of(path, run.window_steps))
 
 
 def _covered(measured: Measured) -> float:
-    """The share of steps of which spans tell: those of a long run are thinned out."""
+    """The fraction of steps that have spans; a long run keeps only some."""
     steps = [step for known in measured.timed.values() for step in known.values()]
     return sum(step.busy is not None for step in steps) / len(steps) if steps else 1.0
 
@@ -225,7 +263,7 @@ def _flows(spans: Mapping[str, Sequence[Span]], cluster: Cluster, seconds: float
 
 
 def _link(cluster: Cluster, source: str, target: str) -> Link | None:
-    """None where the cluster has no way, or one of them came from elsewhere."""
+    """None if the cluster lacks this link or one of the workers."""
     with suppress(UserError, KeyError, ValueError):
         return cluster.link(source, target)
     return None
@@ -233,15 +271,15 @@ def _link(cluster: Cluster, source: str, target: str) -> Link | None:
 
 def predicted(prepared: Prepared) -> Prediction | None:
     with suppress(ShoalError):
-        if prepared.plan.peers == prepared.workers:  # otherwise the plan is of other machines
+        if prepared.plan.peers == prepared.workers:  # otherwise the plan is for other machines
             return at_once(prepared.job, prepared.cluster, prepared.plan)
     return None
 
 
 def _happened(logs: Mapping[str, Sequence[Event]]) -> Iterator[Happening]:
-    """By time; what several workers logged in the same words is told once, with the first time."""
+    """In order of time. An event that several workers logged alike appears once, with the earliest time."""
     found: dict[str, list[Event]] = {}
-    for event in sorted((e for events in logs.values() for e in events if e.kind not in QUIET), key=lambda e: e.at):
+    for event in sorted((e for events in logs.values() for e in events if e.kind not in ROUTINE), key=lambda e: e.at):
         found.setdefault(json.dumps([event.kind, event.fields], sort_keys=True, default=str), []).append(event)
     for same in found.values():
         who = tuple(dict.fromkeys(event.peer for event in same))

@@ -1,7 +1,7 @@
-"""The whole page, and its file.
+"""Assembles the page and writes its file.
 
-Styles, the program that draws the curves, and uPlot, which it uses, are in the page. Its policy forbids it to load
-anything, and to run any other program. The page of a run that is watched may ask its own server for what has changed.
+The styles, the chart script and uPlot are inlined. A content security policy forbids loading anything and running any
+other script; only the page of ``shoal watch`` may ask its own server for updates.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from xml.etree.ElementTree import Element
 from shoal.analysis.report.page import sections
 from shoal.analysis.report.page.charts import loss_chart, step_chart
 from shoal.analysis.report.page.content import Told, gather
-from shoal.analysis.report.page.element import data, html, tag
+from shoal.analysis.report.page.element import data, html, note, table, tag
 from shoal.analysis.report.page.islands import draw_map
 from shoal.analysis.report.page.lanes import draw_lanes
+from shoal.analysis.report.tables import cause_table, layer_table
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
 
@@ -28,10 +29,10 @@ Charts = Mapping[str, dict[str, Any] | None]
 
 
 def write_page(folder: RunFolder, out: Path | None = None) -> Path:
-    """Write the page of a run, ``report.html`` in its folder unless `out` says where, and return its path.
+    """Write a run's page to `out`, by default ``report.html`` in its folder, and return the path.
 
     Raises:
-        UserError: `folder` is not the folder of a run.
+        UserError: `folder` is not a run folder.
     """
     path = out or folder.root / "report.html"
     write_whole(path, document(gather(folder)).encode("utf-8", "replace"))
@@ -39,7 +40,7 @@ def write_page(folder: RunFolder, out: Path | None = None) -> Path:
 
 
 def document(told: Told) -> str:
-    """The page."""
+    """The page as HTML."""
     return page(title_of(told), parts(told), charts(told))
 
 
@@ -51,7 +52,7 @@ def page(title: str, parts: Mapping[str, str], charts: Charts, *, version: str |
     """The page that consists of `parts`.
 
     Args:
-        version: of what it shows, if it is to ask for what is newer.
+        version: of the content, if the page is to ask its server for updates.
     """
     program = _program(live=version is not None)
     digest = base64.b64encode(hashlib.sha256(program.encode()).digest()).decode()
@@ -71,16 +72,12 @@ def page(title: str, parts: Mapping[str, str], charts: Charts, *, version: str |
 
 
 def charts(told: Told) -> Charts:
-    """The curves, by name."""
+    """The data of each chart, by name."""
     return {"loss": loss_chart(told), "step": step_chart(told)}
 
 
 def parts(told: Told, names: Iterable[str] | None = None) -> dict[str, str]:
-    """Name → its HTML, in the order of the page.
-
-    Args:
-        names: only these.
-    """
+    """Name → HTML of each part in page order, or only of those in `names`."""
     found = {name: PARTS[name](told) for name in (PARTS if names is None else names)}
     for name, part in found.items():
         if part is not None:
@@ -96,21 +93,28 @@ def _chart(name: str) -> Element:
     return tag("div", class_="chart", data_chart=name)
 
 
-def _note(text: str) -> Element:
-    return tag("p", text, class_="note")
+def _layers(told: Told) -> Element | None:
+    epoch, waiting = told.epochs.current, told.epochs.waiting
+    if waiting:
+        return _part("Layers", note(f"Waiting for members: {waiting}."))
+    if epoch is None or not epoch.layers:
+        return None
+    return _part(f"Layers, since step {epoch.steps.start}", table(layer_table(epoch)))
 
 
 def _loss(told: Told) -> Element:
-    return _part("Loss", _chart("loss") if told.steps.with_loss else _note("This run has logged no losses."))
+    return _part("Loss", _chart("loss") if told.steps.with_loss else note("This run has logged no losses."))
 
 
 def _step(told: Told) -> Element:
-    return _part("Time of a step", *([_chart("step")] if told.steps.timed else []), sections.predicted(told))
+    return _part("Step time", *([_chart("step")] if told.steps.timed else []), sections.predicted(told))
 
 
 def _causes(told: Told) -> Element:
     why = told.why
-    return _part("Where the time went", _note(f"Not known: {why}.") if isinstance(why, str) else sections.causes(why))
+    if isinstance(why, str) or why.missing:
+        return _part("Where the time went", note(f"Not known: {why if isinstance(why, str) else why.missing}."))
+    return _part("Where the time went", table(cause_table(why.causes).first(sections.MOST_ROWS)))
 
 
 def _lanes(told: Told) -> Element | None:
@@ -122,15 +126,13 @@ def _lanes(told: Told) -> Element | None:
 
 def _links(told: Told) -> Element:
     drawn = draw_map(told.prepared.cluster, told.measured.peers, told.flows)
-    return _part(f"Islands and links{_of(told)}", drawn, sections.links(told))
+    return _part(f"Islands and links{', newest steps' * told.recent}", drawn, sections.links(told))
 
 
 def _workers(told: Told) -> Element:
-    return _part(f"Workers{_of(told)}", sections.workers(told))
-
-
-def _of(told: Told) -> str:
-    return ", newest steps" if told.recent else ""
+    since = f", since step {told.epochs.first_step}" if told.epochs.first_step else ""
+    workers = table(sections.workers(told).first(sections.MOST_ROWS))
+    return _part(f"Workers{', newest steps' if told.recent else since}", workers)
 
 
 def _happened(told: Told) -> Element:
@@ -144,7 +146,7 @@ def _sample(told: Told) -> Element | None:
 
 def _notes(told: Told) -> Element | None:
     notes = told.measured.notes
-    return _part("What the logs lack", tag("ul", *(tag("li", note) for note in notes))) if notes else None
+    return _part("Gaps in the logs", tag("ul", *(tag("li", text) for text in notes))) if notes else None
 
 
 def _settings(told: Told) -> Element:
@@ -154,6 +156,7 @@ def _settings(told: Told) -> Element:
 
 PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "head": sections.head,
+    "layers": _layers,
     "loss": _loss,
     "step": _step,
     "causes": _causes,
@@ -165,10 +168,10 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "notes": _notes,
     "settings": _settings,
 }
-"""In their order. What a run has nothing for is left out."""
+"""In page order. A part that returns None is left out."""
 
 OF_STEPS = ("head", "loss", "step")
-"""Those that are quickly made, of `Told.steps` for the most part."""
+"""The parts that are cheap to update, since they mostly depend on `Told.steps`."""
 
 
 @cache

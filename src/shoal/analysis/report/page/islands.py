@@ -1,4 +1,4 @@
-"""The map of a run: islands, the workers on them, and what went between."""
+"""The map of a run: islands, their workers and the traffic between them."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from shoal.utils.units import show_share
 
 WIDTH, HEIGHT = 720, 440
 MOST_LINES = 300
-"""Of each kind; the heaviest."""
+"""Lines drawn within islands, and between them: those with the most bytes."""
 ELSEWHERE = "elsewhere"
-"""Where workers are that the cluster file does not know."""
+"""The island of workers that are not in the cluster."""
 
 Point = tuple[float, float]
 
@@ -27,18 +27,18 @@ def island_of(cluster: Cluster, peer: str) -> str:
 
 
 def between_islands(cluster: Cluster, flows: Sequence[Flow]) -> list[Flow]:
-    """The sums of `flows` between islands, the largest first, with the use of the busiest way."""
+    """`flows` summed by pair of islands, largest first, with the utilisation of the busiest link."""
     sums, uses = Counter[tuple[str, str]](), dict[tuple[str, str], float | None]()
     for flow in flows:
-        way = island_of(cluster, flow.source), island_of(cluster, flow.target)
-        if way[0] != way[1]:
-            sums[way] += flow.nbytes
-            uses[way] = flow.use if uses.get(way) is None else max(uses[way] or 0.0, flow.use or 0.0)
+        pair = island_of(cluster, flow.source), island_of(cluster, flow.target)
+        if pair[0] != pair[1]:
+            sums[pair] += flow.nbytes
+            uses[pair] = flow.use if uses.get(pair) is None else max(uses[pair] or 0.0, flow.use or 0.0)
     return [Flow(source=a, target=b, nbytes=n, use=uses[a, b]) for (a, b), n in sums.most_common()]
 
 
 def draw_map(cluster: Cluster, peers: Sequence[str], flows: Sequence[Flow]) -> Element:
-    """Lines are as wide as there are bytes, and marked where a way was in use for more than half of the time."""
+    """A line's width shows its bytes; it is highlighted if its link was busy for more than half of the time."""
     members: dict[str, list[str]] = {}
     for peer in sorted({*peers, *(end for flow in flows for end in (flow.source, flow.target))}):
         members.setdefault(island_of(cluster, peer), []).append(peer)
@@ -69,7 +69,7 @@ def draw_map(cluster: Cluster, peers: Sequence[str], flows: Sequence[Flow]) -> E
 
 
 def _centres(islands: Sequence[str]) -> tuple[dict[str, Point], float]:
-    """Where islands lie, on an ellipse, and how large they can be there."""
+    """The centres of the islands, on an ellipse, and the radius that fits."""
     middle = WIDTH / 2, HEIGHT / 2
     if len(islands) == 1:
         return {islands[0]: middle}, 0.42 * HEIGHT
@@ -93,7 +93,7 @@ def _dot(radius: float) -> float:
 def _lines(
     flows: Sequence[Flow], places: Mapping[str, Point], *, widest: float, bend: float = 0.0, gap: float = 0.0
 ) -> list[Element]:
-    """`bend` keeps the two directions of a way apart, `gap` keeps their ends away from the places."""
+    """`bend` separates the two directions of a link, and `gap` keeps the ends away from `places`."""
     found = []
     for flow in flows[:MOST_LINES]:
         (x, y), (to_x, to_y) = here, there = places[flow.source], places[flow.target]
@@ -103,8 +103,8 @@ def _lines(
         title = tag("title", f"{flow.source} > {flow.target}: {size(flow.nbytes)}{used}")
         busy = " busy" if (flow.use or 0.0) > 0.5 else ""
         width = max(0.6, widest * math.sqrt(flow.nbytes / max(1, flows[0].nbytes)))
-        way = f"M{x:.1f} {y:.1f}Q{middle[0]:.1f} {middle[1]:.1f} {to_x:.1f} {to_y:.1f}"
-        found.append(tag("path", title, d=way, stroke_width=width, class_=f"flow{busy}"))
+        curve = f"M{x:.1f} {y:.1f}Q{middle[0]:.1f} {middle[1]:.1f} {to_x:.1f} {to_y:.1f}"
+        found.append(tag("path", title, d=curve, stroke_width=width, class_=f"flow{busy}"))
     return found
 
 
@@ -114,6 +114,5 @@ def _towards(target: Point, place: Point, distance: float) -> Point:
 
 
 def _name(island: str, workers: int, centre: Point, radius: float) -> Element:
-    """Below the island."""
-    told = island if workers == 1 else f"{island} ({workers})"
-    return tag("text", told, x=centre[0], y=centre[1] + radius + 15, class_="name")
+    label = island if workers == 1 else f"{island} ({workers})"
+    return tag("text", label, x=centre[0], y=centre[1] + radius + 15, class_="name")

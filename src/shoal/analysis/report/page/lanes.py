@@ -1,4 +1,4 @@
-"""The last steps of a run as a picture: what each worker did when, and what the end waited for."""
+"""A timeline of a run's last steps: each worker's activities, and the critical path."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.analysis.explain import Piece
 from shoal.analysis.explain.recorded import Recorded
 from shoal.analysis.report.page.content import Why
 from shoal.analysis.report.page.element import tag
-from shoal.runtime.launch.time_accounting import BESIDE
+from shoal.runtime.launch.time_accounting import BACKGROUND
 from shoal.utils.text import clock
 from shoal.utils.trace import Span
 
@@ -19,14 +19,14 @@ KINDS = {
     "both": "forward and backward pass",
     "backward": "backward pass",
     "update": "other computing",
-    "send": "sending, or summing with others",
+    "send": "sending, or a collective",
     "wait": "waiting for a message",
 }
 MOST_STEPS, MOST_ROWS, MOST_BOXES = 4, 64, 3000
 CROWDED = 60
-"""Boxes in a row, beyond which fewer steps are shown."""
+"""With more boxes per row than this, fewer steps are shown."""
 LEFT, WIDTH, TOP = 90, 1000, 18
-"""Of the picture: where time begins, how long it is, and where the first row is."""
+"""The left edge and width of the time axis, and the top of the first row."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class _Box:
 
 
 def draw_lanes(why: Why) -> tuple[Element, str]:
-    """The picture, and what it is of."""
+    """The picture, and a caption that names its steps."""
     run = why.run
     peers = _shown(run, why.path)
     steps, finest = list(run.steps[-MOST_STEPS:]), 0.4
@@ -72,7 +72,7 @@ def draw_lanes(why: Why) -> tuple[Element, str]:
         class_="lanes",
     )
     legend = [tag("span", tag("i", class_=kind), KINDS[kind]) for kind in seen]
-    legend.append(tag("span", tag("i", class_="path"), "what the end waited for"))
+    legend += [tag("span", tag("i", class_="path"), "critical path")] if why.path else []
     which = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}"
     some = "" if len(peers) == len(run.spans) else f", {len(peers)} of {len(run.spans)} workers"
     return tag(
@@ -81,7 +81,7 @@ def draw_lanes(why: Why) -> tuple[Element, str]:
 
 
 def _shown(run: Recorded, path: Sequence[Piece]) -> list[str]:
-    """All workers, or of very many those that were waited for, then others."""
+    """All workers; if there are too many, those on the critical path come first."""
     first = dict.fromkeys(piece.peer for piece in path)
     return sorted([*first, *(peer for peer in sorted(run.spans) if peer not in first)][:MOST_ROWS])
 
@@ -91,16 +91,16 @@ def _window(run: Recorded, steps: Sequence[int]) -> tuple[float, float]:
 
 
 def _end(run: Recorded, step: int) -> float:
-    """When the worker that ended the run had done `step`."""
+    """When the worker that finished last had completed `step`."""
     return run.ends[run.window[2]][step]
 
 
 def _boxes(run: Recorded, peers: Sequence[str], begin: float, end: float, finest: float) -> Iterator[_Box]:
-    """What is too short to be seen is drawn together with what follows it there."""
+    """Spans that are too short to see are merged with their successors."""
     for row, peer in enumerate(peers):
         by_kind: dict[str, list[Span]] = {}
         for span in run.spans[peer]:
-            if span.stop > begin and span.start < end and span.stop > span.start and span.name not in BESIDE:
+            if span.stop > begin and span.start < end and span.stop > span.start and span.name not in BACKGROUND:
                 by_kind.setdefault(_kind(span), []).append(span)
         for kind, spans in by_kind.items():
             yield from _joined(row, kind, sorted(spans, key=lambda s: s.start), finest)
@@ -156,7 +156,7 @@ def _row(n: int, peer: str, height: int) -> Element:
 
 
 def _step(step: int, left: float, right: float, bottom: int) -> Element:
-    """Where it begins, and its number if there is room."""
+    """A line where the step begins, and its number if that fits."""
     line = tag("path", d=f"M{left:.1f} {TOP - 4}V{bottom}", class_="edge")
     number = tag("text", f"step {step}", x=f"{left + 3:.1f}", y=TOP - 6, class_="step")
     return tag("g", line, number) if right - left > 50 else line
@@ -165,7 +165,7 @@ def _step(step: int, left: float, right: float, bottom: int) -> Element:
 def _line(
     path: Sequence[Piece], peers: Sequence[str], begin: float, end: float, x: Callable[[float], float], height: int
 ) -> str:
-    """Through the rows of those who were waited for, one after the other."""
+    """The critical path as an SVG path through the workers' rows."""
     rows = {peer: TOP + (n + 0.35) * height for n, peer in enumerate(peers)}
     points = []
     for piece in path:

@@ -3,7 +3,7 @@
   const version = JSON.parse(document.getElementById("version").textContent);
   const inside = (part, what) => [...part.querySelectorAll(what)];
 
-  // What was opened, scrolled or drawn in the old part stays so in the new one.
+  // Carry open details, scroll positions and charts over from the old part to the new one.
   const take = (old, part) => {
     const opened = inside(old, "details"), scrolled = inside(old, ".wide");
     inside(part, "details").forEach((each, n) => { each.open = opened[n]?.open ?? false; });
@@ -30,12 +30,12 @@
     while (main.children.length > order.length) main.lastElementChild.remove();
   };
 
-  // Of each list the points from `from` on are new.
-  const grown = (news) => (charts) => Object.fromEntries(Object.entries(news).map(([name, { from, ...told }]) => {
+  // An update has each list from the index `from` on.
+  const grown = (news) => (charts) => Object.fromEntries(Object.entries(news).map(([name, { from, ...chart }]) => {
     const before = charts[name], joined = (old, more) => [...old.slice(0, from), ...more];
-    if (!from) return [name, told.steps ? told : null];
-    const curves = told.curves.map((curve, n) => ({ ...curve, values: joined(before.curves[n].values, curve.values) }));
-    return [name, { ...told, steps: joined(before.steps, told.steps), seconds: joined(before.seconds, told.seconds), curves }];
+    if (!from) return [name, chart.steps ? chart : null];
+    const curves = chart.curves.map((curve, n) => ({ ...curve, values: joined(before.curves[n].values, curve.values) }));
+    return [name, { ...chart, steps: joined(before.steps, chart.steps), seconds: joined(before.seconds, chart.seconds), curves }];
   }));
 
   const source = new EventSource(`changes?since=${version}`);

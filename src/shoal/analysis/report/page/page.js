@@ -11,35 +11,35 @@
     const two = (n) => String(n).padStart(2, "0");
     return hours ? `${hours}:${two(minutes)}:${two(rest)}` : `${minutes}:${two(rest)}`;
   };
-  const values = (told) => [told.seconds, ...told.curves.map((curve) => curve.values)];
+  const values = (chart) => [chart.seconds, ...chart.curves.map((curve) => curve.values)];
 
   const draw = (place) => {
-    const name = place.dataset.chart, told = charts[name];
+    const name = place.dataset.chart, chart = charts[name];
     const axis = { stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false } };
     const colours = ["--a", "--b", "--c"];
     const few = (plot, n) => plot.data[n].filter((value) => value !== null).length < 60;
-    const series = told.curves.map((curve, n) => ({
-      label: `${curve.name} (${told.unit})`, stroke: colour(colours[n % 3]), width: 1.5, spanGaps: true,
+    const series = chart.curves.map((curve, n) => ({
+      label: `${curve.name} (${chart.unit})`, stroke: colour(colours[n % 3]), width: 1.5, spanGaps: true,
       dash: curve.name === "predicted" ? [6, 4] : undefined, points: { show: few, size: 5, fill: colour(colours[n % 3]) },
       value: (_, value) => short(value),
     }));
     const step = (_, value, __, n) => (n == null ? "–" : `${time(value)}, step ${charts[name].steps[n]}`);
     place.replaceChildren();
     const plot = new uPlot({
-      width: place.clientWidth, height: 240, scales: { x: { time: false }, y: told.from_zero ? { range: (_, __, most) => [0, 1.1 * most] } : {} },
+      width: place.clientWidth, height: 240, scales: { x: { time: false }, y: chart.from_zero ? { range: (_, __, most) => [0, 1.1 * most] } : {} },
       axes: [{ ...axis, values: (_, marks) => marks.map(time) }, { ...axis, size: 58, values: (_, marks) => marks.map(short) }],
       series: [{ label: "time", value: step }, ...series],
-    }, values(told), place);
-    plots.set(name, { place, plot, names: told.curves.map((curve) => curve.name).join() });
+    }, values(chart), place);
+    plots.set(name, { place, plot, names: chart.curves.map((curve) => curve.name).join() });
   };
 
   const renew = (place) => {
-    const told = charts[place.dataset.chart], drawn = plots.get(place.dataset.chart);
-    if (!told) return;
-    if (!drawn || drawn.place !== place || drawn.names !== told.curves.map((curve) => curve.name).join()) return draw(place);
+    const chart = charts[place.dataset.chart], drawn = plots.get(place.dataset.chart);
+    if (!chart) return;
+    if (!drawn || drawn.place !== place || drawn.names !== chart.curves.map((curve) => curve.name).join()) return draw(place);
     const { plot } = drawn, [before] = plot.data, { min, max } = plot.scales.x;
     const zoomed = min > before[0] || max < before[before.length - 1];
-    plot.setData(values(told), !zoomed);
+    plot.setData(values(chart), !zoomed);
     if (zoomed) plot.redraw();
   };
 

@@ -1,4 +1,4 @@
-"""Curves of any length in a bounded number of points, without losing a peak."""
+"""Downsamples curves to a bounded number of points without losing a peak."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Mapping, Sequence
 Curve = Sequence[float | None]
 
 PARTS = 400
-"""More than a screen shows apart."""
+"""More than a screen can resolve."""
 
 
 def kept(curves: Mapping[str, Curve], parts: int = PARTS) -> list[int]:
-    """Which points are drawn: all, or the first, the last, and of each curve the least and the greatest in each part.
+    """The indices to draw: all, or else the first, the last, and each curve's minimum and maximum in each part.
 
-    There are at most so many `parts`, and at least half as many. Each has the same power of two of points, so that a
-    curve which grows mostly keeps those that were drawn before.
+    There are between `parts` / 2 and `parts` parts. Their length is a power of two, so that a growing curve mostly
+    keeps the points that were drawn before.
     """
     count = max(map(len, curves.values()), default=0)
     if count <= 2 * parts:
