@@ -30,7 +30,7 @@ from shoal.planners._makespan import Loads, Timing, cross, makespan
 from shoal.planners._memory import Memory
 from shoal.planners._parts import Part, Parts
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.planners._shared_devices import played
+from shoal.planners._shared_devices import replayed
 from shoal.planners._split import over
 from shoal.planners._stage_memory import in_flight, most, most_by_order, occupancy
 from shoal.planners._tensor_parallel import Teams
@@ -76,7 +76,7 @@ class Estimator:
         if draft.splits or draft.schedule not in (None, self.problem.schedule):
             return self._over(draft.splits, draft.schedule)(replace(draft, splits=(), schedule=None))
         if draft.shared:
-            return self._agreed(draft, played(self.parts, draft))
+            return self._agreed(draft, replayed(self.parts, draft))
         return self.together(draft, [self.route(share, stages, draft.micro) for share, stages in draft.routes])
 
     def together(self, draft: Draft, routes: Sequence[RouteScore]) -> Score:

@@ -1,14 +1,12 @@
-"""What routes come to that share devices. No formula says who waits for whom there, so a step is followed pass by pass.
+"""Score pipeline replicas that share devices. There is no closed form for this, so one step is replayed pass by pass.
 
-A device does its passes in the schedule's order, each when all has come that it reads. Messages queue at whatever they
-cross, in the order in which they were sent. It takes as long as there are passes in a step.
+Messages queue on every link resource that they cross, in the order of sending. The cost is linear in the passes.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from heapq import heappop, heappush
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 
 from shoal.planners._fit import Stay
@@ -18,14 +16,12 @@ from shoal.planners._protocol import Draft, Score, Stage
 from shoal.planners._stage_memory import most_by_order
 from shoal.planners._traffic import Hop, traffic_of
 from shoal.schedule import Action, Stages, in_turns, shared_orders
+from shoal.schedule._replay import Execution
 from shoal.utils import registry
 
-Pass = tuple[bool, int, int]
-"""Forward or not, stage, micro-batch."""
 
-
-def played(parts: Parts, draft: Draft) -> Score:
-    """Of the passes of a step, without the exchange that follows."""
+def replayed(parts: Parts, draft: Draft) -> Score:
+    """The score of a step's passes, without gradient synchronisation."""
     return _Step(parts, draft).score()
 
 
@@ -44,22 +40,22 @@ class _Step:
         for at, pool in enumerate(zip(*(stages for _, stages in draft.routes), strict=True)):
             for stage in pool:
                 self.own[stage.device][at] = stage
-        self.compute, self.send, self.sent = (dict.fromkeys(self.orders, 0.0) for _ in range(3))
-        self.free: Loads = defaultdict(float)  # when pipes, uplinks and downlinks are
+        self.send, self.sent = (dict.fromkeys(self.orders, 0.0) for _ in range(2))
+        self.free: Loads = defaultdict(float)  # when each pipe, uplink and downlink is next free
 
     def score(self) -> Score:
         held = {device: self._held(device) for device in self.orders}
         memory = {device: nbytes[self.problem.recompute] for device, nbytes in held.items()}
         stays = {} if self.problem.memory == "resident" else {name: self._stay(name, held[name]) for name in held}
         memory |= {device: stay.held for device, stay in stays.items()}
-        step_s = self._follow({device: self._seconds(device, stays.get(device)) for device in self.orders})
+        step_s, compute_s = self._replay({device: self._seconds(device, stays.get(device)) for device in self.orders})
         step_s += max([0.0, *(stay.first_s + stay.update_s for stay in stays.values())])
         return Score(
-            step_s=step_s, compute_s=self.compute, send_s=self.send, sent_bytes=self.sent, memory=memory, stays=stays
+            step_s=step_s, compute_s=compute_s, send_s=self.send, sent_bytes=self.sent, memory=memory, stays=stays
         )
 
     def _held(self, device: str) -> dict[bool, float]:
-        """As `Parts.stay` asks for it."""
+        """Peak bytes for each checkpointing setting, as `Parts.stay` takes them."""
         kept = {at: self.parts.part(stage).kept for at, stage in self.own[device].items()}
         mine = [(route, each) for route, each in zip(self.routes, self.traffic, strict=True) if device in route]
         inputs, borders, copies = self.traffic[0].inputs, [0.0] * len(self.routes[0]), self._copies(device)
@@ -72,7 +68,7 @@ class _Step:
         }
 
     def _copies(self, device: str) -> float:
-        """Bytes of other devices' parameters that it holds, and of their gradients that wait to be summed."""
+        """Bytes of borrowed parameters, and of other devices' gradients that wait to be summed."""
         routes, own = list(zip(self.routes, self.traffic, strict=True)), self.own[device]
         pooled = [stage for at, stage in own.items() if any(route[at] != device for route in self.routes)]
         summing = self.problem.overhead.summing_bytes * sum(map(self.parts.elements, pooled))
@@ -94,7 +90,7 @@ class _Step:
         )
 
     def _seconds(self, device: str, stay: Stay | None) -> dict[tuple[str, int], float]:
-        """(Kind of action, stage) → seconds for a sample."""
+        """(Kind of action, stage) → seconds per sample."""
         found = {}
         for k, (at, stage) in enumerate(self.own[device].items()):
             part = self.parts.part(stage)
@@ -104,59 +100,30 @@ class _Step:
             found |= {(kind, at): seconds for kind, seconds in zip("FBIW", each, strict=True)}
         return found
 
-    def _follow(self, seconds: Mapping[str, Mapping[tuple[str, int], float]]) -> float:
-        """When the last pass has ended, and all gradients are where their parameters are."""
-        onward = self._onward()
-        awaited = Counter((ahead, to) for (ahead, _), ways in onward[0].items() for to, _ in ways)
-        came: dict[Pass, list[float]] = defaultdict(list)
-        clock, done, working = dict.fromkeys(self.orders, 0.0), dict.fromkeys(self.orders, 0), set[str]()
-        ends: list[tuple[float, str, Action]] = []
+    def _replay(self, seconds: Mapping[str, Mapping[tuple[str, int], float]]) -> tuple[float, Loads]:
+        """The time until all gradients have reached their parameters, and each device's compute time."""
+        hops = [{(hop.source, hop.target): hop for hop in (*each.forward, *each.backward)} for each in self.traffic]
+        after = tuple(tuple(later for later, _, _ in reads) for reads in self.traffic[0].after)
+        returning = tuple(tuple(later for later, _, back in reads if back >= 0.0) for reads in self.traffic[0].after)
+        paths = [Stages(route, after, returning) for route in self.routes]
+
+        def duration(device: str, action: Action) -> float:
+            return self.samples[action.microbatch] * seconds[device][action.kind, action.stage]
+
+        def arrival(source: int, target: int, m: int, now: float) -> float:
+            n, _ = self.turns[m]
+            hop = hops[n].get((source, target))
+            return now if hop is None else self._arrives(paths[n][source], hop, now, self.samples[m] / self.micro)
+
+        run = Execution(self.orders, [paths[n] for n, _ in self.turns], duration, arrival)
         for source, target, hop in self._lent(back=False):
-            clock[target] = max(clock[target], self._arrives(source, hop, 0.0, 1.0))
-
-        def begin(device: str) -> None:
-            if device in working or done[device] == len(self.orders[device]):
-                return
-            action = self.orders[device][done[device]]
-            ahead, at, m = action.kind == "F", action.stage, action.microbatch
-            if len(came[ahead, at, m]) == awaited[ahead, at]:
-                lasts = self.samples[m] * seconds[device][action.kind, at]
-                self.compute[device] += lasts
-                working.add(device)
-                heappush(ends, (max([clock[device], *came[ahead, at, m]]) + lasts, device, action))
-
-        for device in self.orders:
-            begin(device)
-        while ends:
-            now, device, action = heappop(ends)
-            clock[device], done[device] = now, done[device] + 1
-            working.remove(device)
-            ahead, m = action.kind == "F", action.microbatch
-            n, part = self.turns[m][0], self.samples[m] / self.micro
-            for to, hop in () if action.kind == "W" else onward[n][ahead, action.stage]:
-                came[ahead, to, m].append(now if hop is None else self._arrives(device, hop, now, part))
-                begin(self.routes[n][to])
-            begin(device)
-        assert all(done[device] == len(order) for device, order in self.orders.items()), "a schedule ends"
-        returned = [self._arrives(source, hop, clock[source], 1.0) for source, _, hop in self._lent(back=True)]
-        return max([*clock.values(), *returned])
-
-    def _onward(self) -> Sequence[Mapping[tuple[bool, int], Sequence[tuple[int, Hop | None]]]]:
-        """Of each route: (forward or not, stage) → the stages that wait for that pass, and what travels to them."""
-        found = []
-        for traffic in self.traffic:
-            hops = {(hop.source, hop.target): hop for hop in (*traffic.forward, *traffic.backward)}
-            ways: dict[tuple[bool, int], list[tuple[int, Hop | None]]] = defaultdict(list)
-            for at, reads in enumerate(traffic.after):
-                for later, _, back in reads:
-                    ways[True, at].append((later, hops.get((at, later))))
-                    if back >= 0.0:
-                        ways[False, later].append((at, hops.get((later, at))))
-            found.append(ways)
-        return found
+            run.clock[target] = max(run.clock[target], self._arrives(source, hop, 0.0, 1.0))
+        run.finish()
+        returned = [self._arrives(source, hop, run.clock[source], 1.0) for source, _, hop in self._lent(back=True)]
+        return max([*run.clock.values(), *returned]), run.busy
 
     def _lent(self, *, back: bool) -> Iterator[tuple[str, str, Hop]]:
-        """(From, to, what) of the parameters that devices borrow for a step, or of their gradients."""
+        """(source, target, hop) for the parameters that devices borrow each step, or for their gradients."""
         seen = set[tuple[str, int, int]]()
         for route, traffic in zip(self.routes, self.traffic, strict=True):
             for hop in traffic.back_once if back else traffic.once:
@@ -166,7 +133,7 @@ class _Step:
                     yield route[hop.source], route[hop.target], hop
 
     def _arrives(self, source: str, hop: Hop, now: float, part: float) -> float:
-        """When this `part` of what goes by `hop` does, which is sent `now`."""
+        """Send the fraction `part` of the hop's bytes at `now`, and return the arrival time."""
         nbytes, left = part * hop.nbytes, now
         self.send[source] += hop.way.seconds(nbytes)
         self.sent[source] += nbytes

@@ -1,15 +1,15 @@
-"""Carry a schedule out in thought: does it end, how long does it take, and how many micro-batches does a stage hold?
+"""Simulate a schedule: whether it finishes, how long it takes, and how many micro-batches each stage holds.
 
-Only what follows from the order is modelled: a device does one action at a time in its own order, and an action waits
-for its inputs. F of a micro-batch needs its F at the stages that this one reads; B or I needs the stage's own F and the
-B or I at the stages that read this one and return a gradient; W needs its I. Transfers cost no time of a device.
+Only the order is modelled. A device runs one action at a time, and an action waits for its inputs: F for the F of the
+stages that it reads, B or I for the B or I of the stages that return it a gradient. Transfers take no device time.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from heapq import heappop, heappush
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -19,9 +19,8 @@ from shoal.schedule._protocol import Action
 from shoal.schedule._stages import After, Stages, inverse
 
 Transfer = Callable[[int, int], float]
-
-PASS = {"F": "F", "B": "B", "I": "B", "W": "W"}
-"""Kind of action → the pass whose results it needs of other stages, and makes for them; W has no such."""
+Arrival = Callable[[int, int, int, float], float]
+"""(source stage, target stage, micro-batch, time sent) → time of arrival. It is called in order of time."""
 
 
 class Timed(NamedTuple):
@@ -35,13 +34,13 @@ class Timed(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replay:
-    """What carrying out a schedule comes to.
+    """The result of `replay`.
 
     Args:
         makespan: seconds from the first start to the last stop.
-        busy: device → seconds of its actions.
-        in_flight: per stage, the most micro-batches whose activations it holds: from F until B, or until W after I.
-        order: all actions by start; what an action needs comes before it.
+        busy: device → its total compute time.
+        in_flight: the peak number of micro-batches whose activations each stage holds: from F until B or W.
+        order: all actions by start time, each after its inputs.
     """
 
     makespan: float
@@ -50,7 +49,7 @@ class Replay:
     order: tuple[Timed, ...]
 
     def bubble(self, device: str) -> float:
-        """Share of the makespan in which `device` does nothing."""
+        """The fraction of the makespan in which `device` is idle."""
         return 1.0 - self.busy[device] / self.makespan if self.makespan else 0.0
 
 
@@ -63,138 +62,126 @@ def replay(
     transfer: Transfer | None = None,
     wire: Transfer | None = None,
 ) -> Replay:
-    """Carry out `actions`, each as early as its device and its inputs allow.
+    """Validate `actions`, and run each as early as its device and its inputs allow.
+
+    `seconds` is called once per action; `transfer` and `wire` once per direction for each pair of connected stages on
+    different devices.
 
     Args:
-        actions: of each device, in its order.
+        actions: each device's actions, in order.
         devices: the device of each stage.
-        seconds: how long an action takes.
-        transfer: seconds from the end of an action at one stage until its value is at another that reads it (forward)
-            or that it has read (backward), called with both stages; nothing if None. Never asked within a device: there
-            it takes none.
-        wire: the part of these seconds that the way between the two is taken by one value, so that the next one has to
-            wait: bytes over bandwidth, without latency. Nothing if None: values do not hinder each other.
-
-    Costs one call of `seconds` per action and one of `transfer` and `wire` per pair of stages and direction.
+        seconds: the duration of an action.
+        transfer: (source stage, target stage) → seconds to send an activation or gradient; 0 if None.
+        wire: the part of that time for which the link is occupied and the next transfer must wait: bytes over
+            bandwidth, without latency; 0 if None.
 
     Raises:
-        UserError: an action is missing, comes twice, at the wrong device or out of order; or everybody waits. Names
-            device, stage and micro-batch.
-        ValueError: a duration is negative or no number.
+        UserError: an action is missing, repeated, on the wrong device or out of order; or the schedule deadlocks. The
+            message names device, stage and micro-batch.
+        ValueError: a duration is negative or NaN.
     """
-    in_flight = check(actions, devices, microbatches)
-    run = _Run(actions, Stages.of(devices), seconds, transfer, wire)
-    order = run.carry_out()
-    return Replay(
-        makespan=max((timed.stop for timed in order), default=0.0), busy=run.busy, in_flight=in_flight, order=order
-    )
+    in_flight, stages = check(actions, devices, microbatches), Stages.of(devices)
+    links = {
+        (source, target): [
+            _valid(cost(source, target), f"stage {source} to stage {target}") if cost else 0.0
+            for cost in (transfer, wire)
+        ]
+        for targets in (stages.after, inverse(stages.returning))
+        for source in range(len(stages))
+        for target in targets[source]
+        if stages[source] != stages[target]
+    }
+    free = dict.fromkeys(links, 0.0)
+
+    def arrival(source: int, target: int, _: int, sent: float) -> float:
+        if (source, target) not in links:
+            return sent
+        start, (delay, occupied) = max(sent, free[source, target]), links[source, target]
+        free[source, target] = start + occupied
+        return start + delay
+
+    run = Execution(actions, [stages] * microbatches, lambda _, action: _valid(seconds(action), action), arrival)
+    run.finish()
+    order = tuple(sorted(run.started, key=itemgetter(0)))  # stable, so inputs stay before their consumers
+    return Replay(makespan=max(run.clock.values(), default=0.0), busy=run.busy, in_flight=in_flight, order=order)
 
 
-class _Way:
-    """Values from one stage to another, first in, first out."""
+class Execution:
+    """A discrete-event simulation of valid orders, in which F precedes B or I, and I precedes W, on each device.
 
-    __slots__ = ("_free", "_seconds", "_taken")
+    Args:
+        orders: each device's actions.
+        paths: for each micro-batch, the device of each stage. All have the same dependencies.
+        seconds: (device, action) → its duration.
 
-    def __init__(self, seconds: float, taken: float) -> None:
-        self._seconds, self._taken, self._free = seconds, taken, 0.0
-
-    def arrival(self, sent: float) -> float:
-        start = max(sent, self._free)
-        self._free = start + self._taken
-        return start + self._seconds
-
-
-class _Run:
-    """The checked orders under way. Own inputs (F before B, I before W) are there by the device's order."""
+    Attributes:
+        clock: device → when it is next free; may be raised before `finish` to delay its start.
+        busy: device → its total compute time.
+        started: the actions, each after its inputs.
+    """
 
     def __init__(
         self,
-        actions: Mapping[str, Sequence[Action]],
-        devices: Stages,
-        seconds: Callable[[Action], float],
-        transfer: Transfer | None,
-        wire: Transfer | None,
+        orders: Mapping[str, Sequence[Action]],
+        paths: Sequence[Stages],
+        seconds: Callable[[str, Action], float],
+        arrival: Arrival,
     ) -> None:
-        self._actions, self._devices, self._seconds = actions, devices, seconds
-        after, returning, nobody = devices.after, devices.returning, ((),) * len(devices)
-        # Whose results an action needs.
-        self._from: Mapping[str, After] = {"F": inverse(after), "B": returning, "W": nobody}
-        self._to: Mapping[str, After] = {"F": after, "B": inverse(returning), "W": nobody}
-        self._arrived: dict[tuple[str, int, int], list[float]] = defaultdict(list)  # by kind, stage and micro-batch
-        self._ways = {
-            (s, k): self._way(s, k, transfer, wire) for ends in self._to.values() for s, e in enumerate(ends) for k in e
-        }
-        self._at = dict.fromkeys(actions, 0)
-        self._clock = dict.fromkeys(actions, 0.0)
-        self._asleep: set[str] = set()
-        self._done: list[Timed] = []
-        self.busy = dict.fromkeys(actions, 0.0)
+        self._orders, self._paths, self._seconds, self._arrival = orders, paths, seconds, arrival
+        after, returning = (paths[0].after, paths[0].returning) if paths else ((), ())
+        self._sources: Mapping[bool, After] = {True: inverse(after), False: returning}  # by "is it a forward pass"
+        self._targets: Mapping[bool, After] = {True: after, False: inverse(returning)}
+        self._arrived: dict[tuple[bool, int, int], dict[int, float]] = defaultdict(dict)
+        self._done, self._running = dict.fromkeys(orders, 0), set[str]()
+        self._ends: list[tuple[float, str, Action]] = []
+        self.clock, self.busy = dict.fromkeys(orders, 0.0), dict.fromkeys(orders, 0.0)
+        self.started: list[Timed] = []
 
-    def carry_out(self) -> tuple[Timed, ...]:
-        todo = deque(self._actions)
-        while todo:
-            todo.extend(self._advance(todo.popleft()))
-        if len(self._done) < sum(map(len, self._actions.values())):
-            raise UserError(f"the schedule cannot end: {'; '.join(self._waits())}", key="plan.schedule")
-        return tuple(sorted(self._done, key=itemgetter(0)))  # stable: inputs stay before what needs them
+    def finish(self) -> None:
+        """Run all actions.
 
-    def _advance(self, device: str) -> list[str]:
-        """Let `device` work until an input is missing. Returns the devices that its results wake."""
-        actions, clock, busy, woken = self._actions[device], self._clock[device], self.busy[device], []
-        for place in range(self._at[device], len(actions)):
-            action = actions[place]
-            ready = self._input(action)
-            if ready is None:
-                self._asleep.add(device)
-                break
-            duration = _valid(self._seconds(action), action)
-            start = max(clock, ready)
-            clock = start + duration
-            busy += duration
-            self._done.append(Timed(start, clock, device, action))
-            self._at[device] = place + 1
-            for receiver in self._send(action, clock):
-                if receiver in self._asleep:
-                    self._asleep.discard(receiver)
-                    woken.append(receiver)
-        self._clock[device], self.busy[device] = clock, busy
-        return woken
+        Raises:
+            UserError: the orders deadlock.
+        """
+        for device in self._orders:
+            self._start_next(device)
+        while self._ends:
+            now, device, action = heappop(self._ends)
+            self.clock[device] = now
+            self._done[device] += 1
+            self._running.remove(device)
+            forward, source, m = action.kind == "F", action.stage, action.microbatch
+            for target in () if action.kind == "W" else self._targets[forward][source]:
+                self._arrived[forward, target, m][source] = self._arrival(source, target, m, now)
+                self._start_next(self._paths[m][target])
+            self._start_next(device)
+        if blocked := sorted(device for device, order in self._orders.items() if self._done[device] < len(order)):
+            raise UserError(f"the schedule cannot end: {'; '.join(map(self._blocker, blocked))}", key="plan.schedule")
 
-    def _input(self, action: Action) -> float | None:
-        """When all that `action` needs of other stages is there; None: something is missing."""
-        kind = PASS[action.kind]
-        arrived = self._arrived[kind, action.stage, action.microbatch]
-        complete = len(arrived) == len(self._from[kind][action.stage])
-        return max(arrived, default=0.0) if complete else None
+    def _start_next(self, device: str) -> None:
+        """Start the device's next action if it is idle and all inputs have been sent."""
+        order, done = self._orders[device], self._done[device]
+        if device in self._running or done == len(order):
+            return
+        action = order[done]
+        forward = action.kind == "F"
+        arrived = self._arrived[forward, action.stage, action.microbatch]
+        if len(arrived) == len(self._sources[forward][action.stage]):
+            start, duration = max([self.clock[device], *arrived.values()]), self._seconds(device, action)
+            self.busy[device] += duration
+            self.started.append(Timed(start, start + duration, device, action))
+            self._running.add(device)
+            heappush(self._ends, (start + duration, device, action))
 
-    def _send(self, action: Action, now: float) -> list[str]:
-        """Send the result to the stages that need it. Returns their devices."""
-        kind = PASS[action.kind]
-        receivers = self._to[kind][action.stage]
-        for stage in receivers:
-            self._arrived[kind, stage, action.microbatch].append(self._ways[action.stage, stage].arrival(now))
-        return [self._devices[stage] for stage in receivers]
-
-    def _way(self, source: int, target: int, transfer: Transfer | None, wire: Transfer | None) -> _Way:
-        if self._devices[source] == self._devices[target]:
-            return _Way(0.0, 0.0)
-        where = f"stage {source} to stage {target}"
-        delay = 0.0 if transfer is None else _valid(transfer(source, target), where)
-        return _Way(delay, 0.0 if wire is None else _valid(wire(source, target), where))
-
-    def _waits(self) -> list[str]:
-        """For each device that cannot go on: at what, and for what."""
-        found: list[str] = []
-        done = {(PASS[a.kind], a.stage, a.microbatch) for *_, a in self._done}
-        for device in sorted(self._asleep):
-            action = self._actions[device][self._at[device]]
-            kind = PASS[action.kind]
-            needed = next(k for k in self._from[kind][action.stage] if (kind, k, action.microbatch) not in done)
-            found.append(
-                f"device {device!r} at {action.kind} of stage {action.stage}, micro-batch {action.microbatch} waits "
-                f"for {'F' if kind == 'F' else 'B or I'} of stage {needed} by device {self._devices[needed]!r}"
-            )
-        return found
+    def _blocker(self, device: str) -> str:
+        """Describe the input that a deadlocked device waits for."""
+        action = self._orders[device][self._done[device]]
+        forward, stage, m = action.kind == "F", action.stage, action.microbatch
+        needed = next(k for k in self._sources[forward][stage] if k not in self._arrived[forward, stage, m])
+        return (
+            f"device {device!r} at {action.kind} of stage {stage}, micro-batch {m} waits "
+            f"for {'F' if forward else 'B or I'} of stage {needed} by device {self._paths[m][needed]!r}"
+        )
 
 
 def _valid(duration: float, of: object) -> float:
