@@ -24,7 +24,7 @@ from scipy.special import log_softmax, softmax
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.analysis.predict.planners import predicted
-from shoal.planners._exchange import per_byte_s
+from shoal.planners._collectives import per_byte_s
 from shoal.planners._tree import Decided, explore
 from shoal.planners.tag import PLAYOUTS, Options, Tree
 

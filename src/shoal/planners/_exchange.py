@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.network import ring_rounds
-from shoal.planners._links import LinkCost, Wires
+from shoal.planners._collectives import ring_links
+from shoal.planners._links import busy_seconds
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._tensor_parallel import Teams
 
@@ -40,8 +41,8 @@ def exchange(teams: Teams, draft: Draft) -> Score:
             busy[device] += seconds
             memory[device] += nbytes
     for ring, nbytes in rings.items():
-        ways, share = around(teams.wires, ring), 2.0 * (len(ring) - 1) / len(ring) * nbytes
-        loads = _loads(ways, share)
+        ways, share = ring_links(teams.wires, ring), 2.0 * (len(ring) - 1) / len(ring) * nbytes
+        loads = busy_seconds((way, share) for way in ways)
         lasts = ring_rounds(len(ring)) * max([way.latency_s for way in ways]) + max([0.0, *loads.values()])
         for device in ring:
             busy[device] += lasts
@@ -50,25 +51,6 @@ def exchange(teams: Teams, draft: Draft) -> Score:
             crossed[name] += seconds
     step_s = max([0.0, *busy.values(), *crossed.values()])
     return Score(step_s=step_s, compute_s={}, send_s=busy, sent_bytes=sent, memory=memory)
-
-
-def _loads(ways: Sequence[LinkCost], share: float) -> dict[str, float]:
-    """Seconds for which everything is used that these cross, if so many bytes go by each."""
-    loads: dict[str, float] = defaultdict(float)
-    for way in ways:
-        for name, capacity in way.crosses:
-            loads[name] += share / capacity
-    return loads
-
-
-def around(wires: Wires, ring: Sequence[str]) -> list[LinkCost]:
-    """The link from each device of `ring` to the next."""
-    return [*map(wires.way, ring, (*ring[1:], ring[0]))] if len(ring) > 1 else []
-
-
-def per_byte_s(wires: Wires, ring: Sequence[str]) -> float:
-    """Seconds per byte of a ring all-reduce, without latency."""
-    return max([0.0, *_loads(around(wires, sorted(ring)), 2.0 - 2.0 / len(ring)).values()])
 
 
 def multiplying_s(problem: Problem, one: LinearMap, ring: Sequence[str]) -> float:

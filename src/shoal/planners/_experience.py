@@ -21,8 +21,8 @@ import numpy as np
 from pydantic import BaseModel
 
 from shoal.planners._cases import Case
+from shoal.planners._collectives import per_byte_s, ring_links
 from shoal.planners._estimate import Estimator
-from shoal.planners._exchange import around, per_byte_s
 from shoal.planners._links import LinkCost
 from shoal.planners._protocol import Problem
 
@@ -118,7 +118,7 @@ def situation(problem: Problem) -> tuple[tuple[float, ...], float]:
     ]
     speeds = [1.0 / max(seconds, 1e-12) for seconds in alone]
     least_s, kept = problem.batch / sum(speeds), chain.kept(range(chain.count))
-    ways = around(estimator.wires, names) or [LinkCost(0.0, math.inf, ())]
+    ways = ring_links(estimator.wires, names) or [LinkCost(0.0, math.inf, ())]
     crossing = problem.batch * float(np.median(np.add(*chain.cut_bytes(1))))
     flops, trained = (np.diff(sums) / (sums[-1] or 1.0) for sums in (chain.flops, chain.trainable))
     memory, rows = sum(d.memory_bytes for d in devices), min((one.rows for one in problem.linear), default=1e3)

@@ -14,8 +14,9 @@ from typing import TypeVar
 
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.plan import BlockSpec, Route
+from shoal.planners._collectives import per_byte_s
 from shoal.planners._estimate import Estimator
-from shoal.planners._exchange import holders, multiplying_s, per_byte_s
+from shoal.planners._exchange import holders, multiplying_s
 from shoal.planners._protocol import Draft
 
 T = TypeVar("T", bound=Hashable)

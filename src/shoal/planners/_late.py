@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import permutations
 
 from shoal.cluster import Cluster
 from shoal.compress import parse
-from shoal.core.network import underlay_of
 from shoal.core.plan import BlockSpec, Plan, Sync
 from shoal.job import Job
+from shoal.planners._collectives import DirectAllReduce
 from shoal.utils import registry
 
 WAIT = 0.06
@@ -39,18 +38,15 @@ def _share(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec], 
 
     Buckets are reduced one after another by a direct all-reduce. If that takes longer than a step, all are late.
     """
-    n, ways = len(plan.peers), [*permutations(plan.peers, 2)]
-    if n == 1:
+    if len(plan.peers) == 1:
         return 0.0
-    whole, last = _slowest(job, cluster, plan)
-    travel_s = 2.0 * max(cluster.link(*way).latency_s for way in ways)
-    byte_s = 2.0 / n * underlay_of(cluster, plan.peers).seconds(dict.fromkeys(ways, 1.0))
-    if travel_s + sum(nbytes) * byte_s > whole:
+    (whole, last), all_reduce = _slowest(job, cluster, plan), DirectAllReduce.among(cluster, plan.peers)
+    if all_reduce.latency_s + all_reduce.sending_s(sum(nbytes)) > whole:
         return 1.0
     free, before, total = 0.0, 0, sum(map(_numel, blocks))
     for block, size in zip(blocks, nbytes, strict=True):
-        free = max(free, whole - (1.0 - block.ready) * last) + size * byte_s
-        if free + travel_s > (1.0 + WAIT) * whole:
+        free = max(free, whole - (1.0 - block.ready) * last) + all_reduce.sending_s(size)
+        if free + all_reduce.latency_s > (1.0 + WAIT) * whole:
             return round(1.0 - (before + _numel(block) / 2) / total, 4) if before else 1.0
         before += _numel(block)
     return 0.0

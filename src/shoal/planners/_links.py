@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
 
@@ -25,6 +27,15 @@ class LinkCost:
 
     def seconds(self, nbytes: float) -> float:
         return self.latency_s + nbytes / self.rate
+
+
+def busy_seconds(transfers: Iterable[tuple[LinkCost, float]]) -> dict[str, float]:
+    """Pipe, uplink or downlink → how long these (link, bytes) transfers occupy it."""
+    loads: dict[str, float] = defaultdict(float)
+    for link, nbytes in transfers:
+        for name, capacity in link.crosses:
+            loads[name] += nbytes / capacity
+    return loads
 
 
 class Wires:

@@ -17,7 +17,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from functools import cache
+from functools import cache, reduce
 from itertools import accumulate, pairwise, repeat
 from operator import getitem
 from typing import Any, NamedTuple
@@ -27,7 +27,7 @@ import numpy as np
 from shoal.core.graph import OpGraph, Region
 from shoal.core.graph.opgraph import ITEM_BYTES, Passes
 from shoal.planners._chain import Chain, Take, running, trainable_bytes
-from shoal.planners._links import LinkCost, Wires
+from shoal.planners._links import LinkCost, Wires, busy_seconds
 from shoal.planners._partition import apportion
 from shoal.planners._stage_memory import Bytes, Kept
 
@@ -176,13 +176,9 @@ class Teams:
         total: Any = 0.0
         handed = self.handed(team, take, samples, back=back)
         for out in (True, False):
-            loads: dict[str, Any] = defaultdict(float)
-            late: Any = 0.0
-            for each in handed:
-                if each.out == out:
-                    late = np.maximum(late, each.messages * each.way.latency_s)
-                    for name, capacity in each.way.crosses:
-                        loads[name] = loads[name] + each.nbytes / capacity
+            sent = [each for each in handed if each.out == out]
+            late = reduce(np.maximum, [each.messages * each.way.latency_s for each in sent], 0.0)
+            loads = busy_seconds((each.way, each.nbytes) for each in sent)
             total = total + late + np.maximum.reduce([0.0 * late, *loads.values()])
         return total
 

@@ -18,9 +18,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal.planners._baseline import checked
+from shoal.planners._collectives import per_byte_s
 from shoal.planners._estimate import Estimator
-from shoal.planners._exchange import per_byte_s
 from shoal.planners._gpu_groups import machines
+from shoal.planners._links import busy_seconds
 from shoal.planners._pooled import Pool, Pooled, Pooling, ways
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
@@ -101,11 +102,9 @@ def _table(pooling: Pooling, places: list[Pool]) -> Table:
         return computing + per_byte_s(estimator.wires, [*own]) * np.array(chain.trained_bytes)
 
     def moving(here: Mapping[str, int], there: Mapping[str, int]) -> float:
-        loads: dict[str, float] = defaultdict(float)
-        for (source, target), samples in ways(cluster, [here, there]).items():
-            for name, capacity in estimator.wires.way(source, target).crosses if source != target else ():
-                loads[name] += samples / capacity
-        return max([0.0, *loads.values()])
+        paths = ways(cluster, [here, there]).items()
+        loads = busy_seconds((estimator.wires.way(a, b), samples) for (a, b), samples in paths if a != b)
+        return max(loads.values(), default=0.0)
 
     return Table(
         seconds=np.array([seconds(own) for own in shares]).T,

@@ -11,13 +11,13 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import permutations
 
 import numpy as np
 
 from shoal.cluster import Cluster
-from shoal.core.network import FluidNetwork, underlay_of
+from shoal.core.network import FluidNetwork
 from shoal.core.world import Peer
+from shoal.planners._collectives import DirectAllReduce
 from shoal.runtime.worlds.ring import chunk_nbytes
 from shoal.simulation.virtual.ring_time import Slack, Vector, ring_alone, ring_bytes, ring_times
 
@@ -55,31 +55,12 @@ class Sum:
         return np.array(chunk_nbytes(self.numel, len(self.peers), self.nbytes), dtype=np.float64)
 
 
-@dataclass(frozen=True, slots=True)
-class Crowd:
-    """Every peer sends every other one the same number of bytes, all at once.
-
-    Args:
-        seconds_per_byte: until the last has left, for each byte that one sends to another.
-        latency_s: the longest of all.
-    """
-
-    seconds_per_byte: float
-    latency_s: float
-
-
 class Roads:
     """Times transfers on a cluster's links, caching per set of peers."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.crowd, self._ring = cache(self._crowd), cache(partial(ring_alone, cluster))
-
-    def _crowd(self, peers: tuple[Peer, ...]) -> Crowd:
-        """As long as the link takes that has most to carry for what it carries in a second."""
-        links = underlay_of(self.cluster, peers).categories
-        busiest = max((len(link.flows) / link.bytes_per_s for link in links), default=0.0)
-        return Crowd(busiest, max(self._latency(a, b) for a, b in permutations(peers, 2)))
+        self.direct, self._ring = cache(partial(DirectAllReduce.among, cluster)), cache(partial(ring_alone, cluster))
 
     def carry(self, sends: Sequence[Send], sums: Sequence[Sum]) -> None:
         """Set the completion times of `sends` and `sums`, which share the links."""
@@ -95,7 +76,7 @@ class Roads:
         ends = self._ends(flows)
         for number, send in enumerate(sends):
             send.left = ends[number]
-            send.there = send.left + self._latency(send.src, send.dst)
+            send.there = send.left + self.cluster.link(send.src, send.dst).latency_s
         for k, each in enumerate(sums):
             self._finish(each, np.array(ends[first[k] : first[k] + len(each.peers)]))
 
@@ -105,9 +86,6 @@ class Roads:
         slack = Slack.of(ring, costs, times, sent)
         late = slack.late(np.maximum(0.0, ends - start - slack.alone))
         each.left, each.done, each.alone = ends.tolist(), (start + times + late).tolist(), float(times.max())
-
-    def _latency(self, src: Peer, dst: Peer) -> float:
-        return self.cluster.link(src, dst).latency_s
 
     def _ends(self, flows: Sequence[tuple[float, int, Peer, Peer, float]]) -> list[float]:
         network, ends = FluidNetwork(self.cluster), [math.inf] * len(flows)

@@ -1,0 +1,46 @@
+"""Closed-form costs of ring and direct all-reduces, for planners and for `shoal.analysis.predict`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import permutations
+
+from shoal.cluster import Cluster
+from shoal.core.network import underlay_of
+from shoal.planners._links import LinkCost, Wires, busy_seconds
+
+
+def ring_links(wires: Wires, ring: Sequence[str]) -> list[LinkCost]:
+    """The link from each device of `ring` to the next."""
+    return [*map(wires.way, ring, (*ring[1:], ring[0]))] if len(ring) > 1 else []
+
+
+def per_byte_s(wires: Wires, ring: Sequence[str]) -> float:
+    """Seconds per byte of a ring all-reduce, without latency."""
+    share = 2.0 - 2.0 / len(ring)
+    return max(busy_seconds((link, share) for link in ring_links(wires, sorted(ring))).values(), default=0.0)
+
+
+@dataclass(frozen=True, slots=True)
+class DirectAllReduce:
+    """An all-reduce in two all-to-all hops, in each of which every peer sends 1/n of the bytes to every other.
+
+    Args:
+        hop_byte_s: the busiest link's time in a hop that sends one byte between every pair.
+        latency_s: twice the highest latency.
+    """
+
+    peers: int
+    hop_byte_s: float
+    latency_s: float
+
+    @classmethod
+    def among(cls, cluster: Cluster, peers: Sequence[str]) -> DirectAllReduce:
+        links = underlay_of(cluster, peers).categories
+        busiest = max((len(link.flows) / link.bytes_per_s for link in links), default=0.0)
+        return cls(len(peers), busiest, 2.0 * max(cluster.link(*pair).latency_s for pair in permutations(peers, 2)))
+
+    def sending_s(self, nbytes: float) -> float:
+        """How long the all-reduce of `nbytes` occupies the links."""
+        return 2.0 * self.hop_byte_s * nbytes / self.peers
