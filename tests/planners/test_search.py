@@ -57,13 +57,13 @@ def test_pipelines_of_teams_begin_balanced_and_get_better() -> None:
     search = Search(Estimator(problem()))
     begun = search.begin([(PAIR, ("d02",))], 2)
     assert begun.draft.routes[0][1][0].others == ("d01",)
-    cost, found = search.improve(begun)
-    assert cost <= search.cost(begun) and cost == search.cost(found)
+    found = search.improve(begun)
+    assert search.cost(found) <= search.cost(begun)
     assert sum(pipe.share for pipe in found.pipes) == 4
 
 
 def test_a_change_is_made_if_it_helps() -> None:
     search = Search(Estimator(problem()))
-    cost, found = search.improve(State((Pipe(4, alone(["d00"]), (0, 4)),), 2))
-    assert cost[1] < search.cost(State((Pipe(4, alone(["d01"]), (0, 4)),), 2))[1]
+    found = search.improve(State((Pipe(4, alone(["d00"]), (0, 4)),), 2))
+    assert search.cost(found)[1] < search.cost(State((Pipe(4, alone(["d01"]), (0, 4)),), 2))[1]
     assert "d01" in found.pipes[0].devices

@@ -1,4 +1,4 @@
-"""Enumerate subsets of the devices and their groupings into pipeline replicas."""
+"""Enumerate the coarse choices of a search: micro-batch sizes, device subsets and their groupings into replicas."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from itertools import pairwise
 from typing import TypeVar
 
 from shoal.cluster import Cluster
+from shoal.errors import UserError
+from shoal.planners._protocol import Problem
 
 T = TypeVar("T", str, tuple[str, ...])
 """A device or a tensor-parallel group."""
@@ -17,6 +19,22 @@ SLOWER_THAN = (0.0, 0.1, 0.3, 0.6)
 """Thresholds to try: devices slower than this fraction of the fastest are left out."""
 
 Group = tuple[str, ...]
+
+
+def check_replicas(problem: Problem, key: str, wanted: int | None) -> None:
+    """Raise `UserError` if the option `key` asks for more replicas than there are devices or samples."""
+    devices = len(problem.cluster.devices)
+    if wanted is not None and wanted > (most := min(devices, problem.batch)):
+        reason = f"{devices} devices and {problem.batch} samples are too few for this many pipelines"
+        raise UserError(reason, key=key, value=wanted, hint=f"write {most} or less")
+
+
+def micro_sizes(problem: Problem) -> list[int]:
+    """The allowed micro-batch sizes, largest first."""
+    found = [min(problem.micro, problem.batch)]
+    while problem.micro_free and found[-1] > 1:
+        found.append(found[-1] // 2)
+    return found
 
 
 def choices(path: Sequence[Sequence[str]], cluster: Cluster) -> list[Group]:

@@ -14,16 +14,17 @@ from itertools import groupby, pairwise
 import numpy as np
 
 from shoal.cluster import Cluster
+from shoal.planners._driver import Cost, descend
 from shoal.planners._partition import partition
-from shoal.planners._protocol import Draft, Score, Stage
-from shoal.planners._search import Cost, Search, descend, fastest
+from shoal.planners._protocol import Draft, Stage
+from shoal.planners._search import Search
 
 Pool = tuple[str, ...]
 Way = tuple[str, ...]
 """The device of each stage."""
 
-FINALISTS, CHANGES = 3, 60
-"""The number of candidates that local search refines and the caller evaluates, and the moves tried for each."""
+CHANGES = 60
+"""Moves that local search tries from each starting point."""
 MICRO_BATCHES = 32
 """An estimate's cost is linear in the micro-batches; beyond this many, fewer candidates are tried."""
 
@@ -52,11 +53,14 @@ class Pooling:
 
     Args:
         finish: a planner's changes to each candidate before it is estimated.
+        keep_all: local search may not remove a stage.
     """
 
-    def __init__(self, search: Search, finish: Callable[[Draft], Draft] = lambda draft: draft) -> None:
+    def __init__(
+        self, search: Search, finish: Callable[[Draft], Draft] = lambda draft: draft, *, keep_all: bool = False
+    ) -> None:
         self.search, self.problem, self._finish = search, search.problem, finish
-        self.micro = search.micros[-1]
+        self.micro, self._keep_all = search.micros[-1], keep_all
         self.costed = cache(self._costed)
 
     def affords(self, drafts: int) -> int:
@@ -108,19 +112,19 @@ class Pooling:
         state = np.where(costs.impossible, np.inf, costs.kept.state)
         return Pooled(tuple(pools), tuple(partition([state / min(map(room, pool)) for pool in pools]))).layers
 
-    def best(self, beginnings: Sequence[Pooled], score: Callable[[Draft], Score], *, keep_all: bool = False) -> Draft:
-        """The draft with the best score, of what small changes make of the few that cost least.
+    def leading(self, candidates: Sequence[Pooled], count: int) -> list[Pooled]:
+        return sorted(candidates, key=self.cost)[:count]
 
-        Args:
-            keep_all: no stage may end up without layers.
-        """
+    def improve(self, candidate: Pooled, budget: int | None = None) -> Pooled:
+        def cost(pooled: Pooled) -> Cost:
+            return (
+                (np.inf, np.inf) if self._keep_all and len(pooled.pools) < len(candidate.pools) else self.cost(pooled)
+            )
 
-        def cost(stages: int, pooled: Pooled) -> Cost:
-            return (np.inf, np.inf) if keep_all and len(pooled.pools) < stages else self.cost(pooled)
+        return descend(candidate, cost, self._moves, self.affords(CHANGES) if budget is None else budget)
 
-        leading, budget = sorted(dict.fromkeys(beginnings), key=self.cost)[:FINALISTS], self.affords(CHANGES)
-        found = [descend(each, partial(cost, len(each.pools)), self._moves, budget) for each in leading]
-        return fastest([self.costed(pooled)[1] for _, pooled in found], score)
+    def finalists(self, candidates: Sequence[Pooled]) -> list[Draft]:
+        return [self.costed(pooled)[1] for pooled in candidates]
 
     def _moves(self, pooled: Pooled) -> Iterator[Callable[[Pooled], Pooled | None]]:
         """Move a cut by one layer, or remove a host."""

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from shoal.planners._baseline import checked
 from shoal.planners._collectives import per_byte_s
+from shoal.planners._driver import best_plan
 from shoal.planners._estimate import Estimator
 from shoal.planners._gpu_groups import machines
 from shoal.planners._links import busy_seconds
@@ -89,7 +89,7 @@ def asa(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -
     found = [[places[n] for n in table.cheapest(part * room, price * unit)] for part in FILLED for price in PRICES]
     found += [[place] * layers for place in places]
     found += [cut(row[:layers]) for row in (singles, hosts) for cut in (pooling.balanced, pooling.roomy)]
-    return checked(problem, pooling.best([Pooled.of(each) for each in found if each], score), score)
+    return best_plan(pooling, [Pooled.of(each) for each in found if each], score)
 
 
 def _table(pooling: Pooling, places: list[Pool]) -> Table:

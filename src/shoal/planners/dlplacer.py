@@ -17,13 +17,13 @@ from itertools import islice
 
 from pydantic import Field
 
-from shoal.planners._baseline import checked
+from shoal.planners._driver import fastest, rank
 from shoal.planners._estimate import Estimator
 from shoal.planners._grouping import groupings
 from shoal.planners._order import island_path
 from shoal.planners._placing import Placing
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.planners._search import JUDGED, Search, fastest
+from shoal.planners._search import JUDGED, Search
 from shoal.planners._state import Group, Pipe, alone
 from shoal.planners._units import units
 from shoal.utils import registry
@@ -44,7 +44,7 @@ class Options(registry.Options):
 
 
 def dlplacer(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    return checked(problem, _Planner(problem).best(options.ways, score), score)
+    return fastest(problem, _Planner(problem).finalists(options.ways), score)
 
 
 class _Planner:
@@ -54,16 +54,16 @@ class _Planner:
         self.units = units(self.estimator.chain, MOST_UNITS)
         self._known: dict[Hashable, tuple[tuple[int, tuple[int, ...]], ...]] = {}
 
-    def best(self, ways: int | None, score: Callable[[Draft], Score]) -> Draft:
+    def finalists(self, ways: int | None) -> list[Draft]:
         found = []
         for groups in self._groupings([ways] if ways else range(1, MOST_DEVICES + 1)):
             for micro in self.search.micros:
-                _, state = self.search.level(self.search.begin(groups, micro))
+                state = self.search.level(self.search.begin(groups, micro))
                 if len(groups) == 1:
-                    _, state = self.search.improve(state)
+                    state = self.search.improve(state)
                 found.append(Draft(routes=tuple((p.share, self._placed(p, micro)) for p in state.pipes), micro=micro))
-        found.sort(key=lambda draft: _order(self.estimator(draft)))
-        return fastest(found[:JUDGED], score)
+        found.sort(key=lambda draft: rank(self.estimator(draft)))
+        return found[:JUDGED]
 
     def _groupings(self, ways: Iterable[int]) -> list[tuple[Group, ...]]:
         """Replicas of nearby devices, `ways` or one fewer each."""
@@ -107,10 +107,6 @@ class _Planner:
         """The step time; infinite if the stages do not fit."""
         found = self.estimator(Draft(routes=((share, tuple(stages)),), micro=micro))
         return math.inf if found.overfull else found.step_s
-
-
-def _order(score: Score) -> tuple[int, float]:
-    return len(score.overfull), score.step_s
 
 
 cuts_inside_layers = True

@@ -24,20 +24,19 @@ from typing import Literal
 
 from pydantic import Field
 
-from shoal.errors import UserError
-from shoal.planners._baseline import checked
+from shoal.planners._driver import Cost, best_plan
 from shoal.planners._estimate import Estimator
 from shoal.planners._gpu_groups import Box, Kind, boxes
-from shoal.planners._grouping import counts, groupings
+from shoal.planners._grouping import check_replicas, counts, groupings
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._search import Cost, Costed, Search, by_cost
-from shoal.planners._state import Team
+from shoal.planners._search import Search
+from shoal.planners._state import State, Team
 from shoal.utils import registry
 
 most_devices = math.inf
 
-BEGINNINGS, FINALISTS = 3, 3
-"""The number of outlines that hill climbing starts from, and of candidates that local search refines."""
+BEGINNINGS = 3
+"""The number of outlines that hill climbing starts from."""
 FEW = 16
 """Beyond this many devices, the local search budget shrinks."""
 MANY, PART = 64, 32
@@ -72,41 +71,42 @@ class Outline:
 
 
 def hexiscale(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    most = min(len(problem.cluster.devices), problem.batch)
-    if options.pipelines is not None and options.pipelines > most:
-        raise UserError(
-            f"{len(problem.cluster.devices)} devices and {problem.batch} samples are too few for this many pipelines",
-            key="plan.pipelines",
-            value=options.pipelines,
-            hint=f"write {most} or less",
-        )
+    check_replicas(problem, "plan.pipelines", options.pipelines)
     search = Search(Estimator(problem), keep_all=options.pipelines is not None)
-    planner = _Planner(search, boxes(search.estimator), problem.batch, options.pipelines)
-    return checked(problem, planner.best(score), score)
+    outlines, devices = (
+        _Outlines(search, boxes(search.estimator), problem.batch, options.pipelines),
+        len(problem.cluster.devices),
+    )
+    candidates = list(dict.fromkeys(outlines.candidates()))
+    return best_plan(
+        search,
+        candidates,
+        score,
+        budget=round(min(1.0, FEW / devices) * search.budget),
+        further=lambda _: candidates,
+        enough=1 if devices > MANY else None,
+    )
 
 
-class _Planner:
+class _Outlines:
     """Searches outlines for the device groups `boxes` and `batch` samples; `wanted` is `Options.pipelines`."""
 
     def __init__(self, search: Search, boxes: Sequence[Box], batch: int, wanted: int | None) -> None:
         self.search, self.boxes, self.batch, self.wanted = search, boxes, batch, wanted
         self.island = {name: box.island for box in self.boxes for name in box.devices}
         self.sizes = {box.kind: _sizes(box.kind[0] if search.problem.graph.regions else 1) for box in self.boxes}
-        self.known: dict[Outline, Costed] = {}
+        self.known: dict[Outline, State] = {}
 
-    def best(self, score: Callable[[Draft], Score]) -> Draft:
-        known = [each.known[outline] for each in (self, *self._of_an_island()) for outline in each.explore()]
-        found = list({state: (cost, state) for cost, state in sorted(known, key=by_cost)}.values())
-        tried = min(1.0, FEW / len(self.island)) * self.search.budget
-        better = [self.search.improve(state, round(tried)) for _, state in self.search.leading(found, FINALISTS)]
-        return self.search.judged([*better, *found], score, 1 if len(self.island) > MANY else None)
+    def candidates(self) -> list[State]:
+        """The state of every outline that was tried, for all devices and for the fastest island."""
+        return [each.known[outline] for each in (self, *self._of_an_island()) for outline in each.explore()]
 
-    def _of_an_island(self) -> Iterator[_Planner]:
+    def _of_an_island(self) -> Iterator[_Outlines]:
         """A search of the fastest island alone, since other islands may cost more than they contribute."""
         islands = [list(own) for _, own in groupby(self.boxes, lambda box: box.island)]
         fastest = max(islands, key=lambda own: sum(self.search.flops(box.devices) for box in own))
         if len(islands) > 1 and sum(len(box.devices) for box in fastest) >= (self.wanted or 1):
-            yield _Planner(self.search, fastest, self.batch, self.wanted)
+            yield _Outlines(self.search, fastest, self.batch, self.wanted)
 
     def explore(self) -> list[Outline]:
         """The outlines that were tried, the best first."""
@@ -124,7 +124,7 @@ class _Planner:
         """The best outlines for every nth device group, with n times as many pipelines."""
         n = -(-len(self.island) // PART)
         part, batch, wanted = self.boxes[n // 2 :: n] or self.boxes[:1], max(1, self.batch // n), self.wanted
-        small = _Planner(self.search, part, batch, wanted and max(1, min(wanted // n, batch, len(part))))
+        small = _Outlines(self.search, part, batch, wanted and max(1, min(wanted // n, batch, len(part))))
         for outline in small.explore()[:BEGINNINGS]:
             sizes = dict(outline.sizes)
             sizes = tuple((kind, sizes.get(kind, known[-1])) for kind, known in self.sizes.items())
@@ -166,9 +166,9 @@ class _Planner:
     def _cost(self, outline: Outline) -> Cost:
         if outline not in self.known:
             self.known[outline] = self._made(outline)
-        return self.known[outline][0]
+        return self.search.cost(self.known[outline])
 
-    def _made(self, outline: Outline) -> Costed:
+    def _made(self, outline: Outline) -> State:
         teams = self._teams(outline.sizes)
         pipelines = min(outline.pipelines, len(teams))
         made = list(groupings(teams, pipelines, lambda team: self.island[team[0]], self.search.flops))

@@ -19,10 +19,10 @@ from pydantic import Field
 from shoal.core.graph import OpGraph
 from shoal.core.plan import split
 from shoal.errors import UserError
-from shoal.planners._baseline import checked
+from shoal.planners._driver import fastest, rank
 from shoal.planners._estimate import Estimator
+from shoal.planners._grouping import micro_sizes
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.planners._search import fastest
 from shoal.utils import registry
 
 most_devices = 64
@@ -51,20 +51,12 @@ def megatron(problem: Problem, options: Options, score: Callable[[Draft], Score]
             value=given,
             hint="plan.tensor must fit on one host and divide the model's heads; every stage needs a repeated layer",
         )
-    costed = [(estimator(draft), draft) for draft in drafts]
-    costed.sort(key=_by_time)
-    return checked(problem, fastest([draft for _, draft in costed[:JUDGED]], score), score)
-
-
-def _by_time(scored: tuple[Score, Draft]) -> tuple[int, float]:
-    return len(scored[0].overfull), scored[0].step_s
+    drafts.sort(key=lambda draft: rank(estimator(draft)))
+    return fastest(problem, drafts[:JUDGED], score)
 
 
 def _drafts(problem: Problem, options: Options) -> Iterator[Draft]:
     first, last = repeated(problem.graph)
-    micros = [min(problem.micro, problem.batch)]
-    while problem.micro_free and micros[-1] > 1:
-        micros.append(micros[-1] // 2)
     for size, teams in _teams(problem):
         for depth in range(1, min(len(teams), last - first) + 1):
             if options.tensor not in (None, size) or options.pipeline not in (None, depth):
@@ -78,7 +70,7 @@ def _drafts(problem: Problem, options: Options) -> Iterator[Draft]:
                 (share, tuple(Stage(team[0], own, team[1:]) for team, own in zip(pipeline, layers, strict=True)))
                 for share, pipeline in zip(_equal(problem.batch, width), _by(depth, used), strict=True)
             )
-            yield from (Draft(routes=routes, micro=micro) for micro in micros)
+            yield from (Draft(routes=routes, micro=micro) for micro in micro_sizes(problem))
 
 
 def _equal(total: int, parts: int) -> list[int]:

@@ -22,13 +22,13 @@ from itertools import permutations
 
 from pydantic import Field
 
-from shoal.errors import UserError
-from shoal.planners._baseline import checked, devices_by_name
+from shoal.planners._baseline import devices_by_name
+from shoal.planners._driver import best_plan
 from shoal.planners._estimate import Estimator
-from shoal.planners._grouping import choices, counts, groupings
+from shoal.planners._grouping import check_replicas, choices, counts, groupings
 from shoal.planners._order import island_path
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._search import Costed, Search, by_cost
+from shoal.planners._search import Search
 from shoal.planners._squeeze import squeezed
 from shoal.planners._state import Group, Pipe, State, alone
 from shoal.utils import registry
@@ -64,18 +64,12 @@ class Options(registry.Options):
 
 
 def op_fence(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    most = min(len(problem.cluster.devices), problem.batch)
-    if options.replicas is not None and options.replicas > most:
-        raise UserError(
-            f"{len(problem.cluster.devices)} devices and {problem.batch} samples are too few for this many pipelines",
-            key="plan.replicas",
-            value=options.replicas,
-            hint=f"write {most} or less",
-        )
-    return checked(problem, _Planner(problem, options).best(score), score)
+    check_replicas(problem, "plan.replicas", options.replicas)
+    candidates = _Candidates(problem, options)
+    return best_plan(candidates.search, candidates.initial(), score, starts=FINALISTS, further=candidates.further)
 
 
-class _Planner:
+class _Candidates:
     def __init__(self, problem: Problem, options: Options) -> None:
         self.problem, self.options = problem, options
         estimator = Estimator(problem)
@@ -87,19 +81,32 @@ class _Planner:
         self.island = {name: n for n, island in enumerate(self.path) for name in island}
         self._where = self.island.__getitem__, lambda name: problem.cluster.device(name).flops
 
-    def best(self, score: Callable[[Draft], Score]) -> Draft:
-        found = [self.search.improve(state) for _, state in self.search.leading(self._ranked(), FINALISTS)]
-        (lacking, _), best = min(found, key=by_cost)
-        found += [
-            self.search.improve(state) for _, state in self._all_orders(self.micros[-1] if lacking else best.micro)
-        ]
-        if lacking and self.options.replicas in (None, 1):
-            found += [self.search.improve(state) for state in self._squeezed()]
-        if self.problem.schedule == "interleaved":
-            found += [self._in_turns(state, turns) for _, state in found for turns in TURNS]
-        return self.search.judged(found, score)
+    def initial(self) -> list[State]:
+        """The best candidate for each set of groups."""
+        cost, usual = self.search.cost, self.micros[len(self.micros) // 2]
+        found = [self._balanced(tuple(map(alone, groups)), usual) for groups in self._groups()]
+        for state in self.search.leading(found, VARIED):
+            groups = tuple(pipe.teams for pipe in state.pipes)
+            reverse = tuple(group[::-1] for group in groups)
+            found += [self._balanced(order, micro) for micro in self.micros for order in (groups, reverse)]
+        distinct: dict[frozenset[Group], State] = {}
+        for state in sorted(found, key=cost):
+            distinct.setdefault(frozenset(pipe.teams for pipe in state.pipes), state)
+        return list(distinct.values())
 
-    def _all_orders(self, micro: int) -> list[Costed]:
+    def further(self, improved: Sequence[State]) -> list[State]:
+        """Unusual device orders, pipelines for tight memory if nothing fits yet, and interleaved variants."""
+        best = min(improved, key=self.search.cost)
+        lacking, _ = self.search.cost(best)
+        starts = self._all_orders(self.micros[-1] if lacking else best.micro)
+        if lacking and self.options.replicas in (None, 1):
+            starts += self._squeezed()
+        found = [self.search.improve(state) for state in starts]
+        if self.problem.schedule == "interleaved":
+            found += [self._interleaved(state, turns) for state in (*improved, *found) for turns in TURNS]
+        return found
+
+    def _all_orders(self, micro: int) -> list[State]:
         """The best single pipeline over all orders of all device subsets, since with tight memory only an unusual order
         may fit. Empty for large clusters, if several replicas are required, or if none fits."""
         names, batch = self.problem.cluster.peers, self.problem.batch
@@ -109,11 +116,10 @@ class _Planner:
         for depth in range(1, min(len(names), self.search.layers) + 1):
             for order in permutations(alone(names), depth):
                 if cuts := self.search.fences.cuts(order, batch, micro):
-                    state = State((Pipe(batch, order, tuple(cuts)),), micro)
-                    found.append((self.search.cost(state), state))
-        return [min(found, key=by_cost)] if found else []
+                    found.append(State((Pipe(batch, order, tuple(cuts)),), micro))
+        return [min(found, key=self.search.cost)] if found else []
 
-    def _in_turns(self, state: State, turns: int) -> Costed:
+    def _interleaved(self, state: State, turns: int) -> State:
         """`state` with `turns` virtual stages per device (Megatron-LM), in pipelines that have enough layers."""
         pipes = []
         for pipe in state.pipes:
@@ -122,32 +128,13 @@ class _Planner:
                 cuts = self.search.fences.loose_cuts(teams, state.micro)
                 pipe = replace(pipe, teams=teams, cuts=tuple(cuts))
             pipes.append(pipe)
-        state = replace(state, pipes=tuple(pipes))
-        return self.search.cost(state), state
+        return replace(state, pipes=tuple(pipes))
 
     def _squeezed(self) -> list[State]:
         """Pipelines that fit when memory is tight, with the smallest allowed micro-batches."""
         batch, micro = self.problem.batch, self.micros[-1]
         found = squeezed(self.search.fences, batch, micro)
         return [State((Pipe(batch, alone(order), cuts),), micro) for order, cuts in found]
-
-    def _ranked(self) -> list[Costed]:
-        """Candidates before local search, best first, one for each set of groups."""
-        first = [
-            self._costed(tuple(map(alone, groups)), self.micros[len(self.micros) // 2]) for groups in self._groups()
-        ]
-        first.sort(key=by_cost)
-        again = list(first)
-        for _, state in self.search.leading(first, VARIED):
-            groups = tuple(pipe.teams for pipe in state.pipes)
-            for micro in self.micros:
-                again.append(self._costed(groups, micro))
-                again.append(self._costed(tuple(group[::-1] for group in groups), micro))
-        again.sort(key=by_cost)
-        distinct: dict[frozenset[Group], Costed] = {}
-        for cost, state in again:
-            distinct.setdefault(frozenset(pipe.teams for pipe in state.pipes), (cost, state))
-        return list(distinct.values())
 
     def _groups(self) -> Iterator[tuple[tuple[str, ...], ...]]:
         """The groupings to try, over device subsets and replica counts."""
@@ -165,7 +152,7 @@ class _Planner:
                         seen.add(groups)
                         yield groups
 
-    def _costed(self, groups: Sequence[Group], micro: int) -> Costed:
+    def _balanced(self, groups: Sequence[Group], micro: int) -> State:
         """The better of the cuts with and without fences, with batch shares that balance the replicas."""
         states = [self.search.begin(groups, micro)]
         if any(len({self.island[name] for (name,) in group}) > 1 for group in groups):

@@ -18,6 +18,7 @@ from shoal.core.plan import split
 from shoal.errors import UserError
 from shoal.planners._assemble import edges_of
 from shoal.planners._baseline import checked
+from shoal.planners._driver import rank
 from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.utils import registry
@@ -51,12 +52,8 @@ def pools(problem: Problem, options: Options, score: Callable[[Draft], Score]) -
     safe = [n for n in range(1, min(most, MOST) + 1) if LEAST * (n + 1) <= devices] or [1]
     tried = [options.stages] if options.stages else safe
     drafts = [_draft(problem, estimator, first, last, stages) for stages in tried]
-    drafts.sort(key=lambda draft: _order(estimator(draft)))
-    return checked(problem, min(drafts[:3], key=lambda draft: _order(score(draft))), score)
-
-
-def _order(score: Score) -> tuple[int, float]:
-    return len(score.overfull), score.step_s
+    drafts.sort(key=lambda draft: rank(estimator(draft)))
+    return checked(problem, min(drafts[:3], key=lambda draft: rank(score(draft))), score)
 
 
 def data_layers(graph: OpGraph) -> tuple[int, int]:

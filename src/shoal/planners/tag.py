@@ -21,7 +21,7 @@ from itertools import combinations, groupby, pairwise
 import numpy as np
 from pydantic import Field
 
-from shoal.planners._baseline import checked
+from shoal.planners._driver import best_plan
 from shoal.planners._estimate import Estimator
 from shoal.planners._factors import with_factors
 from shoal.planners._gpu_groups import machines
@@ -55,7 +55,7 @@ def tag(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> 
     found = explore(len(tree.groups), tree.prior, tree.value, options.playouts or tree.pooling.affords(PLAYOUTS))
     row = [(name,) for name in tree.actions[0][0]][: len(problem.graph.layers)]
     roomy = Pooled.of(tree.pooling.roomy(row))  # the tree cuts by speed, so none of its candidates may fit
-    return checked(problem, tree.pooling.best([*map(tree.pooled, found), roomy], score), score)
+    return best_plan(tree.pooling, [*map(tree.pooled, found), roomy], score)
 
 
 class Tree:

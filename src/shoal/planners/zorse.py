@@ -20,7 +20,7 @@ from itertools import combinations
 from pydantic import Field
 
 from shoal.errors import UserError
-from shoal.planners._baseline import checked
+from shoal.planners._driver import best_plan
 from shoal.planners._estimate import Estimator
 from shoal.planners._gpu_groups import machines
 from shoal.planners._pooled import Pool, Pooled, Pooling
@@ -46,23 +46,23 @@ class Options(registry.Options):
 
 
 def zorse(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
-    pooling, layers = Pooling(Search(Estimator(problem))), len(problem.graph.layers)
-    beginnings = [
+    fixed = options.groups is not None or options.ministages is not None
+    pooling, layers = Pooling(Search(Estimator(problem)), keep_all=fixed), len(problem.graph.layers)
+    candidates = [
         Pooled.of(cut(groups * turns))
         for groups in _groupings(pooling.search.estimator, options.groups)
         for turns in (TURNS if options.ministages is None else [options.ministages])
         if len(groups) * turns <= layers
         for cut in (pooling.balanced, pooling.roomy)
     ]
-    if not beginnings:
+    if not candidates:
         raise UserError(
             f"{len(problem.cluster.devices)} devices and {layers} layers are too few for these options",
             key="plan",
             value=options.model_dump(exclude_none=True),
             hint="write fewer: every group needs a device, and every ministage a layer",
         )
-    fixed = options.groups is not None or options.ministages is not None
-    return checked(problem, pooling.best(beginnings, score, keep_all=fixed), score)
+    return best_plan(pooling, candidates, score)
 
 
 def _groupings(estimator: Estimator, wanted: int | None) -> Iterator[list[Pool]]:
