@@ -1,0 +1,196 @@
+"""Build the `Problem` of a job: capture or profile its model, and add its measurements and memory overheads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from shoal.cluster import Cluster
+from shoal.core import costs, link_codecs, loading
+from shoal.core.graph import OpGraph, fake_tensors
+from shoal.core.graph.layers import repeated
+from shoal.core.loading import LoadedJob
+from shoal.core.streaming import refusal
+from shoal.data.text import TextCorpus
+from shoal.job import AUTO, Job
+from shoal.planners import _profile, sync
+from shoal.planners._blocks import blocks_of
+from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
+from shoal.planners._durations import Durations, durations, of_modules, whole
+from shoal.planners._expert_placement import elsewhere
+from shoal.planners._overhead import is_miniature, overhead_of
+from shoal.planners._pages import pages_of
+from shoal.planners._protocol import Problem, Took
+from shoal.utils import registry
+from shoal.utils.registry import Chosen
+
+if TYPE_CHECKING:
+    from shoal.core.graph.choice import Graph
+
+
+def has_flag(job: Job, what: str) -> bool:
+    """Whether the module of the job's planner sets the flag `what`."""
+    return getattr(registry.load("planners", job.plan.name), what, False)
+
+
+def pose(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None = None) -> Problem:
+    """The problem for a model that is already captured.
+
+    Args:
+        loaded: the captured model; required for a graph of modules.
+
+    Raises:
+        UserError: the job's profile cannot be used.
+    """
+    took = _timed(job, cluster, captured, loaded)
+    named = _profile.named(job)
+    return _problem(
+        job,
+        cluster,
+        captured.graph,
+        schedule=job.plan.schedule,
+        efficiency={} if took else _profile.efficiency(job, cluster, captured),
+        durations=took,
+        blocks=_blocks(captured, loaded),
+        linear=captured.linear_maps() if sync.takes_factors(job) else (),
+        experience=() if named is None else named[1].cases,
+    )
+
+
+def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None) -> Durations:
+    from shoal.core.graph.capture import Captured  # torch.export takes a second to import
+
+    if isinstance(captured, Captured):
+        return durations(job, cluster, captured)
+    operators = partial(loading.capture_operators, job)
+    return of_modules(job, cluster, captured, lambda: operators(loaded) if loaded else loading.look(job, operators))
+
+
+def _blocks(captured: Graph, loaded: LoadedJob | None) -> frozenset[str] | None:
+    """For `Problem.blocks`."""
+    if loaded is None or not captured.graph.of_modules:
+        return None
+    blocks = {*repeated(loaded.model)}
+    return frozenset(path for path, module in loaded.model.named_modules() if module in blocks)
+
+
+def problem_of(job: Job, cluster: Cluster) -> Problem:
+    """Load and capture the job's model, and return its problem.
+
+    Raises:
+        UserError: the model cannot be loaded or captured.
+    """
+    return loading.look(job, partial(pose_cut, job, cluster))[1]
+
+
+def pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
+    captured = loading.capture(job, loaded)
+    costs.check_tables(captured.tables(), _largest_id(loaded))
+    problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded.model)
+    return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
+
+
+def _of_workers(job: Job, problem: Problem, model: nn.Module, mapped_share: float | None = None) -> Problem:
+    """`problem` with the memory overhead and state sharding of real workers."""
+    overhead = overhead_of(job, problem.cluster, model, mapped_share)
+    return replace(
+        problem,
+        overhead=overhead,
+        sharded=sharded(job, model),
+        state_bytes_per_element=problem.state_bytes_per_element + overhead.evaluation_bytes,
+        arriving_bytes_per_element=max(problem.arriving_bytes_per_element, overhead.summing_bytes),
+    )
+
+
+def _largest_id(loaded: LoadedJob) -> int:
+    """The largest token ID in the data; 0 if it is not text."""
+    return loaded.corpus.rows.largest if isinstance(loaded.corpus, TextCorpus) else 0
+
+
+def pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
+    """The problem for a planner that does not cut the model, whose cost is measured by one pass."""
+    servers, kinds = sync.servers(job, cluster.peers), {device.kind for device in cluster.devices}
+    seen, share, took = _profiled(job, cluster, loaded), 1.0, dict[tuple[str, str], Took]()
+    if job.plan.profile is not None:
+        captured = loading.capture(job, loaded)
+        took = whole(_timed(job, cluster, captured, loaded), costs.WHOLE, _blocks(captured, loaded))
+        measured = {} if took else _profile.by_kind(job, cluster, captured)
+        if measured and len(kinds) == 1:  # a plan stores a single cost for the model
+            share = _profile.of_whole(measured[kinds.pop()], seen.forward_flops + seen.backward_flops)
+    spared = elsewhere(loaded.model, len(cluster.peers)) if has_flag(job, "spreads") else 0
+    graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
+    problem = _problem(job, cluster, graph, servers=servers, durations=took)
+    problem = _of_workers(job, problem, loaded.model, seen.mapped_share)
+    if job.plan.recompute:
+        problem = replace(problem, forgotten_bytes=_forgotten(job, cluster, loaded, seen.pass_bytes))
+    if job.memory.name in (AUTO, "resident"):
+        return loaded, problem
+    return loaded, with_memory(job, cluster, loaded, problem, job.memory.chosen)
+
+
+def _forgotten(job: Job, cluster: Cluster, loaded: LoadedJob, kept: float) -> float:
+    """The part of a pass's `kept` bytes that activation checkpointing saves."""
+    return max(0.0, kept - _profiled(job, cluster, loaded, recompute=True).pass_bytes)
+
+
+def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> costs.Profile:
+    dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
+    free = fake_tensors.is_weightless(loaded.model)  # then use a full micro-batch: memory is not linear in it
+    samples = [k % len(corpus) for k in range(micro_size(job, cluster) if free else 2)]
+    return costs.profile(
+        loaded.model,
+        loaded.loss,
+        tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch(samples)),
+        micro=micro_size(job, cluster),
+        precision=torch.autocast("cpu", torch.bfloat16, enabled=job.run.precision == "bfloat16"),
+        most_flops=loaded.most_flops,
+        largest=_largest_id(loaded),
+        large_apart=not is_miniature(loaded.model),
+        shorten=job.model.pretrained is not None,
+        **how,
+    )
+
+
+def micro_size(job: Job, cluster: Cluster) -> int:
+    """The micro-batch size if all workers take equal shares of the batch."""
+    workers = len(cluster.peers) - sync.servers(job, cluster.peers)
+    return min(job.batch.micro, -(-job.batch.size // workers))
+
+
+def with_memory(job: Job, cluster: Cluster, loaded: LoadedJob, problem: Problem, chosen: Chosen) -> Problem:
+    """`problem` with the offloading strategy `chosen`.
+
+    An uncut model takes one more pass, to measure its peak memory when all saved activations are offloaded.
+    """
+    if not problem.graph.whole:
+        return replace(problem, memory=chosen)
+    (layer,), forgotten = problem.graph.layers, problem.forgotten_bytes
+    if chosen == AUTO and not problem.recompute:
+        forgotten = _forgotten(job, cluster, loaded, layer.saved_fixed_bytes)
+    passing = min(_profiled(job, cluster, loaded, saved_below=True).pass_bytes, layer.saved_fixed_bytes)
+    order = [name for op in problem.graph.ops for name in op.parameters]
+    groups = sync.groups_of(job, order)
+    specs = blocks_of(job, loaded.model, order, groups.get)
+    pages = pages_of(loaded.model, specs, saved_bytes=(layer.saved_fixed_bytes - passing) / micro_size(job, cluster))
+    return replace(problem, memory=chosen, pages=pages, forgotten_bytes=forgotten)
+
+
+def _problem(job: Job, cluster: Cluster, graph: OpGraph, **more: Any) -> Problem:
+    return Problem(
+        graph=graph,
+        cluster=cluster,
+        batch=job.batch.size,
+        micro=job.batch.micro,
+        state_bytes_per_element=max(map(state_bytes_per_element, job.by_mixing)),
+        arriving_bytes_per_element=max(map(arriving_bytes_per_element, job.by_mixing)),
+        codecs=link_codecs.coded_bytes(job, cluster, graph),
+        anonymous_codecs=job.compress.name == AUTO,
+        recompute=job.plan.recompute,
+        queue=job.plan.queue,
+        refuses=lambda chosen, kind: refusal(job, chosen, kind) is not None,
+        **more,
+    )

@@ -1,0 +1,91 @@
+"""Turn a candidate into a complete `Plan`, with its buckets, synchronisation, codecs and predicted costs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch import nn
+
+from shoal.core import link_codecs, loading
+from shoal.core.graph import OpGraph
+from shoal.core.graph.slicing import sliced
+from shoal.core.plan import Costs, Load, Plan, Prediction
+from shoal.job import Job
+from shoal.planners import _late, sync
+from shoal.planners._assemble import routes_of
+from shoal.planners._blocks import in_blocks, with_pages
+from shoal.planners._check import check, check_memory
+from shoal.planners._expert_placement import spread, with_experts
+from shoal.planners._memory import Memory
+from shoal.planners._protocol import Draft, Problem, Score
+from shoal.planners._spans import with_spans
+from shoal.planners._split import over
+
+
+def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: nn.Module) -> Plan:
+    """The plan for `draft`, whose tensor-parallel groups must be expanded (`as_run`).
+
+    Raises:
+        UserError: it cannot be run; says what to change.
+    """
+    problem = over(problem, draft.splits, draft.schedule)
+    graph, cluster, digest = problem.graph, problem.cluster, loading.model_digest(model)
+    if graph.splits:
+        model = sliced(model, [name for op in graph.ops for name in op.parameters])
+    check(graph, cluster, draft, batch=problem.batch, memory={})
+    experts = None if draft.experts is None else spread(draft.experts, model, cluster)
+    memory = score.memory if experts is None else with_experts(problem, draft, experts, score.memory)
+    check_memory(Memory(cluster, problem.overhead), memory, score.stays)
+    most = max(memory.values()) if graph.whole else 0.0
+    routes, blocks = in_blocks(job, routes_of(problem, draft, score.stays), graph, model, experts, draft.factors)
+    routes = with_spans(graph, draft, routes)
+    if score.stays:
+        routes = tuple(with_pages(problem, route, blocks, model) for route in routes)
+    check_job(job, graph, draft)
+    sync.check_batch(job, routes)
+    made = Plan(
+        routes=routes,
+        blocks=blocks,
+        sync=sync.syncs(job, cluster, [b for b in blocks if experts is None or b.owners is None]),
+        island={peer: cluster.island_of(peer) for peer in sorted({d for route in routes for d in route.devices})},
+        costs=Costs(
+            forward_flops=sum(layer.forward_flops for layer in graph.layers),
+            backward_flops=sum(layer.backward_flops for layer in graph.layers),
+            memory_bytes=most,
+            smaller={device: nbytes for device, nbytes in sorted(memory.items()) if nbytes < most},
+        ),
+        model_digest=digest,
+        experts=experts,
+        splits=graph.splits,
+    )
+    made = _late.settled(job, cluster, made)
+    if graph.whole:
+        return made
+    return replace(
+        made,
+        schedule=problem.schedule,
+        micro=draft.micro,
+        codecs=link_codecs.codecs(job, cluster, routes, draft.micro, graph),
+        flows=draft.flows,
+        graph_digest=graph.digest(),
+        prediction=prediction(score, "estimate"),
+    )
+
+
+def check_job(job: Job, graph: OpGraph, draft: Draft) -> None:
+    pooled, experts = draft.flows or draft.shared, draft.experts is not None
+    sync.check(job, whole=graph.whole, flows=pooled, experts=experts, split=bool(draft.splits))
+
+
+def prediction(score: Score, source: str) -> Prediction:
+    """A score in the form that a plan stores."""
+    loads = {
+        device: Load(
+            compute_s=score.compute_s[device],
+            send_s=score.send_s.get(device, 0.0),
+            sent_bytes=score.sent_bytes.get(device, 0.0),
+            memory_bytes=score.memory.get(device, 0.0),
+        )
+        for device in sorted(score.compute_s)
+    }
+    return Prediction(step_s=score.step_s, source=source, loads=loads)
