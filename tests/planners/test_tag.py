@@ -44,6 +44,17 @@ def test_three_groups_on_two_machines_are_placed_at_their_best(seed: int) -> Non
     assert score(tag(made, Options(groups=3), score)).step_s <= least
 
 
+@pytest.mark.parametrize("memory", [1.5e6, 2.5e6, 4e6])
+def test_skipping_candidates_that_are_too_large_keeps_the_ranking(memory: float) -> None:
+    graph = chain([1e8] * 6, parameters=40_000, saved=1e4)  # 3.84 MB of state
+    where = cluster([1e9, 2e9, 3e9], memory=[memory, memory, 1e6])
+    tree = Tree(Problem(graph=graph, cluster=where, batch=4, micro=2), Options(groups=2))
+    pooling, every = tree.pooling, [tree.pooled(each) for each in product(range(len(tree.actions)), repeat=2)]
+    leading, skipped = pooling.leading(every, 3), [each for each in every if pooling.too_large(each)]
+    assert skipped and all(pooling.cost(each)[0] > 0 for each in skipped)
+    assert leading == sorted(every, key=pooling.cost)[:3]
+
+
 @pytest.mark.parametrize("seed", some(range(200), 20))
 def test_the_minimum_cut_is_the_best_choice(seed: int) -> None:
     random = Random(seed)

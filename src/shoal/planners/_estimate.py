@@ -34,9 +34,8 @@ from shoal.planners._shared_devices import replayed
 from shoal.planners._split import over
 from shoal.planners._stage_memory import in_flight, most, most_by_order, occupancy
 from shoal.planners._tensor_parallel import Teams
-from shoal.planners._traffic import Traffic, traffic_of
+from shoal.planners._traffic import Traffic
 from shoal.schedule import Stages
-from shoal.utils import registry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,10 +72,10 @@ class Estimator:
         self._over = cache(lambda splits, schedule: Estimator(over(problem, splits, schedule)))
 
     def __call__(self, draft: Draft) -> Score:
+        if not draft.splits and draft.shared:
+            return self._agreed(draft, replayed(self.parts, draft))
         if draft.splits or draft.schedule not in (None, self.problem.schedule):
             return self._over(draft.splits, draft.schedule)(replace(draft, splits=(), schedule=None))
-        if draft.shared:
-            return self._agreed(draft, replayed(self.parts, draft))
         return self.together(draft, [self.route(share, stages, draft.micro) for share, stages in draft.routes])
 
     def together(self, draft: Draft, routes: Sequence[RouteScore]) -> Score:
@@ -131,7 +130,7 @@ class Estimator:
         micro = max(1, min(micro, share))  # servers have no samples
         count = share / micro  # the last micro-batch may be a smaller one
         parts = [self.part(stage, micro) for stage in stages]
-        traffic = traffic_of(self.chain, self.wires, stages, micro, self.problem.codecs)
+        traffic = self.parts.traffic(tuple(stages), micro)
         memory = self._memory(stages, parts, traffic, micro, share, recompute=self.problem.recompute)
         for device, nbytes in self._helping(parts, traffic, micro, share).items():
             memory[device] = memory.get(device, 0.0) + nbytes
@@ -236,7 +235,7 @@ class Estimator:
             return held
         teams = tuple(stage.team for stage in stages)
         devices = Stages((stage.device for stage in stages), traffic.readers, traffic.returning, teams)
-        orders = registry.strategy("schedule", schedule)(devices, math.ceil(share / micro))
+        orders = self.parts.orders(schedule, devices, math.ceil(share / micro))
         handed = traffic.inputs, traffic.borders
         for device, order in orders.items():
             kept = {at: part.kept for at, part in enumerate(parts) if stages[at].device == device}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, lru_cache
+from typing import Any
 
 from shoal.core.plan import Work
 from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT
@@ -16,6 +17,12 @@ from shoal.planners._memory import Memory
 from shoal.planners._protocol import Stage
 from shoal.planners._stage_memory import Kept
 from shoal.planners._tensor_parallel import Handed, Member, Teams
+from shoal.planners._traffic import Traffic, traffic_of
+from shoal.schedule import Action, Stages
+from shoal.utils import registry
+
+KNOWN = 256
+"""Cache size for the traffic and the schedules of pipelines, which recur among a search's candidates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +42,13 @@ class Part:
 
 
 class Parts:
-    """Computes and caches stage costs for one problem."""
+    """Computes and caches stage costs, traffic and schedules for one problem."""
 
     def __init__(self, teams: Teams, alike: Alike, memory: Memory) -> None:
         self.teams, self.alike, self.memory = teams, alike, memory
         self.chain, self.problem = teams.chain, teams.chain.problem
         self._part, self._team = cache(self._make_part), cache(self._make_team)
+        self.traffic, self._orders = lru_cache(KNOWN)(self._make_traffic), lru_cache(KNOWN)(_orders)
 
     def part(self, stage: Stage, micro: int = 1) -> Part:
         """The cost of `stage`. `micro` matters only for tensor parallelism, which communicates per micro-batch."""
@@ -53,6 +61,14 @@ class Parts:
     def work(self, stage: Stage) -> Work:
         """The FLOPs, bytes and state of `stage`."""
         return self.chain.work(self.chain.over(stage.layers), stage.device)
+
+    def orders(self, schedule: str, devices: Sequence[str], microbatches: int) -> Mapping[str, Sequence[Action]]:
+        """Each device's actions under the named schedule, cached."""
+        stages = Stages.of(devices)
+        return self._orders(schedule, tuple(stages), stages.after, stages.returning, stages.teams, count=microbatches)
+
+    def _make_traffic(self, stages: tuple[Stage, ...], micro: int) -> Traffic:
+        return traffic_of(self.chain, self.teams.wires, stages, micro, self.problem.codecs)
 
     def _make_part(self, stage: Stage) -> Part:
         work, device, recompute = self.work(stage), self.problem.cluster.device(stage.device), self.problem.recompute
@@ -152,6 +168,11 @@ class Parts:
     def elements(self, stage: Stage) -> float:
         """The number of trainable elements."""
         return self.chain.total(self.chain.trainable, stage.layers)
+
+
+def _orders(schedule: str, *stages: Any, count: int) -> Mapping[str, Sequence[Action]]:
+    """`Stages` compare by their devices only, so a cache needs their fields as separate arguments."""
+    return registry.strategy("schedule", schedule)(Stages(*stages), count)
 
 
 def _renamed(part: Part, new: Mapping[str, str]) -> Part:

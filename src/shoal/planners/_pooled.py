@@ -6,6 +6,7 @@ else on its host or island. The samples' paths become the candidate's routes, wh
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -15,7 +16,7 @@ import numpy as np
 
 from shoal.cluster import Cluster
 from shoal.planners._driver import Cost, descend
-from shoal.planners._partition import partition
+from shoal.planners._partition import ROUNDING, partition
 from shoal.planners._protocol import Draft, Stage
 from shoal.planners._search import Search
 
@@ -70,13 +71,29 @@ class Pooling:
     def cost(self, pooled: Pooled) -> Cost:
         return self.costed(pooled)[0]
 
-    def _costed(self, pooled: Pooled) -> tuple[Cost, Draft]:
-        """Devices with several stages use ``ministages``, or the job's schedule if that helps to fit into memory."""
+    def too_large(self, pooled: Pooled) -> bool:
+        """Whether model state alone overfills a device. It is far cheaper to compute than `cost`."""
+        if self.problem.memory != "resident" or self.problem.sharded.vectors:
+            return False
+        state, held = self.search.fences.costs.kept.state, defaultdict[str, float](float)
+        for bounds, shares in zip(pairwise(pooled.cuts), self._stages(pooled)[1], strict=True):
+            for name in shares:
+                held[name] += state[bounds]
+        capacity = self.search.estimator.memory.capacity
+        return any(nbytes > capacity(name) * (1.0 + ROUNDING) for name, nbytes in held.items())
+
+    def _stages(self, pooled: Pooled) -> tuple[list[tuple[int, ...]], list[dict[str, int]]]:
+        """The layers of each stage, and its devices' samples. A pool has the same shares in all of its stages."""
         layers = [tuple(range(i, j)) for i, j in pairwise(pooled.cuts)]
         shares: dict[Pool, dict[str, int]] = {}
         for pool, own in zip(pooled.pools, layers, strict=True):
             shares[pool] = shares.get(pool) or self.shares(pool, own)
-        found = ways(self.problem.cluster, [shares[pool] for pool in pooled.pools])
+        return layers, [shares[pool] for pool in pooled.pools]
+
+    def _costed(self, pooled: Pooled) -> tuple[Cost, Draft]:
+        """Devices with several stages use ``ministages``, or the job's schedule if that helps to fit into memory."""
+        layers, shares = self._stages(pooled)
+        found = ways(self.problem.cluster, shares)
         routes = tuple((share, tuple(map(Stage, way, layers))) for way, share in found.items())
         draft = self._finish(Draft(routes=routes, micro=self.micro))
         drafts = [draft]
@@ -113,7 +130,9 @@ class Pooling:
         return Pooled(tuple(pools), tuple(partition([state / min(map(room, pool)) for pool in pools]))).layers
 
     def leading(self, candidates: Sequence[Pooled], count: int) -> list[Pooled]:
-        return sorted(candidates, key=self.cost)[:count]
+        possible = [pooled for pooled in candidates if not self.too_large(pooled)]
+        enough_fit = sum(not self.cost(pooled)[0] for pooled in possible) >= count
+        return sorted(possible if enough_fit else candidates, key=self.cost)[:count]
 
     def improve(self, candidate: Pooled, budget: int | None = None) -> Pooled:
         def cost(pooled: Pooled) -> Cost:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from functools import partial
 from itertools import accumulate
 
 from shoal.planners._fit import Stay
@@ -14,10 +15,9 @@ from shoal.planners._makespan import Loads
 from shoal.planners._parts import Parts
 from shoal.planners._protocol import Draft, Score, Stage
 from shoal.planners._stage_memory import most_by_order
-from shoal.planners._traffic import Hop, traffic_of
+from shoal.planners._traffic import Hop
 from shoal.schedule import Action, Stages, in_turns, shared_orders
 from shoal.schedule._replay import Execution
-from shoal.utils import registry
 
 
 def replayed(parts: Parts, draft: Draft) -> Score:
@@ -29,13 +29,12 @@ class _Step:
     def __init__(self, parts: Parts, draft: Draft) -> None:
         self.parts, self.problem = parts, parts.problem
         self.micro = micro = min(draft.micro, max(share for share, _ in draft.routes))
-        self.traffic = [
-            traffic_of(parts.chain, parts.teams.wires, stages, micro, self.problem.codecs) for _, stages in draft.routes
-        ]
+        self.traffic = [parts.traffic(tuple(stages), micro) for _, stages in draft.routes]
         self.routes = [Stages((s.device for s in stages), self.traffic[0].readers) for _, stages in draft.routes]
         self.turns = in_turns([-(-share // micro) for share, _ in draft.routes])
         self.samples = [min(micro, draft.routes[n][0] - k * micro) for n, k in self.turns]
-        self.orders = shared_orders(registry.strategy("schedule", self.problem.schedule), self.routes, self.turns)
+        schedule = partial(parts.orders, draft.schedule or self.problem.schedule)
+        self.orders = shared_orders(schedule, self.routes, self.turns)
         self.own: dict[str, dict[int, Stage]] = defaultdict(dict)
         for at, pool in enumerate(zip(*(stages for _, stages in draft.routes), strict=True)):
             for stage in pool:

@@ -22,14 +22,19 @@ from shoal.planners._spans import with_spans
 from shoal.planners._split import over
 
 
-def write_out(job: Job, problem: Problem, draft: Draft, score: Score, *, model: nn.Module) -> Plan:
+def write_out(
+    job: Job, problem: Problem, draft: Draft, score: Score, *, model: nn.Module, digest: str | None = None
+) -> Plan:
     """The plan for `draft`, whose tensor-parallel groups must be expanded (`as_run`).
+
+    Args:
+        digest: that of `model`, if the caller has it already.
 
     Raises:
         UserError: it cannot be run; says what to change.
     """
     problem = over(problem, draft.splits, draft.schedule)
-    graph, cluster, digest = problem.graph, problem.cluster, loading.model_digest(model)
+    graph, cluster, digest = problem.graph, problem.cluster, digest or loading.model_digest(model)
     if graph.splits:
         model = sliced(model, [name for op in graph.ops for name in op.parameters])
     check(graph, cluster, draft, batch=problem.batch, memory={})

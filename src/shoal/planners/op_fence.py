@@ -112,11 +112,12 @@ class _Candidates:
         names, batch = self.problem.cluster.peers, self.problem.batch
         if len(names) > FEW or self.options.replicas not in (None, 1):
             return []
-        found = []
-        for depth in range(1, min(len(names), self.search.layers) + 1):
-            for order in permutations(alone(names), depth):
-                if cuts := self.search.fences.cuts(order, batch, micro):
-                    found.append(State((Pipe(batch, order, tuple(cuts)),), micro))
+        found = [
+            State((Pipe(batch, order, tuple(cuts)),), micro)
+            for depth in range(1, min(len(names), self.search.layers) + 1)
+            for order in permutations(alone(names), depth)
+            if (cuts := self.search.fences.cuts(order, batch, micro))
+        ]
         return [min(found, key=self.search.cost)] if found else []
 
     def _interleaved(self, state: State, turns: int) -> State:

@@ -192,7 +192,8 @@ class _Scoring:
     """Scores candidates: memory by the cost model, and step time by `judge` if there is one."""
 
     def __init__(self, job: Job, problem: Problem, model: nn.Module, judge: Judge | None) -> None:
-        self._job, self._problem, self._model, self._judge = job, problem, model, judge
+        self._job, self._problem, self._judge = job, problem, judge
+        self._write_out = partial(write_out, job, problem, model=model, digest=loading.model_digest(model))
         self._as_run = cache(partial(as_run, Estimator(problem)))
         self._known: dict[Draft, tuple[Score, Plan]] = {}
 
@@ -204,15 +205,14 @@ class _Scoring:
 
     def plan(self, draft: Draft) -> Plan:
         if self._judge is None:
-            return write_out(self._job, self._problem, *self._as_run(draft), model=self._model)
+            return self._write_out(*self._as_run(draft))
         return self._judged(draft)[1]
 
     def _judged(self, draft: Draft) -> tuple[Score, Plan]:
         if draft not in self._known:
             assert self._judge is not None
             written, score = self._as_run(draft)
-            made = write_out(self._job, self._problem, written, score, model=self._model)
-            made = self._judge(self._job, self._problem.cluster, made)
+            made = self._judge(self._job, self._problem.cluster, self._write_out(written, score))
             assert made.prediction is not None
             self._known[draft] = replace(score, step_s=made.prediction.step_s), made
         return self._known[draft]

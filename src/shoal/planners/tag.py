@@ -87,7 +87,10 @@ class Tree:
 
     def value(self, decided: Decided) -> float:
         """0 for the speed of data parallelism or one pipeline over all devices, whichever is faster; -1 if overfull."""
-        lacking, step_s = self.pooling.cost(self.pooled(decided))
+        pooled = self.pooled(decided)
+        if self.pooling.too_large(pooled):
+            return -1.0
+        lacking, step_s = self.pooling.cost(pooled)
         return -1.0 if lacking else (self._usual_s - step_s) / (max(self._usual_s, step_s) or 1.0)
 
     def chosen(self, decided: Decided) -> list[int]:
