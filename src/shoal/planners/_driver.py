@@ -45,7 +45,7 @@ def best_plan(
     *,
     starts: int = 3,
     budget: int | None = None,
-    further: Callable[[Sequence[S]], Iterable[S]] = lambda improved: (),
+    further: Callable[[Sequence[S]], Iterable[S]] | None = None,
     enough: int | None = None,
 ) -> Draft:
     """The best plan that local search finds from the `starts` leading `candidates`.
@@ -59,7 +59,8 @@ def best_plan(
         UserError: no finalist can be run.
     """
     improved = [space.improve(each, budget) for each in space.leading(list(dict.fromkeys(candidates)), starts)]
-    return fastest(space.problem, space.finalists([*improved, *further(improved)]), score, enough)
+    more = further(improved) if further else ()
+    return fastest(space.problem, space.finalists([*improved, *more]), score, enough)
 
 
 def descend(
