@@ -1,8 +1,8 @@
-"""Links prove slower or faster than planned: the codecs of a route follow, every so many steps.
+"""Re-selects a pipeline's activation codecs periodically, from measured link speeds.
 
-Every device times its own sends. The route's first device collects what they came to, applies the policy to all links
-at once (a link is compressed by how slow it is beside the slowest) and tells everybody. Messages say how they are
-encoded, so nobody needs to change at the same moment.
+Every device times its own sends. The first device gathers the timings, applies the policy to all links at once (a
+link's compression depends on its speed relative to the slowest) and broadcasts the result. Messages name their codec,
+so devices need not switch at the same moment.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ LEAST_BYTES = 4096
 
 class Adapting:
     """Args:
-    samples: of a micro-batch.
+    samples: micro-batch size.
     policy: chooses the codecs.
-    every: steps between two looks.
+    every: steps between two selections.
     """
 
     def __init__(self, world: World, route: Route, wire: Wire, *, samples: int, policy: Policy, every: int) -> None:
@@ -40,7 +40,7 @@ class Adapting:
         self._seen = Reestimate.start(planned, mine)
 
     def observe(self, to: Peer, nbytes: int, seconds: float) -> None:
-        """A message to `to` took this long to leave."""
+        """Record the send time of one message."""
         link = (self._world.me, to)
         if nbytes >= LEAST_BYTES and seconds > 0 and link in self._seen.nbytes:
             self._seen = self._seen.observe(link, nbytes, seconds)
@@ -57,7 +57,7 @@ class Adapting:
                 self._wire.codecs[to] = codec
 
     def _choose(self, t: int, told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-        """The codec of every link, from what each device has seen of its own."""
+        """Choose the codec of every link from the devices' timings."""
         seconds = {
             (peer, to): value
             for peer, said in zip(self._route.devices, told, strict=True)

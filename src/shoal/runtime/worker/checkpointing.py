@@ -1,7 +1,7 @@
-"""Checkpoints of a running job: every peer writes its shard, and the leader makes the checkpoint exist when all did.
+"""Checkpointing: every peer writes a shard, and the leader commits the checkpoint once all shards exist.
 
-Whatever travels is settled first, so a checkpoint holds parameters, optimizer and mixing state and nothing else: the
-learning rate, the data position and every random number are functions of the step.
+Communication is drained first, so a checkpoint holds only parameters, optimizer state and synchronisation state. The
+learning rate, the data position and all random numbers are functions of the step.
 """
 
 from __future__ import annotations
@@ -27,17 +27,19 @@ from shoal.runtime.worker.setup import Parts
 WHOLE = "checkpoint-whole"
 
 RETUNED = {(before, "gossip"): {"lr", "betas"} for before in ("all-reduce", "direct-all-reduce", "zero")}
-"""Changes of mixing, and what of the optimizer may change with them: under gossip a worker steps with the gradient of
-its own samples alone, for which the rate and the betas of a job that was tuned for all-reduce are seldom the best."""
+"""Changes of synchronisation algorithm → the optimizer settings that may change too. Under gossip a worker steps with
+its local gradient, for which a learning rate and betas tuned for all-reduce are seldom the best."""
 
 
 class Saver:
-    """Args:
-    parts: with a model. What the trainer has learned about the workers is kept, too, for a run of the same workers.
-    folder: the run's checkpoint folder; it may be shared by all peers or be on each peer's own disk.
-    on_whole: told at every peer of the step and the folder of each checkpoint once it is whole.
-    on_problem: told at every peer of the step and of why a checkpoint could not be written; `problem` has it until
-        one is whole again. The oldest one makes room for the next.
+    """Writes and loads this worker's checkpoints.
+
+    Args:
+        parts: must have a model. Adapted shares and thresholds are saved too, for a resume with the same workers.
+        folder: the run's checkpoint folder, shared by all peers or on each peer's own disk.
+        on_whole: called at every peer with the step and folder of each committed checkpoint.
+        on_problem: called at every peer with the step and the reason when a checkpoint fails. `problem` keeps the
+            reason until the next success. The oldest checkpoint is deleted to free space.
     """
 
     def __init__(
@@ -57,36 +59,36 @@ class Saver:
         self._corpus = parts.corpus
         self._frozen = parts.ingredients.frozen
         self.more: Callable[[int], Mapping[str, Any]] = lambda step: {}
-        """What else my shard is to say of the state after so many steps; `load_alone` returns it."""
+        """Step → extra shard metadata, which `load_alone` returns."""
         self.settles = True
-        """Is all that is under way ended first, so that workers wait for each other?"""
+        """Whether communication is drained before saving, which makes workers wait for each other."""
         self._pending: Task[None] | None = None
         self._saved = self._confirmed = -1
 
     def offers(self) -> list[int]:
-        """Steps that this peer could resume from: its own, and whole ones of other peers on this disk.
+        """Steps that this peer can resume from, with its own shard or with other peers' shards on this disk.
 
         Raises:
-            DamagedError: there are checkpoints, and none that can be used.
+            DamagedError: checkpoints exist, but none is usable.
         """
         found = checkpoint.offers(self._folder, peers=self._world.peers, mine=self._world.me)
         if not found and checkpoint.committed(self._folder):
             why = "; ".join(checkpoint.damages(self._folder))
-            hint = "put back what is missing, or start a new run without --resume"
+            hint = "restore the missing files, or start a new run without --resume"
             raise checkpoint.DamagedError(
-                f"no whole checkpoint to resume from: {why}", file=str(self._folder), hint=hint
+                f"no complete checkpoint to resume from: {why}", file=str(self._folder), hint=hint
             )
         return found
 
     def notes(self, step: int) -> list[str]:
-        """What a person should know who goes on from the checkpoint of `step`."""
-        notes = [f"passed over {why}" for why in checkpoint.damages(self._folder, after=step)]
+        """Warnings for a user who resumes from the checkpoint of `step`."""
+        notes = [f"skipped {why}" for why in checkpoint.damages(self._folder, after=step)]
         if checkpoint.find(self._folder, step).meta.get("corpus", self._corpus) != self._corpus:
-            notes.append("the data has changed since that checkpoint: the run goes on with what is there now")
+            notes.append("the data has changed since that checkpoint: the run continues with the current data")
         return notes
 
     async def save(self, step: int, *, counted: bool = True) -> None:
-        """Write the state after `step` steps. Returns when my shard is on the disk; the rest goes on.
+        """Write the state after `step` steps. Returns once this shard is on disk; the commit runs in the background.
 
         Args:
             counted: as of `settle`.
@@ -104,18 +106,18 @@ class Saver:
 
     @property
     def broken_off(self) -> bool:
-        """Did the last checkpoint not come to be whole, though nothing of it runs any more?"""
+        """Whether the last checkpoint is still uncommitted. Meaningful once its tasks have been cancelled."""
         return self._pending is not None and self._confirmed != self._saved
 
     async def flush(self) -> None:
-        """Returns when the last checkpoint is whole."""
+        """Wait until the last checkpoint is committed."""
         if self._pending is not None:
             await self._pending
             self._pending = None
 
     def load(self, step: int) -> None:
-        """Take over the state after `step` steps: my shard, if the same devices held the same parts of the model and
-        mixed in the same way, else what all shards say of my part.
+        """Restore the state after `step` steps: from this peer's shard if the devices, the partition and the
+        synchronisation are unchanged, and otherwise by merging all shards.
 
         Raises:
             UserError: the checkpoint is of another model or job; names the first difference.
@@ -137,11 +139,10 @@ class Saver:
         self._world.event("merged", step=step, shards=len(found.shards))
 
     def load_alone(self) -> tuple[int, Mapping[str, Any]] | None:
-        """Take over the newest state on this disk, whoever's it is: mine, if I have one. For a run in which others
-        hand over what they have beyond that.
+        """Restore the newest shard on this disk, preferably this peer's. Other members supply any newer state.
 
         Returns:
-            Its step, and what its shard says; None: there is no checkpoint.
+            The shard's step and metadata, or None if there is no checkpoint.
 
         Raises:
             UserError: it is of another model or job.
@@ -151,7 +152,7 @@ class Saver:
             found = checkpoint.find(self._folder, step)
             refuse_other_base(found.meta, self._frozen, self._job)
             for peer in sorted(found.shards, key=lambda peer: (peer != me, peer)):
-                with suppress(checkpoint.DamagedError):  # or on somebody else's disk
+                with suppress(checkpoint.DamagedError):  # or on another peer's disk
                     shard = checkpoint.read_shard(found, peer)
                     refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
                     self._learner.hold(merge.names_of(shard.tensors))
@@ -160,11 +161,11 @@ class Saver:
         return None
 
     def be_alone(self) -> None:
-        """The others have left, or are lost: what I save is whole without them, whatever was under way."""
+        """Commit later checkpoints without the other peers, which have left or failed, and abandon a pending one."""
         self._peers, self.settles, self._pending = (self._world.me,), False, None
 
     def _write(self, step: int) -> dict[str, Any]:
-        """What I have to say of my shard."""
+        """Write this peer's shard and return its description for the leader."""
         tensors, scalars = snapshot.capture(self._model, self._blocks)
         for key, value in self._learner.copies().items():
             if isinstance(value, Tensor):
@@ -177,7 +178,7 @@ class Saver:
         return {"shards": [asdict(info)]}
 
     def _elsewhere(self) -> list[str]:
-        """Parameters of mine whose optimizer state somebody else keeps."""
+        """Local parameters whose optimizer state is on another peer."""
         return sorted(piece.name for block in self._blocks if not block.stepped_here for piece in block.spec.slices)
 
     def _failed(self, error: OSError) -> dict[str, Any]:
@@ -213,14 +214,14 @@ class Saver:
             for gone in (step, *told.get("oldest", ())):
                 checkpoint.withdraw(self._folder, gone)
             return problem
-        with suppress(OSError):  # on a disk of my own; the others have it
+        with suppress(OSError):  # only the local disk is affected; the other peers have the checkpoint
             if committed or self._commit(step, _shards(told, peers[0], step)):
                 prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
                 await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
         return checkpoint.step_folder(self._folder, step)
 
     def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> bool:
-        """Write the manifest; False if the leader has done so already, in the folder that we share."""
+        """Write the manifest; False if the leader has already written it to a shared folder."""
         if (checkpoint.step_folder(self._folder, step) / checkpoint.MANIFEST).exists():
             return False
         checkpoint.commit(self._folder, step, infos, manifest_meta(self._job, self._corpus, self._frozen))
@@ -228,7 +229,7 @@ class Saver:
 
 
 def manifest_meta(job: Job, corpus: str, frozen: Mapping[str, str]) -> dict[str, Any]:
-    """What a checkpoint says of itself. `corpus` and `frozen` are digests, as in `Parts` and `Ingredients`."""
+    """A checkpoint's metadata. `corpus` and `frozen` are digests, as in `Parts` and `LoadedJob`."""
     return {"job": job.name, "trained_by": trained_by(job), "corpus": corpus} | ({"frozen": frozen} if frozen else {})
 
 
@@ -246,21 +247,21 @@ def trained_by(job: Job) -> dict[str, Any]:
 
 
 def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where: str) -> bool:
-    """Refuse to go on with other settings than the checkpoint's; names the first that differs.
+    """Refuse to resume with settings that differ from the checkpoint's, naming the first difference.
 
-    A person may choose another mixing, also between islands, or another topology: what is trained stays the same.
-    Groups of parameters keep theirs. `RETUNED` says what else may change then.
+    The synchronisation algorithm (also between islands) and the topology may change, except those of parameter groups.
+    `RETUNED` lists the optimizer settings that may change with them.
 
     Returns:
-        Whether workers mix as before. The options of two mixings are not compared.
+        Whether synchronisation is unchanged. Options of two different algorithms are not compared.
     """
     saved = with_implied(saved)
     before, after = saved.get("mixing", {}), now.get("mixing", {})
     name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
     if before.get("name") != name and traits_of(name, None).owns_optimizer:
-        hint = f"write {before.get('name')!r} back, or start a new run without --resume"
+        hint = f"restore {before.get('name')!r}, or start a new run without --resume"
         raise UserError(
-            "its own optimizer cannot begin in mid-run", file=where, key="mixing.name", value=name, hint=hint
+            "it has its own optimizer, so it cannot start mid-run", file=where, key="mixing.name", value=name, hint=hint
         )
     free = {
         "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
@@ -276,13 +277,13 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
                     file=where,
                     key=f"{table}.{key}",
                     value=after.get(key),
-                    hint="write it back, or start a new run without --resume",
+                    hint="restore that value, or start a new run without --resume",
                 )
     return alike
 
 
 def refuse_to_resume(folder: Path, job: Job) -> None:
-    """Refuse, before anything of the run is touched, what its newest checkpoint cannot go on with.
+    """Check the job against the newest checkpoint before the run folder is modified.
 
     Args:
         folder: the run's checkpoint folder.
@@ -299,23 +300,23 @@ def refuse_to_resume(folder: Path, job: Job) -> None:
     if "trained_by" in found.meta:
         refuse_other_job(found.meta["trained_by"], trained_by(job), where=str(folder))
     if found.step >= job.run.steps:
-        problem, hint = f"the run has done {found.step} steps already", "write how many there are to be, with --steps"
+        problem, hint = f"the run has done {found.step} steps already", "raise the total with --steps"
         raise UserError(problem, key="run.steps", value=job.run.steps, hint=hint)
 
 
 def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job) -> None:
-    """Refuse to go on with an adapter beside other frozen weights than those that it was trained for.
+    """Refuse to resume an adapter on base weights other than those it was trained on.
 
     Args:
-        saved: what the checkpoint says of itself.
-        now: `Ingredients.frozen`.
+        saved: the checkpoint's metadata.
+        now: `LoadedJob.frozen`.
 
     Raises:
         UserError: names the first file that differs.
     """
     for name, digest in saved.get("frozen", {}).items():
         if now.get(name, digest) != digest:
-            hint = "put back what was there when the run began, or start a new run without --resume"
+            hint = "restore the original weights, or start a new run without --resume"
             key = "model.weights" if job.model.pretrained is None else "model.pretrained"
             raise job.error(key, f"{name} is not what the checkpoint's adapter was trained for", hint=hint)
 

@@ -1,7 +1,7 @@
-"""Before training with lossy activations: what the codecs do to the loss of one micro-batch.
+"""Measures, before training, how lossy activation codecs change the loss of one micro-batch.
 
-The micro-batch goes forward through the real stages and links twice, exact and compressed, on the evaluation's copy of
-the model. No gradient is computed, so codecs of gradients are not covered.
+The micro-batch runs forward through the real stages and links twice, exact and compressed, on the evaluation copy of
+the model. No gradient is computed, so gradient codecs are not covered.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from shoal.runtime.worker.reporting import Report
 
 CHECK = "codec-check"
 HARMFUL_SHARE, HARMFUL_LOSS = 0.01, 0.01
-"""Compression is harmful if it raises the loss by more than both: a share of it, and an absolute amount."""
+"""Compression is harmful if it raises the loss by more than both this fraction and this absolute amount."""
 
 
 def lossy_activation_codecs(plan: Plan) -> list[str]:
-    """Their names, sorted; empty if there is nothing to check."""
+    """The sorted names of the plan's lossy activation codecs."""
     links = {">".join(link) for link in link_codecs.activation_links(plan.routes)} if plan.codecs else set()
     return sorted({name for link, name in plan.codecs.items() if link in links})
 
@@ -33,10 +33,10 @@ def lossy_activation_codecs(plan: Plan) -> list[str]:
 async def check_codecs(
     pipeline: Pipeline, plan: Plan, model: nn.Module, t: int, *, meter: Meter, tell: Callable[[Report], None]
 ) -> None:
-    """All peers call this before step `t`. The result for the worst route is reported without holding up training.
+    """All peers call this before step `t`. The worst pipeline replica's result is reported in the background.
 
     Args:
-        model: my part of the model to evaluate.
+        model: the local part of the model to evaluate.
     """
     sums = await _losses(pipeline, model, t) if pipeline.route in pipeline.routes else [0.0, 0.0, 0.0]
 
@@ -55,7 +55,7 @@ async def check_codecs(
 
 
 async def _losses(pipeline: Pipeline, model: nn.Module, t: int) -> list[float]:
-    """[exact loss, compressed loss, weight], summed over the micro-batch; zeros unless I compute the last stage."""
+    """[exact loss, compressed loss, weight], summed over the micro-batch; zeros except at the last stage."""
     assert pipeline.ingredients is not None
     corpus, send = pipeline.ingredients.corpus, Sending(pipeline.world, None)
     train = len(corpus.held_out) == 0
@@ -70,7 +70,7 @@ async def _losses(pipeline: Pipeline, model: nn.Module, t: int) -> list[float]:
 
 
 def _harmful(exact: float, compressed: float) -> bool:
-    """Also if the compressed loss is NaN."""
+    """A NaN loss counts as harmful."""
     return not compressed - exact <= max(HARMFUL_SHARE * abs(exact), HARMFUL_LOSS)
 
 

@@ -1,4 +1,4 @@
-"""What a worker computes: forward and backward passes of micro-batches, under the job's precision.
+"""Helpers for the forward and backward passes: micro-batches, batch loading and autocast.
 
 Everything here is synchronous and runs inside `World.run` or `World.reach`. Losses are summed over valid targets and
 divided by a constant, the same for all workers and steps, so gradients of unequal micro-batches add up to the gradient

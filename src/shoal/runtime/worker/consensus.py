@@ -1,7 +1,7 @@
-"""The mean model over all workers, computed beside training: what is evaluated, sampled from and handed out.
+"""The mean of all workers' models, which is used for evaluation, sampling and export.
 
-Parameters are averaged by the ring; what becomes of all else says its `Role`. Parameters that nobody trains are what
-they are here. Nothing that training reads is written.
+Trained parameters are all-reduced, frozen ones are copied locally, and each buffer is reduced according to its `Role`.
+Training state is never modified.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ CHUNK = 1 << 20
 class MeanValues:
     """Tensors that hold the mean over workers.
 
-    `unlike` has the buffers that workers hold unlike ones of, though they are no statistics of their data: their
-    distance from the mean here, as a share of its norm.
+    `unlike` maps buffers that differ between workers, other than running statistics, to this worker's distance from
+    their mean, relative to the mean's norm.
 
     Args:
-        parameters: where the mean of each parameter is written, by name.
-        begun: the sizes that buffers began with, which were the same everywhere; see `sizes_of`.
-        average_parameters: false where replicas are equal already, or not meant to agree: mine are copied.
-        average_buffers: false where replicas are not meant to agree.
-        replicas: the peers that hold the same buffers as I, me included; None: all.
-        idle: those of them who never compute and so have no running statistics.
+        parameters: name → the tensor that receives the mean.
+        begun: the buffers' initial sizes, which were equal on all workers; see `sizes_of`.
+        average_parameters: if false, local values are copied; for replicas that are equal or not meant to agree.
+        average_buffers: false if replicas are not meant to agree.
+        replicas: the peers that hold the same buffers, including this one; None: all.
+        idle: replicas that never compute and so have no running statistics.
     """
 
     def __init__(
@@ -66,8 +66,8 @@ class MeanValues:
         self._begun = begun
 
     async def refresh(self, step: int) -> tuple[float, float]:
-        """Fill them with the mean after `step` steps; returns my squared distance from it, and its squared norm, over
-        the parameters that I train and the buffers in `unlike`."""
+        """Compute the mean after `step` steps. Returns this worker's squared distance from it and its squared norm,
+        over the trained parameters and the buffers in `unlike`."""
         await self._world.run(self._begin, Work("mean", lane="serve"))
         distance = norm = 0.0
         for block in self._blocks:
@@ -79,8 +79,8 @@ class MeanValues:
         return distance, norm
 
     def _begin(self) -> None:
-        """All that is not to be averaged is what it is here."""
-        for name in self._fixed:  # such as those that follow others by a rule of the model's own
+        """Copy the local values of everything that is not averaged."""
+        for name in self._fixed:  # the model may update these itself, as with a moving average
             mine, mean = held(self._model.get_parameter(name)), self.parameters[name]
             if is_dense(mine):
                 mean.data.copy_(mine)
@@ -89,7 +89,7 @@ class MeanValues:
         self._copy_buffers()
 
     def _copy_buffers(self) -> None:
-        """`buffers` are like the model's, which a pass may have replaced by others."""
+        """Copy the model's buffers, which a forward pass may have replaced."""
         self.buffers = {name: copied(b, self.buffers.get(name)) for name, b in self._model.named_buffers()}
 
     async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
@@ -126,7 +126,7 @@ class MeanValues:
     async def _agree(
         self, mine: Mapping[str, Tensor], dtype: torch.dtype, agree: Callable[[Tensor], Awaitable[Tensor]]
     ) -> None:
-        """The buffers of these names become what `agree` makes of mine, which it gets in one vector.
+        """Flatten the buffers `mine`, reduce them with `agree`, and store the result in `buffers`.
 
         Raises:
             UserError: another worker's have other sizes.
@@ -143,8 +143,8 @@ class MeanValues:
             grown = [f"{name!r} of {tuple(b.shape)}" for name, b in mine.items() if b.shape != self._begun.get(name)]
             if not grown:
                 raise
-            problem = f"buffer {' or '.join(grown)} has another shape at {error.peer!r}: there is no mean of them"
-            hint = "let it grow alike in all processes, or keep it as a plain attribute of the module"
+            problem = f"buffer {' or '.join(grown)} has another shape at {error.peer!r}, so it cannot be averaged"
+            hint = "resize it equally in all processes, or keep it as a plain attribute of the module"
             raise UserError(problem, hint=hint) from error
 
         def place() -> None:
@@ -173,11 +173,12 @@ class MeanValues:
 
 
 class MeanModel(MeanValues):
-    """A second model that holds the mean over workers; `settings` as of `MeanValues`.
+    """A second model that holds the mean over workers. `settings` are passed to `MeanValues`.
 
     Args:
-        there: as of `twin`.
-        in_place: my trained parameters are the mean, and do not change while it is used: they are shared, not copied.
+        there: passed to `twin`.
+        in_place: share the trained parameters instead of copying them. They must equal the mean, and must not change
+            while the copy is in use.
     """
 
     def __init__(
@@ -212,18 +213,18 @@ class MeanModel(MeanValues):
 
 
 def sizes_of(model: nn.Module) -> dict[str, torch.Size]:
-    """Of the buffers, which may grow."""
+    """The sizes of the dense buffers, which may grow during training."""
     return {name: buffer.shape for name, buffer in model.named_buffers() if is_dense(buffer)}
 
 
 async def mean_of(
     world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, *, nbytes: int | None = None, idle: Collection[Peer] = ()
 ) -> Tensor:
-    """`x`, which becomes its mean over `peers` (me included).
+    """Replace `x` in place by its mean over `peers`, which include this one.
 
     Args:
-        nbytes: as of `World.collective`.
-        idle: those whose values do not count.
+        nbytes: as in `World.collective`.
+        idle: peers whose values are excluded.
     """
     if len(peers) > 1:
         if world.me in idle:
@@ -240,24 +241,24 @@ def consensus_distance(squared: Sequence[float], replicas: int) -> float:
 
 
 def drift(distances: Sequence[float], norms: Sequence[float]) -> float:
-    """The same as a share of the mean's norm, from every worker's squared distance and squared norm of the mean."""
+    """The consensus distance relative to the mean's norm, from every worker's squared distance and squared norm."""
     return math.sqrt(sum(distances) / sum(norms)) if sum(norms) > 0 else 0.0
 
 
 def drifted(share: float, unlike: Mapping[str, float], *, alarm: float) -> str | None:
-    """What to say about workers so far apart that their mean may be worse than any of them; None if they are not.
+    """A warning if workers have diverged so far that their mean may be worse than any of them, else None.
 
     Args:
         share: their `drift`.
-        unlike: as of `MeanValues`.
-        alarm: the least share to speak of.
+        unlike: as in `MeanValues`.
+        alarm: the relative distance above which to warn.
     """
     far = [name for name, apart in unlike.items() if apart > alarm]
     if far:
         more = f" and {len(far) - 1} more" if len(far) > 1 else ""
         return (
-            f"workers hold unlike values in buffer {far[0]!r}{more}, and their mean may be nobody's: set it before "
-            "training or from the same data everywhere, or keep it as a plain attribute if each is to have its own"
+            f"workers hold different values in buffer {far[0]!r}{more}, so its mean may be meaningless: set it before "
+            "training or from the same data everywhere, or keep per-worker values in a plain attribute"
         )
     hint = "lower the learning rate, or choose a topology that mixes faster (`shoal list topology`) or all-reduce"
     return f"workers have drifted apart by {share:.0%} of the parameters' norm: {hint}" if share > alarm else None

@@ -1,10 +1,10 @@
-"""Leave out the micro-batches of a step that a slow worker would only begin after a threshold (DropCompute).
+"""DropCompute: a slow worker skips the micro-batches that it would start after a time threshold.
 
-A worker that has computed longer than τ in a step begins no further micro-batch and joins the mixing with what it has.
-Its gradient stays divided by the number of all its samples, so what was left out counts as zero gradient. A step's
-computing takes τ and one micro-batch at most. What is left out depends on time, so every choice is in the event log.
+A worker that has computed for longer than τ in a step starts no further micro-batch and synchronises what it has. Its
+gradient is still divided by its full sample count, so skipped samples count as zero gradients. A step computes for at
+most τ plus one micro-batch. Skipping depends on timing, so every decision is recorded in the event log.
 
-"auto" measures some steps first, and then takes the τ that would have given the most samples per second in them.
+"auto" first measures some steps, then picks the τ that would have maximised their throughput.
 
 Source: Giladi et al., "DropCompute: simple and more robust distributed synchronous training via compute variance
 reduction", NeurIPS 2023.
@@ -22,7 +22,7 @@ from shoal.core.decisions import settle
 from shoal.core.world import Tag, World
 
 WARM_UP, MEASURED = 5, 50
-"""Steps that are not looked at, and steps that are, before "auto" chooses."""
+"""Warm-up steps and measured steps before "auto" chooses."""
 CHOICES = 200
 """Thresholds that "auto" tries."""
 THRESHOLD, DROP = "drop-threshold", "drop"
@@ -44,7 +44,7 @@ def select_threshold(latencies: Tensor, communication: float) -> float:
         begins = torch.cat([torch.zeros_like(ends[..., :1]), ends[..., :-1]], -1)
         kept = there & (begins <= tried)
         share = float(kept.sum() / there.sum())
-        stopped = torch.where(kept, ends, 0.0).amax(-1).amax(0)  # [I]: the slowest worker that keeps to it
+        stopped = torch.where(kept, ends, 0.0).amax(-1).amax(0)  # [I]: the slowest worker under this threshold
         gain = share * float((slowest + communication).mean() / (stopped + communication).mean())
         if gain > best:
             best, found = gain, tried
@@ -55,31 +55,31 @@ class DropCompute:
     """One worker's threshold.
 
     Args:
-        threshold: seconds; None: find it out together with the other workers, which all have one of these.
+        threshold: seconds; None: choose it together with all other workers.
     """
 
     def __init__(self, world: World, threshold: float | None) -> None:
         self._world = world
         self.threshold = math.inf if threshold is None else threshold
-        self._rows: list[list[float]] | None = [] if threshold is None else None  # measured, while that goes on
+        self._rows: list[list[float]] | None = [] if threshold is None else None  # latencies, while measuring
         self._waits: list[float] = []
 
     def learned(self) -> float | None:
-        """The threshold, once it is known; for `keep` in a run that goes on from here."""
+        """The threshold once it is known, for `keep` in a resumed run."""
         return self.threshold if self._rows is None else None
 
     def keep(self, threshold: float | None) -> None:
-        """Go on with a threshold that was found out before; None: find it out."""
+        """Restore a threshold that was chosen earlier; with None, keep measuring."""
         if self._rows is not None and threshold is not None:
             self.threshold, self._rows = threshold, None
 
     def drops(self, began: float) -> bool:
-        """Shall the micro-batches that are left of the step that `began` then be left out?"""
+        """Whether to skip the remaining micro-batches of the step that started at `began`."""
         late = self._world.now() - began > self.threshold
         return bool(self._world.decide(DROP, int(late)))
 
     async def learn(self, t: int, latencies: Sequence[float], seconds: float) -> None:
-        """Step `t` is done: its micro-batches took `latencies`, and all of it `seconds`. All workers call it alike."""
+        """Record the micro-batch `latencies` and total `seconds` of step `t`. All workers must call it."""
         if self._rows is None:
             return
         self._rows.append(list(latencies))
@@ -91,9 +91,9 @@ class DropCompute:
             self._world.event("drop-threshold", step=t, seconds=self.threshold)
 
     async def _agree(self, t: int, rows: Sequence[Sequence[float]], waits: Sequence[float]) -> float:
-        """The threshold that everybody's latencies give."""
+        """Choose the threshold from all workers' latencies."""
         world = self._world
-        if not world.numeric:  # numbers do not travel in timing mode
+        if not world.numeric:  # messages have no content in timing mode
             return math.inf
         mine = torch.tensor([[*row, wait] for row, wait in zip(rows, waits, strict=True)], dtype=torch.float64)
         like = mine.new_zeros(1)
@@ -101,7 +101,7 @@ class DropCompute:
 
 
 def _from(found: Sequence[Tensor]) -> Tensor:
-    """From every worker's latencies, with the seconds of the whole step in the last column."""
+    """The threshold, from every worker's latencies with the total step time in the last column."""
     widest = max(rows.shape[1] for rows in found) - 1
     padded = [torch.nn.functional.pad(r[:, :-1], (0, widest - (r.shape[1] - 1)), value=math.nan) for r in found]
     latencies = torch.stack(padded)

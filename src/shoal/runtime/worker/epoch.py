@@ -1,4 +1,4 @@
-"""What a worker keeps from one membership epoch to the next, and what each epoch gives it."""
+"""A worker's state across membership epochs, and the description of one epoch."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Epoch:
         owes, owes_checkpoint: a failure interrupted the work after the last step, or a checkpoint.
         saves_last: write the last checkpoint even if this worker has done no step.
         baseline: evaluate the pretrained model before the first step.
-        note: told to the user when the epoch begins.
+        note: shown to the user when the epoch begins.
         fields: added to the report that announces the epoch.
     """
 

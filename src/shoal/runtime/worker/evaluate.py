@@ -1,7 +1,7 @@
-"""Held-out loss of the mean model, shared out over the routes; training state is never touched.
+"""The held-out loss of the mean model, divided among the pipeline replicas. Training state is never modified.
 
-The same held-out batches every time: the first `eval_batches` micro-batches of the held-out set, batch k going to
-route k mod n; in an elastic run they are dealt out in proportion to the routes' samples. The leader adds the sums up.
+Every evaluation uses the first `eval_batches` micro-batches of the held-out set. Batch k goes to replica k mod n; in an
+elastic run batches are assigned in proportion to the replicas' shares. The leader sums the results.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ EVALUATED = "eval-value"
 
 
 async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
-    """My part of the held-out evaluation, where a loss is computed: (sum of losses, weight).
+    """This worker's part of the held-out evaluation: (sum of losses, weight); zeros except at the last stage.
 
     Args:
-        mean: my part of the model to evaluate.
-        own: replicas do not agree, so each route evaluates its own model on all batches.
+        mean: the local part of the model to evaluate.
+        own: replicas are not meant to agree, so each evaluates its own model on all batches.
     """
     results: list[tuple[Number, Number]] = []
     send = Sending(pipeline.world, None)
@@ -51,13 +51,13 @@ async def forward_loss(
     lossy: bool = False,
     lent: dict[str, Tensor] | None = None,
 ) -> tuple[Number, Number] | None:
-    """My part of one forward pass along my route: (sum of losses, weight), or None unless I have the last stage.
+    """This worker's part of one forward pass: (sum of losses, weight) at the last stage, otherwise None.
 
     Args:
-        tag: of the messages, each of which appends its value's name.
-        train: `samples` are of the training set.
-        lossy: activations travel in their links' codecs, as in training.
-        lent: as for `forward`.
+        tag: the messages' tag, to which each appends its activation's name.
+        train: `samples` are from the training set.
+        lossy: compress activations with their links' codecs, as in training.
+        lent: as in `forward`.
     """
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -82,11 +82,11 @@ async def forward(
     lent: dict[str, Tensor] | None = None,
     lossy: bool = False,
 ) -> dict[str, Tensor] | None:
-    """My part of a pass without gradients: what `compute` gives for the last stage, or None unless I have it.
+    """This worker's part of a pass without gradients: the result of `compute` at the last stage, otherwise None.
 
     Args:
-        samples: that it costs.
-        lent: the tied parameters that earlier passes have exchanged, which do not travel again; new ones are added.
+        samples: the micro-batch size.
+        lent: a cache of the tied parameters that earlier passes exchanged; new ones are added.
     """
     world, devices, parameters = pipeline.world, pipeline.devices, dict(model.named_parameters())
     lent = {} if lent is None else lent
@@ -116,7 +116,7 @@ async def forward(
 
 
 def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
-    """Those that my route evaluates."""
+    """The held-out batches that this pipeline replica evaluates."""
     assert pipeline.ingredients is not None
     held_out, job = pipeline.ingredients.corpus.held_out, pipeline.job
     micro, routes = job.batch.micro, pipeline.routes
@@ -133,6 +133,6 @@ def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
 
 
 def _dealt(count: int, shares: Sequence[int], me: int) -> list[int]:
-    """The batches of route `me`, if each goes to the route that would finish it first."""
+    """The batches of replica `me`, if each batch goes to the replica that would finish it first."""
     finished = sorted(((k + 1) / share, n) for n, share in enumerate(shares) if share for k in range(count))
     return [k for k, (_, n) in enumerate(finished[:count]) if n == me]

@@ -1,5 +1,4 @@
-"""A second copy of a model, such as holds the mean: made once, and then kept like the first in all that is no value of
-a parameter or a buffer."""
+"""The evaluation copy of a model. It is created once; afterwards only its non-parameter state is refreshed."""
 
 from __future__ import annotations
 
@@ -20,12 +19,12 @@ _PLAIN = (bool, int, float, complex, str, type(None))
 def twin(model: nn.Module, there: Mapping[int, nn.Parameter] | None = None) -> nn.Module:
     """A deep copy, in evaluation mode.
 
-    What a pass has left in the model (a normalised weight, an auxiliary loss) is copied without its graph, which
-    `copy.deepcopy` would refuse to copy; so are buffers of a kind that it cannot copy, as some sparse ones. Given
-    parameters (see `shoal.utils.tensors.give`), which are the same in both for ever, are shared.
+    Tensors that a forward pass left in the model (a normalised weight, an auxiliary loss) and sparse buffers are
+    detached and cloned, since `copy.deepcopy` refuses them. Frozen base weights (see `shoal.utils.tensors.give`) never
+    change, so they are shared.
 
     Args:
-        there: copies of parameters, by the `id` of the parameter.
+        there: existing copies to use, by the `id` of the parameter.
     """
     left: dict[int, Tensor] = {**(there or {})}
     left |= {id(t): t.detach().clone() for module in model.modules() for t in _results(vars(module))}
@@ -46,7 +45,7 @@ def follow(model: nn.Module, twin: nn.Module) -> None:
             continue
         for key in [key for key in other._buffers if key not in module._buffers]:
             del other._buffers[key]
-        for key, buffer in module._buffers.items():  # one under two names stays one
+        for key, buffer in module._buffers.items():  # aliased buffers stay aliased
             if buffer is not None and id(buffer) not in made:
                 made[id(buffer)] = copied(buffer, other._buffers.get(key))
             other._buffers[key] = None if buffer is None else made[id(buffer)]
@@ -63,7 +62,7 @@ def follow(model: nn.Module, twin: nn.Module) -> None:
 
 @torch.no_grad()
 def copied(tensor: Tensor, into: Tensor | None) -> Tensor:
-    """A copy of `tensor`: in `into`, if that is alike and has memory for each of its elements."""
+    """A copy of `tensor`, reusing `into` if it has the same shape, dtype and device and is not a broadcast view."""
     if into is None or not (is_dense(tensor) and is_dense(into)) or 0 in into.stride():
         return tensor.detach().clone()
     alike = (into.shape, into.dtype, into.device) == (tensor.shape, tensor.dtype, tensor.device)
@@ -71,7 +70,7 @@ def copied(tensor: Tensor, into: Tensor | None) -> Tensor:
 
 
 def _results(value: Any) -> Iterator[Tensor]:
-    """The tensors in `value` that were computed from others that require gradients."""
+    """The non-leaf tensors in `value`."""
     if isinstance(value, Tensor):
         if not value.is_leaf:
             yield value

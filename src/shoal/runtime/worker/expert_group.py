@@ -1,8 +1,7 @@
-"""Those with whom a worker of an open run trains, where experts live at all of them.
+"""The replica group of an elastic run with distributed experts.
 
-Before anything else is agreed, the experts find new homes (`shoal.runtime.experts.placement`). All that everybody
-holds is handed
-on as in any open run.
+After a membership change the experts are placed first (`shoal.runtime.experts.placement`). Replicated parameters are
+then transferred as in any elastic run.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ LODGING, MOVES = "expert-lodging", "expert-moves"
 
 
 class ExpertGroup(Group):
-    """As `Group`."""
+    """A `Group` that also moves experts between members."""
 
     _housed = False
-    """Have I experts that are worth something to the others?"""
+    """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
 
     async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
         assert parts.residents is not None and self._first_plan.experts is not None
@@ -74,7 +73,7 @@ class ExpertGroup(Group):
         return await gather(self._world, Tag(LODGING, members.since, (members.epoch,)), mine)
 
     async def _move(self, residents: LocalExperts, found: Mapping[Name, Home]) -> None:
-        """Send and take what changes its home. Who gives an expert away forgets it once it has left."""
+        """Send and receive the experts that move. A sender frees an expert once it has been sent."""
         world, me = self._world, self._world.me
         sends = list[Task[None]]()
         for name, home in found.items():

@@ -1,8 +1,7 @@
-"""One micro-batch's way through a model whose experts live at many peers, forth and back.
+"""The forward and backward pass of one micro-batch through a model with distributed experts.
 
-Its computations are short, and between two of them the peers that hold the experts are asked
-(`shoal.runtime.experts`). Other
-micro-batches are computed meanwhile.
+The pass alternates between short local computations and requests to the peers that hold the experts
+(`shoal.runtime.experts`). Other micro-batches are computed while it waits.
 """
 
 from __future__ import annotations
@@ -25,9 +24,8 @@ from shoal.runtime.worker.pipeline import Pipeline
 class ExpertPass:
     """Args:
     m: number of the micro-batch.
-    model: whose gate and other layers compute here; None in timing mode.
-    room: for the micro-batches that are under way. None: this is an evaluation, in which nothing is learnt, and all
-        who live are waited for.
+    model: provides the router and the dense layers; None in timing mode.
+    room: limits the micro-batches in flight. None: an evaluation, which waits for all live peers.
     """
 
     def __init__(
@@ -59,7 +57,7 @@ class ExpertPass:
             )
 
     async def forward(self) -> tuple[float, float]:
-        """Up to the loss: the sum over targets, and their number; zeros in timing mode."""
+        """Returns the summed loss and the number of targets; zeros in timing mode."""
         question = await self._compute(Passage.begin, then=0)
         while question is not None:
             go_on = partial(Passage.go_on, answers=await self._ask(question, None))
@@ -67,7 +65,7 @@ class ExpertPass:
         return (0.0, 0.0) if self._passage is None else (self._passage.loss, self._passage.weight)
 
     async def backward(self, norm: float, weight: float) -> None:
-        """Back from the loss over `norm`.
+        """Backpropagate the loss divided by `norm`.
 
         Args:
             weight: of these samples, as a share of an equal part of the step; experts step with their mean gradient.
@@ -81,7 +79,7 @@ class ExpertPass:
             self._asking.turns.leave(self._room)
 
     async def _ask(self, question: Question, weight: float | None) -> Mapping[Peer, Tensor]:
-        """What those who are in time say."""
+        """Query the experts and return the answers that arrive in time."""
         layer = self._experts.layers[question.layer]
 
         def body(peer: Peer) -> Payload:
@@ -101,10 +99,10 @@ class ExpertPass:
         return {peer: answer.tensors[0] for peer, answer in answers.items() if answer.tensors}
 
     async def _compute(self, go: Callable[..., Question | None], *, then: int, back: bool = False) -> Question | None:
-        """One part of the passage.
+        """Run the local computation between two expert layers.
 
         Args:
-            go: is also told who is `alive`, unless it goes `back`.
+            go: in the forward pass it also receives the `alive` peers.
             then: the layer whose experts are needed next.
         """
         samples, costs = self._count, self._plan.costs
@@ -125,7 +123,7 @@ class ExpertPass:
             return go(self._passage)
 
     def _elsewhere(self, back: bool) -> float:
-        """FLOPs of a sample that experts compute. What they make again for the way back is not in a plan's costs."""
+        """FLOPs per sample in the experts, without their recomputation, which a plan's costs exclude too."""
         each = BACKWARD_FLOPS - FORWARD_FLOPS if back else FORWARD_FLOPS
         tokens = self._plan.tokens_per_sample
         return sum(each * tokens * layer.chosen * layer.numel for layer in self._experts.layers)

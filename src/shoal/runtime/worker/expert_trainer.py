@@ -1,5 +1,5 @@
-"""Training where experts of the model live at many peers: what every worker holds is mixed as always, and an expert
-steps whenever somebody sends it gradients."""
+"""Training with distributed experts. Replicated parameters are synchronised as usual, and an expert takes an optimizer
+step whenever it receives gradients."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ BEHIND = -1
 
 
 class ExpertStep:
-    """What I compute in a step; as `shoal.runtime.worker.step.Step`. Several micro-batches are under way at once, so
-    a gradient
-    is summed in the order in which they come back.
+    """The counterpart of `shoal.runtime.worker.step.Step` for distributed experts.
+
+    Several micro-batches are in flight at once, so gradients accumulate in order of completion.
 
     Args:
-        begin: starts the passage of a micro-batch, by its number.
+        begin: creates the pass of a micro-batch, given its number.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ExpertStep:
         self.loss = self.weight = 0.0
 
     async def go(self) -> None:
-        """Up to the gradients."""
+        """Compute the step's gradients."""
         tasks = [self.world.spawn(self._through(m), "micro-batch") for m in range(len(self._micros))]
         for task in tasks:
             loss, weight = await task
@@ -70,7 +70,7 @@ class ExpertStep:
         return loss, weight
 
     async def _seal(self) -> None:
-        """My gradients of what all hold are complete: hand out the blocks."""
+        """Seal the replicated buckets, whose gradients are complete, and start their updates."""
         (stage,) = self.p.stages.values()
         share = self.weight / self.p.norm
 
@@ -90,11 +90,7 @@ class ExpertStep:
 
 
 class ExpertTrainer(Trainer):
-    """A `Trainer` for plans with experts; `more` as there.
-
-    Args:
-        residents: the experts that live here.
-    """
+    """A `Trainer` for plans with experts. `more` is passed to it."""
 
     def __init__(self, world: World, plan: Plan, pipeline: Pipeline, *, residents: LocalExperts, **more: Any) -> None:
         super().__init__(world, plan, pipeline, **more)
@@ -115,19 +111,19 @@ class ExpertTrainer(Trainer):
         return self.host.still()
 
     def serve(self) -> None:
-        """From now on answer others."""
+        """Start answering other peers' requests."""
         if not self._serving and len(self._world.peers) > 1:
             self._serving = [self._world.spawn(each, "experts") for each in (self.host.serve(), self._keep())]
 
     async def _keep(self) -> None:
-        """Copies of experts that live elsewhere."""
+        """Receive backup copies of remote experts."""
         while True:
             with suppress(Late):
                 message = await self._world.recv_any(COPY)
                 self._residents.keep(message)
 
     async def _copy(self, t: int, to: Collection[Peer], kind: str = COPY) -> list[Task[None]]:
-        """Let others keep what my experts are after `t` steps. It travels beside training."""
+        """Send backups of the local experts after `t` steps, in the background."""
         sends = []
         for name in sorted(self._residents.experts) if to else ():
             async with self.still():
@@ -138,7 +134,7 @@ class ExpertTrainer(Trainer):
         return sends
 
     async def _exchange(self, t: int, *, to: Collection[Peer], of: Collection[Peer]) -> None:
-        """`to` keep my experts as they are after `t` steps, which all have done, and I keep those of the peers `of`."""
+        """Once all have done `t` steps, send the local experts to `to` and receive those of the peers `of`."""
         sends = await self._copy(t, to, LAST)
         assert self._plan.experts is not None
         for n, layer in enumerate(self._plan.experts.layers):
@@ -188,7 +184,7 @@ class ExpertTrainer(Trainer):
         return loss, weight
 
     async def measure(self) -> None:
-        """Nobody answers before I take part."""
+        """Does nothing: remote experts do not answer before this worker has joined."""
 
     async def finish(self) -> None:
         if self._finished:
@@ -204,6 +200,6 @@ class ExpertTrainer(Trainer):
             task.cancel()
 
     async def _all_done(self) -> None:
-        """Returns when nobody has a step left to do."""
+        """Wait until all peers have done their last step."""
         self.serve()
         await settle(self._world, self._plan.peers, Tag(DONE), {}, lambda said: {}, patient=True)

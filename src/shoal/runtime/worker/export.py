@@ -1,7 +1,7 @@
-"""The model that a run has trained, for others to load: the mean over all workers that hold a parameter.
+"""Exports a trained model, with each parameter averaged over the workers that hold it.
 
-Read from a checkpoint alone, so it works after the run and for any plan: replicas are averaged, and the stages of a
-pipeline put together. Floating-point buffers are averaged too; of a counter the largest counts, as in an evaluation.
+Only a checkpoint is read, so export works after the run and for any plan: replicas are averaged and pipeline stages are
+joined. As in evaluation, floating-point buffers are averaged and counters take their maximum.
 One tensor is in memory at a time, and an adapter is written without reading the base model.
 """
 
@@ -30,12 +30,12 @@ from shoal.utils import hub, placeholders
 FILE = "model.safetensors"
 ADAPTER = "adapter_model.safetensors"
 COMPILED = "_orig_mod."
-"""What ``torch.compile`` puts before the names of what it has compiled, and no other program knows."""
+"""The prefix that ``torch.compile`` adds to parameter names, which other programs do not expect."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exported:
-    """What was written. `peers` are those whose state is in it."""
+    """The result of an export. `peers` are the workers whose state it contains."""
 
     path: Path
     step: int
@@ -44,7 +44,7 @@ class Exported:
 
 
 def newest(folder: Path, step: int | None) -> Found:
-    """The checkpoint of `step`, or the newest whole one.
+    """The checkpoint of `step`, or the newest complete one.
 
     Raises:
         UserError: there is none, or it is damaged.
@@ -61,13 +61,13 @@ def newest(folder: Path, step: int | None) -> Found:
 def export(
     job: Job, found: Found, out: Path, *, peer: Peer | None = None, layout: str = "plain", merge_adapter: bool = False
 ) -> Exported:
-    """Write the trained model to the folder `out`, whole or not at all.
+    """Write the trained model atomically to the folder `out`.
 
     Args:
-        peer: whose parameters; None: the mean over all.
-        layout: ``"plain"``: a safetensors file with every name of ``model.state_dict()``, tied ones too.
-            ``"huggingface"``: what ``from_pretrained`` reads; of an adapted model the adapter, as `peft` has it.
-        merge_adapter: the model takes its adapter in, and is written as if it had none.
+        peer: the worker whose parameters are exported; None: the mean over all.
+        layout: ``"plain"``: a safetensors file with every name of ``model.state_dict()``, including tied ones.
+            ``"huggingface"``: a folder for ``from_pretrained``; for an adapted model, the adapter in `peft` format.
+        merge_adapter: merge the adapter into the base weights, and write the model without it.
 
     Raises:
         UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
@@ -80,7 +80,7 @@ def export(
     for part in job.by_mixing if len(peers) > 1 else ():
         name = part.mixing.name
         if not traits_of(name, part.options.get("mixing")).agrees:
-            problem = f"with mixing {name!r} each worker trains a model of its own: a mean of them is no model"
+            problem = f"with mixing {name!r} each worker trains a model of its own, so their mean is meaningless"
             raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
     adapted = job.model.adapt.name != "none"
     if merge_adapter and not adapted:
@@ -108,7 +108,7 @@ def export(
 
 def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
     """The model with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
-    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})  # an adapter is merged with what was there before
+    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})  # merge into the unquantised base weights
     plain = job.model.model_copy(update={"adapt": adapt, "kernels": "plain"})
     loaded = loading.unloaded(job.model_copy(update={"model": plain}), weights=False)
     refuse_other_base(found.meta, loaded.frozen, job)
@@ -129,7 +129,7 @@ def _embeddings(model: Any) -> list[nn.Module]:
 
 
 def _buffers(model: nn.Module) -> dict[str, Tensor]:
-    """The persistent ones, by their keys in a checkpoint."""
+    """The persistent buffers, by their checkpoint keys."""
     persistent = model.state_dict(keep_vars=True)
     return {f"{snapshot.MODEL}/{name}": buffer for name, buffer in model.named_buffers() if name in persistent}
 
@@ -148,7 +148,7 @@ def _hugging_face(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path
     """The folder that ``from_pretrained`` reads."""
     inner: Any = next((m for m in model.modules() if hasattr(m, "save_pretrained")), None)
     if inner is None:
-        problem = f"{type(model).__name__} is no Hugging Face model: it has no save_pretrained"
+        problem = f"{type(model).__name__} is not a Hugging Face model: it has no save_pretrained"
         raise UserError(problem, key="--layout", value="huggingface", hint="write --layout plain")
     if inner.save_pretrained.__module__ == "transformers.modeling_utils":
         saving.save_transformers(inner, out, about)
@@ -159,7 +159,7 @@ def _hugging_face(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path
 
 
 def _tokenizer(job: Job, out: Path) -> None:
-    """What the model reads text with goes beside it."""
+    """Write the tokenizer next to the model."""
     if job.data.tokenizer == "bytes":
         save_bytes(out)
         return

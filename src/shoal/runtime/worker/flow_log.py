@@ -1,4 +1,4 @@
-"""What a peer keeps of a step along flows until it is over, so that others can go on from it."""
+"""The intermediate results that a peer keeps during a flow-routed step, so that substitutes can resume from them."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ Made = tuple[str, int, int]
 
 @dataclass(slots=True)
 class Book:
-    """What this peer has made of step `t`. It outlives the loss of others.
+    """This peer's results in step `t`. They survive the failure of other peers.
 
     Args:
         micros: the samples of each micro-batch.
-        made: by value; what a stage hands on, and what it hands back.
-        masks: of a value at a stage: which of its elements travel.
-        done: stages whose backward pass of a micro-batch is in my gradients.
-        losses, weights: of micro-batches whose last stage I have computed.
-        shared: stages have the parameters that they borrow from each other.
-        sealed: my gradients as they were before they were exchanged, by block; only where others may be lost.
+        made: the activations and gradients that each stage sends, by name.
+        masks: (micro-batch, stage, activation) → the elements that were sent.
+        done: the (micro-batch, stage) pairs whose backward pass is included in the local gradients.
+        losses, weights: of the micro-batches whose last stage was computed here.
+        shared: the stages have exchanged their tied parameters.
+        sealed: bucket → the local gradient before synchronisation; kept in elastic runs only.
     """
 
     t: int
@@ -45,4 +45,4 @@ class Book:
 
 
 def last_one(peer: Peer, t: int) -> PeerLost:
-    return PeerLost(peer, t, "was the last one who held its part of the model")
+    return PeerLost(peer, t, "was the last peer that held its part of the model")

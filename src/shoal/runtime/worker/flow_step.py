@@ -1,15 +1,14 @@
-"""One step along flows: every micro-batch takes its own way through the pools of peers that hold the stages.
+"""One flow-routed step: each micro-batch takes its own path through the pools of peers that hold the stages.
 
-A peer that makes a value keeps it until the step is over, and so it does with a gradient that it hands back. When a
-peer is lost, another one of its pool computes what the lost one had: it asks the stage before for the input, and the
-stage behind for the gradient. Nobody else computes anything again, whether the lost one was on the way forward, on the
-way back or done. Who takes whose place follows from who is gone (`Ways.holder`), so nobody need be asked.
+A peer keeps the activations and gradients that it sends until the step ends. When a peer fails, a substitute from its
+pool redoes its work: it requests the input from the previous stage and the gradient from the next. No other peer
+recomputes anything, whether the failure came in the forward pass, in the backward pass or afterwards. Substitutes are a
+function of the set of failed peers (`Ways.holder`), so choosing them needs no communication.
 
-In the flow of an undisturbed step everybody sends on what he has made; whoever needs something from or as a substitute
-asks for it (`WANT`). The step ends when the leader has heard from all who live that they have nothing left to do, and
-knows of the same losses as they.
+Without failures results are pushed along the flow. Transfers from or to a substitute are requested (`WANT`). The step
+ends when all live peers have told the leader that they are idle, and all know of the same failures.
 
-Source: Blagoev et al., "Go With The Flow", arXiv 2509.21221; that peers may be lost when they are done is ours.
+Source: Blagoev et al., "Go With The Flow", arXiv 2509.21221. Recovery after a peer's backward pass is an addition.
 """
 
 from __future__ import annotations
@@ -40,13 +39,14 @@ WANT, DONE, WORD = "flow-want", "flow-done", "flow-word"
 
 
 class FlowStep:
-    """What my stages do in a step; as `shoal.runtime.worker.step.Step`.
+    """The flow-routed counterpart of `shoal.runtime.worker.step.Step`.
 
     Args:
-        rooms: of each of my stages.
-        ready: told of the key of each block that is sealed.
-        fresh: nobody has begun this step before. Otherwise everybody asks for what he still needs.
-        records: what I know of flows that are looked for, once the search is over; if all know it, `found` has them.
+        rooms: local stage → its limit of micro-batches in flight.
+        ready: called with the key of each sealed bucket.
+        fresh: no peer has begun this step before. Otherwise every missing result is requested.
+        records: returns this peer's result of the flow search, or None while it runs. When all peers have one,
+            `found` holds the flows.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class FlowStep:
         self.weights: dict[int, float] = {}
         """Of all micro-batches, when `compute` is over."""
         self.found: list[Flow] = []
-        self.computed_s = 0.0  # for how long my stages have
+        self.computed_s = 0.0  # compute time of the local stages
         self._records = records
         self._crossing = crossing(pipeline.route)
         self._last = len(self._crossing) - 1
@@ -74,9 +74,9 @@ class FlowStep:
         self._events: dict[Made, asyncio.Event] = {}
         self._jobs: dict[Job, Task[None]] = {}
         self._busy = 0
-        self._beside: list[Task[Any]] = []  # what serves others
+        self._beside: list[Task[Any]] = []  # tasks that serve other peers
         self._news = asyncio.Event()
-        self._stuck = ""  # whom nobody can replace, who was the last of a pool
+        self._stuck = ""  # a failed peer that was the last of its pool
         self._failure: PeerLost | None = None
         self._variables = Variables(pipeline, self.t, Sending(self.world, None))
 
@@ -89,29 +89,29 @@ class FlowStep:
         return total(list(self.book.weights.values()))
 
     async def go(self) -> None:
-        """Do the step, up to the gradients.
+        """Compute the step's gradients.
 
         Raises:
-            PeerLost: somebody is gone, and the others have to agree on who takes part. All that could be computed is.
+            PeerLost: a peer has failed, so the membership must be renewed. All possible work has been done.
         """
         if not self.book.shared:
             await self._variables.share()
             self.book.shared = True
         await (self.world.attempt(self.compute(), lasting=True) if self.world.open else self.compute())
         if lost := self.gone & set(self.world.peers):
-            raise PeerLost(min(lost), self.t, "lost while others computed; what it had is computed again")
+            raise PeerLost(min(lost), self.t, "failed during the step; its work is recomputed")
         await self.seal()
         self.clock.append(self.world.now())
 
     async def compute(self) -> None:
-        """Returns when all micro-batches have been through all stages, forth and back, whoever is lost meanwhile.
+        """Run all micro-batches forward and backward through all stages, replacing peers that fail.
 
         Raises:
-            PeerLost: nobody is left who holds a stage, or the leader is gone.
+            PeerLost: a stage has no holder left, or the leader has failed.
         """
         leader = self.world.members.leader
         for kind in (VALUE, GRADIENT, WANT):
-            self.world.discard(kind, before_step=self.t)  # what was sent to me in a step that went on without it
+            self.world.discard(kind, before_step=self.t)  # unused messages of earlier steps
         self._aside(self._serve())
         self._take_over()
         try:
@@ -120,10 +120,10 @@ class FlowStep:
             for task in (*self._beside, *self._jobs.values()):
                 task.cancel()
 
-    # ------------------------------------------------------------------------------------------------ who does what
+    # --------------------------------------------------------------------------------------------------- scheduling
 
     def _take_over(self) -> None:
-        """Begin with what is mine to compute."""
+        """Start every pass that is assigned to this peer and not yet started."""
         for job in self.book.ways.of(self.me, self.gone, list(self.p.stages)):
             self._take(job)
 
@@ -148,7 +148,7 @@ class FlowStep:
         self._news.set()
 
     async def _pass(self, m: int, k: int) -> None:
-        """One micro-batch through one of my stages: forth, and back."""
+        """The forward and backward pass of micro-batch `m` at local stage `k`."""
         stage, samples = self.p.stages[k], len(self.book.micros[m])
         room = self._rooms.get(k)
         if (VALUE, m, k) not in self.book.made:
@@ -179,20 +179,20 @@ class FlowStep:
         return made
 
     def _urgency(self, kind: str, m: int, k: int) -> int:
-        """Backward passes come first, and late stages before early ones: what is under way makes room."""
+        """Backward passes come first, and late stages before early ones, because they free activation memory."""
         count, depth = len(self.book.micros), self._last + 1
         return m * depth + k if kind == "B" else count * depth + (self._last - k) * count + m
 
-    # ----------------------------------------------------------------------------------------------- what travels
+    # ---------------------------------------------------------------------------------------------------- transfers
 
     def _edges(self, kind: str, k: int) -> list[Edge]:
-        """The values that stage `k` hands on, or whose gradients it hands back."""
+        """The activations that stage `k` sends, or whose gradients it returns."""
         if kind == VALUE:
             return self._crossing[k]
         return [edge for edge in self._crossing[k - 1] if edge.gradient] if k else []
 
     def _publish(self, key: Made, made: dict[str, Payload]) -> None:
-        """It is there for whoever needs it. The next in the flow waits for it."""
+        """Store a result for later requests, and push it to the next peer of the flow."""
         kind, m, k = key
         self.book.made[key] = made
         self._event(key).set()
@@ -207,11 +207,11 @@ class FlowStep:
             self._aside(self._send(to, Tag(kind, self.t, (m, k, edge.value)), self.book.made[key][edge.value]))
 
     async def _send(self, to: Peer, tag: Tag, body: Payload) -> None:
-        with suppress(PeerLost):  # whoever takes its place will ask
+        with suppress(PeerLost):  # its substitute will request the result
             await self.world.send(to, tag, body)
 
     async def _fetch(self, kind: str, m: int, k: int, *, to: int) -> dict[str, Message]:
-        """What stage `k` has made of micro-batch `m` and my stage `to` needs, from whoever has it."""
+        """Get the result of stage `k` for micro-batch `m`, which local stage `to` needs, from its current holder."""
         edges, key = self._edges(kind, k), (kind, m, k)
         while edges:
             holder = self.book.ways.holder(m, k, self.gone)
@@ -233,7 +233,7 @@ class FlowStep:
         return {}
 
     async def _serve(self) -> None:
-        """Hand out what others ask for, when it is there. Who is asked for what he does not compute takes it over."""
+        """Answer requests as results become available. A request for a pass that has not started here starts it."""
         while True:
             with suppress(Late):
                 asked = await self.world.recv_any(WANT, match=lambda message: message.tag.step == self.t)
@@ -316,10 +316,10 @@ class FlowStep:
         edges = self._edges(GRADIENT, k)
         return {e.value: self.p.wire.gradient_size(self._peer(m, k - 1), e, count) for e in edges}
 
-    # ------------------------------------------------------------------------------------------------------ the end
+    # -------------------------------------------------------------------------------------------------- termination
 
     async def _lead(self) -> None:
-        """Hear from all who live that nothing is left to do, and say so."""
+        """Wait until all live peers are idle, then announce the end of the step."""
         others = [peer for peer in self.world.peers if peer != self.me]
         told: dict[Peer, dict[str, Any]] = {}
         for peer in others:
@@ -347,7 +347,7 @@ class FlowStep:
         await self._tell(living, number + 1, over)
 
     async def _report(self, heard: int) -> dict[str, Any]:
-        """What I have to say when nothing is left to do, after so many words of the leader."""
+        """This peer's idle report, after `heard` announcements of the leader."""
         weights = {str(m): total([weight]) for m, weight in self.book.weights.items()}
         return {"heard": heard, "weights": weights, "flows": await self._records(), "stuck": self._stuck}
 
@@ -374,7 +374,7 @@ class FlowStep:
                 self._news.set()
 
     async def _follow(self, leader: Peer) -> None:
-        """Report whenever nothing is left to do; until the leader says that this is so everywhere."""
+        """Report to the leader whenever this peer is idle, until the leader ends the step."""
         heard, over = 0, asyncio.Event()
 
         async def listen() -> None:
@@ -416,7 +416,7 @@ class FlowStep:
             raise self._failure
 
     async def seal(self) -> None:
-        """My gradients are complete: hand out the blocks."""
+        """Seal the buckets, whose gradients are complete, and start their updates."""
         stages = self.p.stages.values()
         blocks = [block for stage in stages for block in stage.watch.blocks]
         for stage in stages:

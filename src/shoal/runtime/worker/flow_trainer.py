@@ -1,4 +1,4 @@
-"""Training where a stage is held by a pool of peers, and every micro-batch takes a way of its own through the pools."""
+"""Flow-routed training: each stage is held by a pool of peers, and each micro-batch has its own path through them."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from shoal.runtime.worker.trainer import Trainer
 
 SECONDS, FOUND = "flow-seconds", "flow-found"
 AGAIN = 100
-"""Steps between two searches for flows: machines and links change. The first goes by the times that were planned."""
+"""Steps between two flow searches, since machines and links change. The first search uses the planned times."""
 
 
 class FlowTrainer(Trainer):
-    """A `Trainer` for plans with flows; `more` as there."""
+    """A `Trainer` for plans with flows. `more` is passed to it."""
 
     def __init__(self, world: World, plan: Plan, pipeline: Pipeline, **more: Any) -> None:
         super().__init__(world, plan, pipeline, **more)
@@ -34,17 +34,16 @@ class FlowTrainer(Trainer):
         self._steps = 0
         self._search: tuple[Finder, Task[None]] | None = None
         self._now: FlowStep | None = None
-        self._book: Book | None = None  # of a step that was broken off
+        self._book: Book | None = None  # of an interrupted step
         self._seconds = self._planned_seconds()
 
     @property
     def begun(self) -> Book | None:
-        """What there is of a step that is not done."""
+        """The log of the unfinished step, if any."""
         return self._book if self._now is None else self._now.book
 
     def take_back(self) -> None:
-        """Be ready to go on with the step that was broken off, if gradients were exchanged already. Call it inside a
-        computation."""
+        """Restore the local gradients of an interrupted step if synchronisation had begun. Call it in a computation."""
         book = self.begun
         if book is not None and book.sealed:
             for key, sealed in book.sealed.items():
@@ -57,7 +56,7 @@ class FlowTrainer(Trainer):
         """Take the place of `before`, from step `t` on.
 
         Args:
-            ways: as of `Ways`, if somebody had begun the step.
+            ways: the fields of `Ways`, if any peer had begun the step.
         """
         if before is not None:
             self._seconds = before._seconds
@@ -107,7 +106,7 @@ class FlowTrainer(Trainer):
         return Finder(self._world, t, self._pools, count=count, seconds=self._seconds, nbytes=nbytes)
 
     def _planned_seconds(self) -> float:
-        """What a micro-batch takes me, as was planned; of somebody who has come later, what it takes others."""
+        """This peer's planned time per micro-batch; for a later joiner, the mean of the others."""
         plan, me = self._plan, self._world.me
         if plan.prediction is None:
             return 1.0
@@ -120,11 +119,11 @@ class FlowTrainer(Trainer):
         return known.get(me) or sum(known.values()) / max(1, len(known)) or 1.0
 
     async def measure(self) -> None:
-        """What I shall compute is not known before I take part."""
+        """Does nothing: this worker's load is unknown before it has joined."""
 
     def rooms(self, count: int) -> dict[int, int]:
-        """How many micro-batches each of my stages may keep: all of them under ``"gpipe"``; else as many as in 1F1B,
-        for every route that I am in."""
+        """Local stage → its limit of micro-batches in flight: all under ``"gpipe"``, otherwise that of 1F1B for each
+        pipeline replica that includes this peer."""
         if self._plan.schedule == "gpipe":
             return dict.fromkeys(self.pipeline.stages, count)
         depth, me = len(self._pools), self._world.me

@@ -1,14 +1,14 @@
-"""Where a run keeps its things: one folder, the same in every world.
+"""The layout of a run folder, which is the same in every world.
 
 runs/NAME/1/
   job.toml  cluster.toml  plan.json     what was run
   metrics.jsonl                         progress, as the leader saw it: one object per logged step
   events/PEER.jsonl                     the event log of each peer (steps, arrival order, peers lost): enough to replay
   spans/PEER.jsonl                      spans of each peer, merged into timeline.json at the end
-  checkpoints/step-00000100/            one safetensors file per peer and a manifest, whole or absent
+  checkpoints/step-00000100/            one safetensors file per peer and a manifest, committed atomically
   timeline.json  summary.json
-  epochs/0001/  replicas/PEER/          of a pooled run: each epoch's plan and cluster; see
-  `shoal.runtime.worker.replication`
+  epochs/0001/                          pooled runs: each epoch's plan and cluster
+  replicas/PEER/                        pooled runs: replicated checkpoints (`shoal.runtime.worker.replication`)
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from shoal.utils.files import locked
 
 
 def _inside(name: str) -> Path:
-    """An attribute of a folder: the path that has this name in it."""
+    """A property that returns the path `name` inside the folder."""
     return cast(Path, property(lambda folder: folder.root / name))
 
 
@@ -57,16 +57,17 @@ class RunFolder:
 
     @contextmanager
     def claimed(self) -> Iterator[None]:
-        """While it is entered no other process of this machine can enter it; a killed one has left it. Where the system
-        or the disk knows no such locks, anybody can.
+        """Lock the folder against other processes on this machine, if the file system supports locks.
+
+        The lock is released when its process dies.
 
         Raises:
-            UserError: somebody else has.
+            UserError: another process holds the lock.
         """
         with locked(self.root) as ours:
             if not ours:
-                hint = "wait for its end, or start another run without --resume"
-                raise UserError("this run is going on already", file=str(self.root), hint=hint)
+                hint = "wait for it to end, or start another run without --resume"
+                raise UserError("this run is already in progress", file=str(self.root), hint=hint)
             yield
 
     @classmethod

@@ -1,4 +1,4 @@
-"""The mean model put together at the leader where others hold parts of it, for it to write a text with."""
+"""Gathers a partitioned mean model at the leader, to generate a text sample."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from shoal.utils import slices
 from shoal.utils.tensors import is_given
 
 LARGEST = 1 << 30
-"""Bytes of parameters up to which a model is put together."""
+"""The largest model that is gathered, in bytes of parameters."""
 
 
 def parts_of(plan: Plan, leader: Peer) -> tuple[Peer, ...]:
-    """Who holds parts of the model that the leader writes with, itself included."""
+    """The peers that hold parts of the leader's model, including the leader."""
     return plan.peers if plan.experts else plan.route_of(leader).devices
 
 
 def small(job: Job, plan: Plan, devices: Sequence[Peer], captured: Captured | None) -> bool:
-    """May the leader hold the whole model beside its own part? A pretrained one only if that takes next to nothing."""
+    """Whether the leader can hold the whole model as well as its own part. Pretrained models have a lower limit."""
     if captured is not None:
         limit = LARGEST if job.model.pretrained is None else LARGE_BYTES
         return sum(op.parameter_bytes for op in captured.graph.ops) <= limit
@@ -42,26 +42,26 @@ async def gather(
     """Called by all `devices`; returns the whole model at the first of them.
 
     Args:
-        mean: my part of the mean model.
+        mean: the local part of the mean model.
 
     Raises:
-        BadMessage: a device sends something else than its part of this model.
+        BadMessage: a device sends anything but its part of this model.
     """
     mine = _state(mean)
-    if plan.experts and world.me != devices[0]:  # it has all else
+    if plan.experts and world.me != devices[0]:  # the leader has the replicated parameters
         mine = {name: mine[name] for name in _names(plan, world.me)}
     told = await collect(world, devices, Tag("whole", step), {"names": sorted(mine)})
     if told is None:
         for name in sorted(mine):
             await world.send(devices[0], Tag("whole", step, (name,)), dense(mine[name].contiguous()))
         return None
-    # In the host's memory: the device may have none to spare. And beside the loop, which others wait to hear of.
+    # In host memory, since the device may be full, and off the event loop, which must keep sending heartbeats.
     work = Work("load", lane="to_device", slow=True)
     whole = await world.run(lambda: loading.load(job).model, work)
     state = _state(whole)
     for name, tensor in mine.items():
         place = _place(state, name)
-        assert place is not None, f"my own model has {name}"
+        assert place is not None, f"the local model has {name}"
         place.copy_(tensor)
     for device, said in zip(devices[1:], told[1:], strict=True):
         names = said.get("names")
@@ -87,18 +87,17 @@ def _place(state: Mapping[str, Tensor], name: str) -> Tensor | None:
 
 
 def _names(plan: Plan, device: Peer) -> set[str]:
-    """The parameters that `device` trains and not everybody."""
+    """The non-replicated parameters that `device` trains."""
     return {piece.name for spec in _held(plan, [device]) if spec.owners for piece in spec.slices}
 
 
 def _held(plan: Plan, devices: Sequence[Peer]) -> list[BlockSpec]:
-    """The blocks that any of them holds."""
+    """The buckets that any of `devices` holds."""
     return [spec for spec in plan.blocks if spec.owners is None or not {*devices}.isdisjoint(spec.owners)]
 
 
 def _state(model: nn.Module) -> Mapping[str, Tensor]:
-    """Parameters and buffers by name, without history. A tied parameter has one name, and given ones, which are in
-    everybody's files, are left out."""
+    """Detached parameters and buffers by name. Tied parameters appear once; frozen base weights are omitted."""
     named = [*model.named_parameters(), *model.named_buffers()]
     with torch.no_grad():
         return {name: t.detach() for name, t in named if not is_given(t)}

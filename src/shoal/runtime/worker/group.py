@@ -1,13 +1,12 @@
-"""Those with whom a worker of an open run trains: how it enters their group, and leaves a broken one.
+"""The replica group of an elastic run: joining it, and recovering from a failure.
 
-After a change all say what they have, and from that follows who hands what to whom
-(`shoal.runtime.worker.member_state`). Givers
-copy it and train on while it travels. Takers go on when they have it, and others wait for them only where they exchange
-something next: somebody new begins at the step where the others are.
+After a membership change all members report their state, and the reports determine the transfers
+(`shoal.runtime.worker.member_state`). Senders snapshot their state and keep training while it is sent. Receivers start
+once they have it, and are waited for only at the next exchange, so a joiner starts at the step the others have reached.
 
-**A loss in mid-step.** No block is updated before the gate has decided about the gradients of all. Where it has, what
-is left of the step needs nobody else: blocks that still hold their gradient are updated with it, and the step counts.
-Where it has not, no block has changed: gradients are forgotten, and the step's samples are drawn again.
+**Failure during a step.** No bucket is updated before the `Gate` has checked the gradients of all buckets. After that
+check the step needs no more communication: the remaining buckets are updated, and the step counts. Before it nothing
+has changed: the gradients are discarded, and the step's samples are drawn again.
 """
 
 from __future__ import annotations
@@ -50,66 +49,66 @@ from shoal.utils import registry
 
 STANDING, WHERE, BEGINS = "standing", "where", "begins"
 RESUMED = "resumed"
-"""The line of a checkpoint that knows of none."""
+"""The lineage ID for a checkpoint that records none."""
 FAR = (1e9, 1.0)
-"""A way that is taken only if there is no other."""
+"""(latency in s, bandwidth in B/s) that makes a link the last resort."""
 REMEMBERED = 64
-"""Lines that a state knows to come from."""
+"""The number of ancestor lineages that a state records."""
 _STANDINGS = TypeAdapter(MemberState)
 
 
 class Group:
     """Args:
-    plan: that the run began with.
+    plan: the run's initial plan.
 
     Raises:
-        UserError: the job has something that cannot go on when somebody is lost.
+        UserError: the job uses a feature that cannot survive a failure.
     """
 
     def __init__(self, world: World, job: Job, plan: Plan) -> None:
         _refuse(job, plan)
         self._world, self._job, self._first_plan = world, job, plan
         self.plan = plan
-        """Of the present members."""
+        """The plan for the current members."""
         self._mine = MemberState()
         self._came = world.members.mark == 0
-        """Do I come to a run that is there?"""
+        """Whether this worker joins a run that already exists."""
         self._first: dict[Peer, int] = {}
         self._distrusted: set[Peer] = set()
         self._cut_short = False
-        """Has my last step come to an end without what is exchanged in it?"""
+        """Whether the last step was completed without its synchronisation."""
         self._brief: dict[str, str] = {}
         self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
         self._adaptive = is_adaptive(job) and plan.experts is None
         self._links = LinkMeter(world)
         self._chosen: object = None
         self.fresh = False
-        """Does the run begin with this epoch, for all members?"""
+        """Whether the run begins with this epoch for all members."""
         self.note = ""
-        """What the user is to be told about a new choice of synchronisation or shares."""
+        """A message for the user about a new choice of synchronisation or shares."""
         self.since = self.doing = 0
         """The first step of the present members, and the one in progress."""
         self.inherited: Mapping[Peer, int] = {}
-        """Who went with the last change → its steps up to which others have what it has learnt."""
+        """Member that left at the last change → the step up to which its work survives in other members."""
         self.owes = self.owes_checkpoint = False
-        """Was what is due before that step broken off, or a checkpoint that was made beside training?"""
+        """Whether the periodic work before that step, or a background checkpoint, was interrupted."""
 
     @property
     def again(self) -> int:
-        """Samples whose work was lost with somebody, and which were drawn again."""
+        """The number of samples that were drawn again because their work was lost in a failure."""
         return self._mine.again
 
     @property
     def twice(self) -> int:
-        """Samples that two halves of the run have both seen while they were apart."""
+        """The number of samples that both sides of a network partition trained on."""
         return self._mine.twice
 
     def distrust(self, peer: Peer) -> None:
-        """Take nothing from `peer` that somebody else has."""
+        """Take state from `peer` only if no other member has it."""
         self._distrusted.add(peer)
 
     async def recover(self, parts: Parts, t: int) -> int:
-        """Step `t`, or what follows on it, was broken off, and nothing of it runs. Returns how many steps are done."""
+        """Recover from an interruption in or after step `t`, once its tasks have ended. Returns the steps done."""
         if parts.mixing.traits.lags:
             return await cast(Lagging, parts.mixing).rewind(t)
         done = await finish_step(self._world, parts, t)
@@ -117,16 +116,18 @@ class Group:
         return done
 
     async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
-        """The world has other members. Returns what I go on with, and the step that I begin with; those before it, from
-        `since` on, I leave out.
+        """Enter a new membership epoch.
 
         Args:
-            parts: what I had.
-            done: my steps.
-            more: of `MemberState`.
+            parts: those of the previous epoch.
+            done: the steps that this worker has completed.
+            more: fields of `MemberState`.
+
+        Returns:
+            The new parts, and this worker's first step. It skips the steps from `since` up to that one.
 
         Raises:
-            UserError: the others train something else, or nobody who is left has the model.
+            UserError: the others train a different job, or no remaining member has the model.
         """
         world, members = self._world, self._world.members
         if not parts.trainer.pace.speed and len(members.peers) > 1 and self._first_plan.experts is None:
@@ -142,13 +143,14 @@ class Group:
         if self._adaptive:
             takes = (replace(take, mixing=LOCAL if continues else ADAPTIVE) for take in found.takes)
             found = replace(found, takes=tuple(takes))
-        lines = {one.line for one in said.values() if one.line != NEW and one.done == since}  # who comes back is behind
+        # A member that returns from an earlier lineage is behind, and is not counted.
+        lines = {one.line for one in said.values() if one.line != NEW and one.done == since}
         halves = [[one for one in said.values() if one.line == line] for line in lines]
         self.owes = owed([one.done == since > one.seen_to for one in half] for half in halves)
         self.owes_checkpoint = owed([one.unsaved for one in half] for half in halves)
         if not found.lines and world.numeric and (since or not any(one.founder for one in said.values())):
-            hint = "join another one, or go on from a checkpoint with --resume"
-            raise UserError("the run is over: nobody who is left has its model", hint=hint)
+            hint = "join another run, or continue from a checkpoint with --resume"
+            raise UserError("the run is over: no remaining member has its model", hint=hint)
         example = min((peer for peer, one in said.items() if one.line != NEW), default=members.leader)
         refuse_unlike(said[world.me].hello, said[example].hello, example)
         briefs = {peer: one.hello for peer, one in said.items()}
@@ -176,7 +178,7 @@ class Group:
         return new, await self._begin(new, found, sends)
 
     async def _hear_all(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
-        """What all members say. They say it again if links had to be measured, or halves meet."""
+        """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         said = await self._exchange(parts, replace(self._say(parts, done), starts={}, unmeasured=unmeasured, **more), 0)
         wanted = {peer: one.unmeasured for peer, one in said.items() if one.unmeasured}
@@ -197,7 +199,7 @@ class Group:
         return said
 
     def _tuner(self, said: Mapping[Peer, MemberState]) -> Tuner:
-        """Knows what all have said of their speeds and links."""
+        """A tuner with the reported speeds and links."""
         tuner = Tuner(
             plan=self._first_plan,
             micro=max(1, min(one.micro for one in said.values())),
@@ -219,15 +221,15 @@ class Group:
         self._world.event("synchronisation", step=self.since, step_s=choice.step_s, **fields)
 
     def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
-        """Of the present members."""
+        """The plan for the current members."""
         return remaining(self._first_plan, self._world.members, speeds)
 
     def kept(self, parts: Parts, done: int) -> dict[str, Any]:
-        """What a checkpoint says of me."""
+        """This member's state as checkpoint metadata."""
         return {"standing": asdict(replace(self._say(parts, done), near={}, hello={}))}
 
     def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
-        """Go on with what `kept` gave; or with a checkpoint of a run that was not open, whose samples are all done."""
+        """Restore the metadata from `kept`. A fixed-membership checkpoint has none; all its samples count as done."""
         if "standing" not in meta:
             shares = {self._world.me: self._job.batch.size}
             parts.trainer.drawn = Drawn(
@@ -241,7 +243,7 @@ class Group:
         for block, met in zip(parts.blocks, one.met, strict=True):
             block.met = max(0, met)
 
-    # ------------------------------------------------------------------------------------------- what I say of myself
+    # ------------------------------------------------------------------------------------------- this member's report
 
     def _say(self, parts: Parts, done: int) -> MemberState:
         links = self._links.links()
@@ -280,10 +282,10 @@ class Group:
         return block.met if traits.common and self._topology[block.spec.name] is None else -1
 
     def _adopt(self, members: Members, found: RecoveryPlan, *, local: bool) -> None:
-        """All go on with one state, on a line of their own."""
+        """Start a new lineage for the state that all members now share."""
         self._cut_short = False
         name = f"{self.since}.{members.epoch}.{members.leader}"
-        while name in found.lines:  # a run that went on from a checkpoint counts its epochs anew
+        while name in found.lines:  # a resumed run restarts its epoch count
             name += "'"
         lines = dict([*found.lines.items(), (name, found.leases.seen)][-REMEMBERED:])
         self._mine = MemberState(
@@ -298,10 +300,10 @@ class Group:
         )
         self.inherited = found.kept
 
-    # -------------------------------------------------------------------------------------------------- who comes late
+    # ---------------------------------------------------------------------------------------------------- late joiners
 
     async def _begin(self, parts: Parts, found: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
-        """The first step that I do. While somebody new waited for the model, others may have gone on."""
+        """This worker's first step. The others may have advanced while a joiner waited for the model."""
         world, since = self._world, self.since
         self._first = {}
         ahead = parts.mixing.awaited(since)
@@ -336,13 +338,13 @@ class Group:
 
 
 def _refuse(job: Job, plan: Plan) -> None:
-    """What cannot go on when somebody is lost."""
+    """Refuse settings that cannot survive a failure."""
     for sync in plan.sync:
         name, _ = registry.split(sync.mixing)
         for reason in unfit(name, traits_of(name, registry.options("mixing", sync.mixing)), Setting(open=True)):
             raise UserError(reason.why, key=reason.key, value=name, hint=reason.mend)
     if job.batch.drop_after == "auto":
-        why, hint = "it is found out by workers who are there all the time", "write seconds"
+        why, hint = "an elastic run cannot choose the threshold automatically", "set a duration in seconds"
         raise UserError(why, key="batch.drop_after", value="auto", hint=hint)
 
 
@@ -357,7 +359,7 @@ async def finish_step(world: World, parts: Parts, t: int) -> int:
 
 
 def _finish(block: Block, scale: float) -> None:
-    """The update of a step that counts, if it was not done yet: then the block still holds its gradient."""
+    """Apply a counted step's update unless it is already applied, in which case the bucket holds no gradient."""
     if block.weight():
         block.step(scale=scale)
 

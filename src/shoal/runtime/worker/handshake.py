@@ -1,8 +1,8 @@
-"""Before the first step: do all peers hold the same plan, data and weights, and where do they go on?
+"""The handshake before the first step: check that all peers share a plan, data and weights, and pick a checkpoint.
 
-Every peer sends the leader a description of what it is about to train; the leader compares and answers with a verdict.
-A peer with another model is named with the first parameter that differs, before any gradient could be mixed. Initial
-values that differ only by rounding are made equal; see `shoal.runtime.worker.initial`.
+Every peer sends the leader a description of its job, and the leader broadcasts a verdict. A peer with a different model
+is reported with the first parameter that differs, before any gradient is exchanged. Initial values that differ only by
+rounding are made equal; see `shoal.runtime.worker.initial`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def engine() -> str:
 
 
 def brief(hello: Hello) -> dict[str, str]:
-    """What must be the same at all members of an open run, by name. Weights need to be only where a run begins."""
+    """Name → digest of what all members of an elastic run must share. Weights must match only at the start."""
     said = {"version": hello.engine, "plan": hello.plan, "data": hello.corpus}
     for name, kind in ((PRETRAINED, GIVEN), (UNTRAINED, FIXED)):
         if some := [one for one in hello.model if kind_of(one[1]) == kind]:
@@ -61,19 +61,19 @@ def brief(hello: Hello) -> dict[str, str]:
 
 
 def refuse_unlike(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer) -> None:
-    """Compare what `brief` has said of me with that of `peer`, whom I have joined.
+    """Compare this member's `brief` with that of `peer`, which is already in the run.
 
     Raises:
-        UserError: I would train something else.
+        UserError: they differ.
     """
     hints = {
         "plan": "take the job and the plan from the invitation",
-        "data": "give it the files that the others have",
-        "version": "install the version that the others have",
-        "number of steps": "type `shoal join` with the run's folder, which takes over the others' settings",
+        "data": "use the same data files as the other members",
+        "version": "install the same version as the other members",
+        "number of steps": "run `shoal join` with the run's folder, which adopts the other members' settings",
         WEIGHTS: "build the model from the job's seed alone",
         UNTRAINED: "build the model from the job's seed alone",
-        PRETRAINED: "copy what model.pretrained or model.weights names from one who has it",
+        PRETRAINED: "copy the files of model.pretrained or model.weights from another member",
     }
     for name, here in mine.items():
         if name in others and not alike(others[name], here):
@@ -83,8 +83,9 @@ def refuse_unlike(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer
 async def align_members(
     world: World, briefs: Mapping[Peer, Mapping[str, str]], example: Peer, mine: Callable[[], Hello]
 ) -> bool:
-    """In an open run, after `refuse_unlike`: where initial values differ by rounding, all take those of `example`.
-    Trained tensors are left alone once a member has trained, since it hands them over.
+    """In an elastic run, after `refuse_unlike`: replace initial values that differ by rounding with `example`'s.
+
+    Trained tensors are left alone once a member has trained, since that member transfers them.
 
     Returns:
         Whether there was such a difference, so that `brief` may have changed.
@@ -122,7 +123,7 @@ async def agree(world: World, mine: Hello) -> int | None:
 
 
 def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
-    """The leader's verdict over all hellos, its own first in sorted order: the problem (or "") and the resume step."""
+    """The leader's verdict: the first difference from its own hello (or "") and the step to resume from."""
     leader = min(hellos)
     mine = hellos[leader]
     for peer in sorted(hellos):

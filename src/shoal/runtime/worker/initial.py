@@ -1,8 +1,8 @@
 """Equal initial values on different processors.
 
 One seed gives values that differ in their last bits between processors and builds of torch. A tensor's description
-(`shoal.core.loading.describe`) has a sketch by which such rounding is told from other weights, or from a factory that
-ignores the seed. Rounding is removed here: every holder of a tensor takes the values of the first one.
+(`shoal.core.loading.describe`) includes a sketch that distinguishes such rounding from different weights, or from a
+factory that ignores the seed. This module removes the rounding: every holder of a tensor copies the first holder's.
 """
 
 from __future__ import annotations
@@ -66,14 +66,14 @@ def _digest(described: Sequence[tuple[str, str]]) -> str:
 
 
 async def align(world: World, held: Held | None, *, first: Peer, trained: bool) -> None:
-    """Called by all members: each takes the values of those of its tensors that their first holder describes otherwise.
+    """Copy each tensor that differs from its first holder's. All members must call this.
 
     Args:
-        first: comes before the other holders, who are in the members' order.
-        trained: also the tensors that are trained.
+        first: precedes the other holders, which are in member order.
+        trained: include the trained tensors.
 
     Raises:
-        BadMessage: what a peer has sent is not of this model.
+        BadMessage: a peer's data does not match this model.
     """
     assert held is not None, "only descriptions of tensors can differ by rounding"
     members, described = world.members, dict(held.described)
@@ -106,7 +106,7 @@ async def align(world: World, held: Held | None, *, first: Peer, trained: bool) 
 
 
 def _moves(said: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, str, list[Peer]]]:
-    """Name → its first holder, how that one describes it, and the holders that differ."""
+    """Tensor name → its first holder, that holder's description, and the holders that differ."""
     found: dict[str, tuple[Peer, str, list[Peer]]] = {}
     for peer, holds in said.items():
         for name, text in holds.items():

@@ -1,4 +1,4 @@
-"""Loads one device's part of a model: build it without its memory, prune it, and read what is left."""
+"""Loads one device's part of a model: build a skeleton, prune it, and read the remaining weights."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
 def load_part(
     world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], keeping: OffloadManager
 ) -> tuple[LoadedJob, list[tuple[str, str]], Captured | None]:
-    """The ingredients with only my tensors, in their places; a description of the whole model; and the graph, if my
-    stages need it.
+    """Returns the job with only this device's tensors loaded and placed, a description of the whole model, and the
+    operator graph if the stages need it.
 
     Args:
-        specs: my blocks.
+        specs: this device's buckets.
 
     Raises:
         UserError: the model cannot be loaded, or the plan is of another one.
     """
     if plan.experts is not None and any(keeping.home(spec) is not None for spec in specs):
-        raise job.error("memory.name", "experts on many machines stay on their devices", hint='write "resident"')
+        raise job.error("memory.name", "distributed experts cannot be offloaded", hint='write "resident"')
     mine = plan.segments_of(world.me)
     cut = bool(mine[0].ops)
     spills = (cut or plan.experts is not None) and not keeping.on_disk

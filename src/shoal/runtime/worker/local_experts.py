@@ -1,6 +1,6 @@
-"""The experts that live at one peer, and copies of others' that it keeps. Of all else it has no parameters.
+"""The experts that one peer hosts, and its backup copies of remote experts. Other experts have no parameters here.
 
-An expert may move: its state travels as that of a block does, and its module is filled anew.
+When an expert moves, its state is transferred like a bucket's, and its module gets new parameters.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from shoal.runtime.experts.placement import Name
 from shoal.utils import placeholders
 
 Optimizer = Callable[[nn.Parameter, bool], torch.optim.Optimizer]
-"""Of a flat vector, with weight decay or without."""
+"""Builds the optimizer of a flat parameter, with or without weight decay."""
 
 
 class LocalExperts:
     """Args:
-    plan: that the run began with; its blocks say what an expert consists of.
-    blocks: of the experts that live here.
-    model: that has them; None in timing mode.
+    plan: the run's initial plan, whose buckets define the experts.
+    blocks: the buckets of the local experts.
+    model: None in timing mode.
     """
 
     def __init__(self, plan: Plan, blocks: Sequence[Block], model: nn.Module | None, optimizer: Optimizer) -> None:
@@ -37,20 +37,20 @@ class LocalExperts:
             for name in names
         }
         self.copies: dict[Name, Message] = {}
-        """Of experts elsewhere: the state of each, after the step that the message says."""
+        """Backups of remote experts, each with its step in the message's tag."""
 
     def keep(self, copy: Message) -> None:
-        """The tag of `copy` names the expert and the step."""
+        """Store a backup. Its tag names the expert and the step."""
         n, e = map(int, copy.tag.part)  # type: ignore[arg-type]
         self.copies[n, e] = copy
 
     def kept(self) -> transfer.State:
-        """All copies."""
+        """The state of all backups of remote experts."""
         mine = [message for name, message in sorted(self.copies.items()) if name not in self.experts]
         return {key: value for message in mine for key, value in transfer.unpack(message).items()}
 
     def hold(self, names: Collection[str]) -> None:
-        """Exactly the experts with parameters of these `names` live here. Their values are still to come."""
+        """Host exactly the experts that have parameters in `names`. New ones are uninitialised."""
         assert self._plan.experts is not None
         wanted = {name for each in names if (name := self._plan.experts.find(each)) is not None}
         self.move_out(self.experts.keys() - wanted)
@@ -58,18 +58,18 @@ class LocalExperts:
             self.move_in(name, None)
 
     def state(self, name: Name) -> Payload:
-        """Of an expert that lives here, to take along. Call it inside a computation."""
+        """Serialise a local expert. Call it inside a computation."""
         told = [transfer.told(block, (), equal=True, whole=True) for block in self.experts[name].blocks]
         return transfer.pack({key: value for each in told for key, value in each.items()})
 
     def move_in(self, name: Name, state: transfer.State | None, model: nn.Module | None = None) -> None:
-        """An expert lives here from now on. Call it inside a computation.
+        """Start hosting an expert. Call it inside a computation.
 
         Args:
-            state: what `state` gave; None: it begins anew, as it is in `model`, or its values are still to come.
+            state: its serialised state; None: take its initial values from `model`, or leave it uninitialised.
 
         Raises:
-            UserError: the state is of another one.
+            UserError: the state belongs to another expert.
         """
         assert self._model is not None
         device, specs = next(self._model.parameters()).device, self._specs(name)
@@ -87,7 +87,7 @@ class LocalExperts:
         self.experts[name] = self._expert(name, blocks)
 
     def move_out(self, names: Iterable[Name]) -> None:
-        """These experts live elsewhere."""
+        """Stop hosting these experts and free their parameters."""
         for name in [*names]:
             self.experts.pop(name, None)
             let_go(self._module(name))
@@ -118,13 +118,13 @@ class LocalExperts:
 
 
 def let_go(module: nn.Module | None) -> None:
-    """Forget the parameters of an expert that lives elsewhere."""
+    """Free the parameters of a remote expert."""
     for each in () if module is None else module.modules():
         each._parameters.update(dict.fromkeys(each._parameters))
 
 
 def elsewhere(plan: Plan, model: nn.Module, me: str) -> Iterable[nn.Module]:
-    """The experts of `model` that live at others."""
+    """The experts of `model` that other peers host."""
     for layer in plan.experts.layers if plan.experts else ():
         for e, home in enumerate(layer.homes):
             if home != me:

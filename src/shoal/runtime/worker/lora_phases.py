@@ -1,7 +1,7 @@
-"""One factor of LoRA at a time, so that averaging is exact; see `shoal.models.lora`.
+"""Trains one LoRA factor at a time, so that averaging is exact; see `shoal.models.lora`.
 
-Steps are divided into turns. In even ones B is trained and in odd ones A. Between two turns all take the mean of what
-they hold. So the factor that rests is the same everywhere throughout a turn, to the bit, whatever the mixing does.
+Steps are divided into phases: even ones train B and odd ones A. Between phases all workers average their parameters, so
+the frozen factor is bit-identical everywhere throughout a phase, whatever the synchronisation algorithm does.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ MEET = "factors-meet"
 
 
 class AlternatingPhases:
-    """Args: steps: of a turn."""
+    """Args: steps: the length of a phase."""
 
     def __init__(self, world: World, steps: int) -> None:
         self._world, self._steps = world, steps
 
     def ends(self, t: int) -> bool:
-        """Do all meet before step `t`?"""
+        """Whether a phase ends before step `t`."""
         return t > 0 and t % self._steps == 0
 
     def next(self, t: int) -> int:
-        """The first step from `t` on before which all meet."""
+        """The first step from `t` on before which a phase ends."""
         return max(1, -(-t // self._steps)) * self._steps
 
     def begin(self, t: int, parts: Parts) -> None:
-        """Before step `t`: whose turn is it?"""
+        """Before step `t`, enable gradients for the factor of its phase only."""
         now: Factor = "A" if t // self._steps % 2 else "B"
         if parts.ingredients is not None:
             for factor, parameters in factors(parts.ingredients.model).items():
@@ -43,7 +43,7 @@ class AlternatingPhases:
                     parameter.requires_grad_(factor == now)
 
     async def meet(self, t: int, job: Job, plan: Plan, parts: Parts) -> Parts:
-        """All go on with the mean of what they hold. The mixing has been left, and another one is built."""
+        """Average all buckets and rebuild the synchronisation algorithm, which the caller has shut down."""
         for block in parts.blocks:
             await self._mean(block, t)
         anew = assemble(self._world, job, plan, before=parts)
@@ -59,15 +59,14 @@ class AlternatingPhases:
 
 
 def rest_a(job: Job, parts: Parts, *, rests: bool) -> None:
-    """A run that changes between gradients and local steps trains A only with gradients. So A is equal everywhere
-    during local steps, and nobody waits for a meeting."""
+    """Freeze A during the local steps of an adaptive run. A then stays equal everywhere without averaging barriers."""
     if parts.ingredients is not None and job.model.adapt.name != "none" and job.model.adapt.average == "alternate":
         for parameter in factors(parts.ingredients.model)["A"]:
             parameter.requires_grad_(not rests)
 
 
 def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPhases | None:
-    """None where nothing has to take turns: without LoRA, or where all hold the same after every step anyway.
+    """The job's LoRA phases; None without alternating LoRA, or if replicas are equal after every step.
 
     Raises:
         UserError: devices hold parts of the model.
@@ -79,5 +78,5 @@ def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPha
         return None
     if plan.pipelined:
         hint = 'write "frozen-a", or mixing.name = "all-reduce"'
-        raise job.error("model.adapt.average", "factors take turns only where devices hold the whole model", hint=hint)
+        raise job.error("model.adapt.average", "alternating factors need the whole model on every device", hint=hint)
     return AlternatingPhases(world, adapt.turn)

@@ -1,14 +1,13 @@
-"""What follows from what the members of an open run say of themselves after a change: who sends what to whom.
+"""Computes the recovery plan of an elastic run, its state transfers and remaining samples, from the members' reports.
 
-Every member says which state it has, all hear it, and each computes the same from it. Nobody is asked for what he does
-not have, and nobody is special: those who begin a run, newcomers, who was lost in mid-step, and two halves that were
-apart are one case.
+All members receive all reports and compute the same plan. One procedure covers the start of a run, joiners, failures
+during a step and healed network partitions.
 
-**Lines.** Those who go on together after a change train on one *line*, with a name of its own. Whoever is lost to the
-others while he lives goes on by himself, on another line. A state knows all lines that it comes from. So when two meet,
-one comes from the other and is ahead; or they have parted, and all go on with their mean, weighted by the samples that
-each has seen since. From one such mean to the next, states of one line and of those that it comes from are one
-sequence, so `MemberState.met` says what of them differs.
+**Lineages.** Members that continue together after a change train on one named lineage (`MemberState.line`). A live
+member that is cut off continues on a lineage of its own. Each state records its ancestors. When two states meet, either
+one descends from the other and is ahead, or they have diverged and are averaged, weighted by the samples that each has
+seen since. Between two such merges the states of a lineage and its ancestors form one sequence, so `MemberState.met`
+identifies the buckets that differ.
 """
 
 from __future__ import annotations
@@ -20,39 +19,38 @@ from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
 
 NEW = ""
-"""The line of who has trained nothing. All begin with the same model."""
+"""Lineage ID of a member that has not trained yet. All such members have the same model."""
 UNKNOWN = (0.1, 1e6)
-"""Seconds and bytes per second of a way that nobody has measured."""
+"""Default (latency in s, bandwidth in B/s) for an unmeasured link."""
 Learnt = tuple[tuple[int, int, int], ...]
-"""Samples that a worker has learnt from: the step, their first place, and the one behind their last."""
+"""Samples that a worker has trained on, as (step, start, stop) ranges of positions in the data order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberState:
-    """What one member says of itself.
+    """One member's report. The field names are sent and stored in checkpoints.
 
     Args:
-        line: on which it trains, or `NEW`.
-        lines: this one and all that it comes from → samples that had been seen when each began.
-        starts: of these lines, as far as it knows → the samples that were done when each began. Told only when halves
-            meet.
-        trunk: the line that began with the last mean of two halves, or the first one.
-        local: in a run that chooses its synchronisation: does this line take local steps?
-        founder: did it begin the run?
-        done: its steps.
-        seen_to: steps after which it has done all that was due then: reports, evaluations, checkpoints.
-        unsaved: was a checkpoint broken off?
-        merged: how many steps of each worker are in what it has, whatever becomes of that one.
-        rested: steps since the last change that it has left out.
-        met: of every block, how often what all hold alike has changed, see `Block.met`; -1 where nothing is alike.
-        drawn: what its group has drawn since the last change.
-        first: the first step of those workers who began later than the others since then, as far as it knows.
-        speed: samples per second that it computes; 0.0: not known.
-        micro: samples of its micro-batches.
-        near: its ways to others: (latency in seconds, bytes per second).
-        unmeasured: the members to which it wants to measure its link.
-        hello: what it is about to train: name → digest.
-        alone, again, twice: as of `RecoveryPlan`.
+        line: its lineage, or `NEW`.
+        lines: that lineage and its ancestors → the number of samples seen when each began.
+        starts: lineage → the samples done when it began, where known. Sent only when partitions merge.
+        trunk: the lineage that began with the last merge, or the first lineage.
+        local: whether this lineage takes local steps, in a run with adaptive synchronisation.
+        founder: whether this member began the run.
+        done: completed steps.
+        seen_to: the last step whose reports, evaluation and checkpoint are complete.
+        unsaved: whether a checkpoint was interrupted.
+        merged: worker → how many of its steps this state contains, even if that worker fails.
+        rested: ranges of steps that it has skipped since the last change.
+        met: per bucket, the version of the shared state (see `Block.met`); -1 if nothing is shared.
+        drawn: the samples that its group has drawn since the last change.
+        first: late joiner → its first step, where known.
+        speed: samples per second; 0.0 if unknown.
+        micro: micro-batch size.
+        near: peer → (latency in seconds, bytes per second).
+        unmeasured: the members whose links it wants to measure.
+        hello: name → digest of its job, data and model.
+        alone, again, twice: as in `RecoveryPlan`.
     """
 
     line: str = NEW
@@ -81,13 +79,13 @@ class MemberState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transfer:
-    """A peer takes a block from others, and goes on with the mean of what they have, weighted.
+    """Peer `to` replaces a bucket with the weighted mean of the senders' copies.
 
     Args:
-        block: its number; None: the model's buffers.
-        givers: → weight; they sum to 1. The taker may be one of them.
-        whole: with the local optimizer's state, for who has none; else only what all hold alike.
-        mixing: whose traits say what that is; None: the block's own.
+        block: the bucket's index; None for the model's buffers.
+        givers: sender → weight, summing to 1. It may include `to`.
+        whole: include the local optimizer state, for a joiner; otherwise only the shared state.
+        mixing: the algorithm whose traits define the shared state; None for the bucket's own.
     """
 
     to: Peer
@@ -99,18 +97,18 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryPlan:
-    """How the members go on.
+    """How the members continue after a change.
 
     Args:
-        takes: who takes what from whom.
-        leases: the samples that are still to be done.
-        lines: of the state that all go on with.
-        trunk: of that state; None: it begins with this change.
-        alone: what only one worker has learnt, each of those who are there. If it is lost, so is that.
-        kept: who has gone → its steps up to which others have what it has learnt.
-        again: samples whose work was lost, and which are drawn again, since the run began.
-        twice: samples that two halves have both seen while they were apart, since then.
-        late: who has to wait for a whole state, so that others may be steps ahead when it begins.
+        takes: the state transfers.
+        leases: the samples that remain.
+        lines: the ancestry of the resulting state.
+        trunk: its trunk; None if a new one begins with this change.
+        alone: member → samples whose work only that member holds, and which its failure would lose.
+        kept: departed member → the step up to which its work survives.
+        again: samples drawn again after failures, since the run began.
+        twice: samples that both sides of a partition trained on, since the run began.
+        late: joiners, which wait for a complete state while the others may advance.
     """
 
     takes: tuple[Transfer, ...]
@@ -125,11 +123,11 @@ class RecoveryPlan:
 
 
 def course(said: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: bool = False) -> RecoveryPlan:
-    """What follows from what all members have `said`.
+    """The recovery plan that follows from all members' reports.
 
     Args:
-        sizes: bytes of each block, which say how long it travels.
-        local: as of `MemberState`, from now on. Where local steps end, all go on with the mean of their models.
+        sizes: bytes of each bucket, to estimate transfer times.
+        local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
     """
     heads = heads_of(said)
     if not heads:
@@ -164,24 +162,24 @@ def course(said: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: boo
 
 
 def owed(halves: Iterable[Iterable[bool]]) -> bool:
-    """Do all make up for something that a loss has broken off?
+    """Whether all members must repeat periodic work that a failure interrupted.
 
     Args:
-        halves: those of each line that is there: does this member miss it? If a line has all of it, nothing was lost:
-            when two halves meet, the larger one comes without a break, and has told and saved what was due.
+        halves: per lineage and member, whether that member missed the work. One lineage that completed it is enough:
+            when partitions merge, the larger one arrives uninterrupted and has already reported and saved.
     """
     missing = [any(half) for half in halves]
     return bool(missing) and all(missing)
 
 
 def keeps_local_steps(said: Mapping[Peer, MemberState]) -> bool:
-    """Do all who have the newest state take local steps?"""
+    """Whether all members with the newest state take local steps."""
     heads = heads_of(said)
     return bool(heads) and all(one.local for one in said.values() if one.line in heads)
 
 
 def heads_of(said: Mapping[Peer, MemberState]) -> list[str]:
-    """The lines from which no other one that is there comes."""
+    """The present lineages that have no present descendant."""
     there = {one.line for one in said.values()} - {NEW}
     behind = {line for one in said.values() for line in one.lines if line != one.line}
     return sorted(there - behind)
@@ -189,7 +187,7 @@ def heads_of(said: Mapping[Peer, MemberState]) -> list[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Left:
-    """What those of one line have left to do; the rest as of `RecoveryPlan`."""
+    """The sample accounting of one lineage. Fields are as in `RecoveryPlan`."""
 
     leases: Leases
     alone: Mapping[Peer, Learnt]
@@ -234,7 +232,7 @@ def _learnt(
 
 
 def _twice(halves: Mapping[str, Mapping[Peer, MemberState]], left: Mapping[str, _Left]) -> int:
-    """Samples that several lines have done, less those that they had in common when they parted."""
+    """The number of samples that several lineages trained on after they diverged."""
     lines = {line: next(iter(half.values())).lines for line, half in halves.items()}
     starts = {name: start for half in halves.values() for one in half.values() for name, start in one.starts.items()}
     first, *others = halves
@@ -246,14 +244,14 @@ def _twice(halves: Mapping[str, Mapping[Peer, MemberState]], left: Mapping[str, 
         if all(name in starts for _, name in parted):
             shared = starts[parted[0][1]] & starts[parted[1][1]]
             twice += (both | shared).seen - shared.seen
-        else:  # all who saw them part are gone: a lower bound
+        else:  # no remaining member saw the split, so use a lower bound
             twice += max(0, both.seen - min(lines[half][name] for half, name in parted))
         merged, done = [*merged, line], done | left[line].leases
     return twice
 
 
 def _weights(halves: Mapping[str, Mapping[Peer, MemberState]], seen: Mapping[str, int]) -> Mapping[str, float]:
-    """What each line counts: the samples that it has seen since they parted."""
+    """Each lineage's weight in a merge: its share of the samples seen since the split."""
     if len(halves) == 1:
         return dict.fromkeys(halves, 1.0)
     lines = {line: next(iter(half.values())).lines for line, half in halves.items()}
@@ -271,12 +269,11 @@ def _takes(
     sizes: Sequence[int],
     averaged: Collection[str],
 ) -> Iterator[Transfer]:
-    """Args: averaged: the lines of which every member gives its model."""
-    busy = dict.fromkeys(said, 0.0)
-    """Seconds for which a peer's way out is taken."""
+    """Args: averaged: the lineages in which every member contributes its model."""
+    busy = dict.fromkeys(said, 0.0)  # seconds of transfers queued on each uplink
 
     def nearest(to: Peer, holders: Sequence[Peer], size: int) -> Peer:
-        """Whose copy would be there first, after all that he has to send already."""
+        """The holder whose copy would arrive first, given its queued transfers."""
         if to in holders:
             return to
         ways = {peer: said[to].near.get(peer, UNKNOWN) for peer in holders}

@@ -1,7 +1,7 @@
-"""How a worker gets from one membership epoch to the next: who holds what, and where the training state comes from.
+"""How a worker moves from one membership epoch to the next: placement, and the source of the training state.
 
-`Fixed` is for workers that begin together and stop at a failure. `Replicas` is for open runs in which every member
-holds the whole model. `shoal.runtime.worker.pooling.Pool` plans anew at each change.
+`Fixed` is for workers that begin together and stop at a failure. `Replicas` is for elastic runs in which every member
+holds the whole model. `shoal.runtime.worker.pooling.Pool` replans at each change.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class Membership(ABC):
     """Owns the worker's part of the model between epochs.
 
     Args:
-        plan: that the run began with.
+        plan: the run's initial plan.
     """
 
     reshards = False
-    """May a worker hold other parts of the model in the next epoch?"""
+    """Whether a worker may hold other parts of the model in the next epoch."""
 
     def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
         self._world, self._job, self._plan, self._run_options, self._history = world, job, plan, run_options, history
@@ -46,18 +46,18 @@ class Membership(ABC):
 
     @abstractmethod
     async def prepare(self) -> None:
-        """What can be done before meeting the others."""
+        """Do the setup that needs no other member."""
 
     @abstractmethod
     async def enter(self, last: Parts | None) -> Epoch | None:
-        """Begin to train among the world's present members, and set the history's step. None: my part is over.
+        """Begin an epoch with the current members and set the history's step. None if this worker is finished.
 
         Args:
-            last: what I trained with until now.
+            last: the parts of the previous epoch.
         """
 
     async def regroup(self) -> Members:
-        """Who takes part in the next step."""
+        """The members of the next step."""
         return await self._world.regroup(self._history.done)
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
@@ -67,7 +67,7 @@ class Membership(ABC):
     def saver(
         self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
     ) -> Saver | None:
-        """Writes the checkpoints of `epoch`; None where there is no folder or no values."""
+        """The checkpoint writer of `epoch`; None without a folder, and in timing mode."""
         folder = self._run_options.folder
         if folder is None or epoch.parts.ingredients is None:
             return None
@@ -88,7 +88,7 @@ class Membership(ABC):
         return self._run_options.should_stop()
 
     def saves_on_change(self) -> bool:
-        """Does an epoch end with a checkpoint?"""
+        """Whether an epoch ends with a checkpoint."""
         return False
 
     def stepping(self, t: int) -> None:  # noqa: B027 - optional
@@ -123,7 +123,7 @@ class Fixed(Membership):
         before, members = self._plan.peers, await super().regroup()
         if members.peers != before:
             if self._plan.experts and (gone := sorted({*before} - {*members.peers})):
-                raise PeerLost(gone[0], self._history.done, "it has left, and experts lived there")
+                raise PeerLost(gone[0], self._history.done, "it has left, and held experts")
             self._plan = remaining(self._plan, members)
         return members
 
@@ -196,7 +196,7 @@ class Replicas(Membership):
         return saver
 
     def _stops_all(self) -> bool:
-        """Whoever is not the last one leaves instead."""
+        """Only the last member stops the run; any other leaves it."""
         return self._run_options.should_stop() and len(self._world.peers) == 1
 
     def stepping(self, t: int) -> None:

@@ -1,6 +1,6 @@
-"""Progress over all workers: each tells the leader what it did since the last report; the leader adds it up.
+"""Aggregates progress metrics: each worker sends its sums since the last report, and the leader adds them.
 
-The messages are a few dozen bytes, travel beside training and are summed in the order of peers, so the figures are the
+The messages are a few dozen bytes and are sent in the background. They are summed in peer order, so the results are the
 same in every world.
 """
 
@@ -38,7 +38,7 @@ class Meter:
     `gather` may be called by all peers with the same (kind, step) and equally many values.
 
     Args:
-        everyone: is told of all values, and not only the leader; and waits for whoever comes late.
+        everyone: send the result to all peers, not only the leader, and wait for late joiners.
     """
 
     def __init__(self, world: World, *, everyone: bool = False) -> None:
@@ -51,7 +51,7 @@ class Meter:
         self._pending.append(self._world.spawn(self._collect(Tag(kind, step), list(values), then), f"meter {kind}"))
 
     async def flush(self) -> None:
-        """Returns when everything has been told."""
+        """Wait for all pending `gather` calls."""
         for task in self._pending:
             await task
         self._pending.clear()

@@ -24,9 +24,7 @@ from shoal.runtime.worker.stage import Inputs, Kept, Stage
 
 
 class ModuleStage(Stage):
-    """Args:
-    ingredients: their model holds this device's parameters alone.
-    """
+    """The model of `ingredients` holds only this device's parameters."""
 
     def __init__(
         self,
@@ -58,7 +56,7 @@ class ModuleStage(Stage):
     def infer(
         self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, compute: Callable[[], dict[str, Tensor]]
     ) -> dict[str, Tensor]:
-        """My part of `compute`, which calls `model` once: the values that I give, or in the last stage its result."""
+        """This stage's part of `compute`, which calls `model` once: its outputs, or the result at the last stage."""
         with self._present("evaluate", model), torch.no_grad():
             return self._pass(values, inputs, model, compute)
 

@@ -1,4 +1,4 @@
-"""Where my tensors are between their uses, as the plan says for each of my segments: see `shoal.memory`."""
+"""Applies the plan's offloading strategy to each local segment; see `shoal.memory`."""
 
 from __future__ import annotations
 
@@ -19,9 +19,8 @@ from shoal.utils.tensors import is_given
 
 
 class OffloadManager:
-    """Segments of one choice share a keeper. A block that several segments hold is kept as the first of them says, and
-    so are frozen parameters.
-    """
+    """Segments with the same strategy share a `Keeper`. Frozen parameters, and buckets that several segments hold,
+    follow the first segment's strategy."""
 
     def __init__(self, world: World, job: Job, segments: Sequence[Segment]) -> None:
         def beside(fn: Callable[[], Any], label: str, lane: Any, nbytes: float) -> Callable[[], Any]:
@@ -45,24 +44,24 @@ class OffloadManager:
         return bool(self._below) and self._device.type == "cpu"
 
     def building(self) -> AbstractContextManager[object]:
-        """For the time in which the model is made."""
+        """A context in which to build the model."""
         return self._below[0][1].building() if self._below else nullcontext()
 
     def place(self, tensor: Tensor) -> Tensor:
-        """Move a parameter that has just been read to the device, or below it; `arrange` has the last word."""
+        """Move a newly read parameter to the device or offload it. `arrange` makes the final placement."""
         if not self._below:
             return tensor.to(self._device)
         return self._below[0][1].keep(tensor) if memory.is_large(tensor) else tensor
 
     def home(self, spec: BlockSpec) -> Home | None:
-        """Of a block; None: it is where its parameters are."""
+        """The storage of an offloaded bucket; None if it stays with its parameters."""
         keeper = self._keeper(spec)
         if keeper.place is None or keeper.gradients is None:
             return None
         return Below(keeper.place, keeper.gradients, keeper.note_writing)
 
     def arrange(self, model: nn.Module, specs: Sequence[BlockSpec]) -> None:
-        """What does not live below goes to the device. Blocks are still to be made."""
+        """Move everything that is not offloaded to the device. Call it before the buckets are built."""
         if not self._below:
             model.to(self._device)
             return
@@ -84,7 +83,7 @@ class OffloadManager:
 
     @contextmanager
     def present(self, model: nn.Module, kind: Hashable) -> Iterator[None]:
-        """For computations with the parameters of `model`, mine or a copy. See `Keeper.present`."""
+        """A context for computing with `model`, the trained one or a copy. See `Keeper.present`."""
         with ExitStack() as stack:
             for keeper, _ in self._below:
                 stack.enter_context(keeper.present(model, kind))
@@ -95,7 +94,7 @@ class OffloadManager:
         return self._of[segment.name].saving(lasting)
 
     def copies(self, model: nn.Module) -> dict[int, nn.Parameter]:
-        """Copies of the parameters of `model` that live below, by the `id` of the parameter."""
+        """Copies of the offloaded parameters of `model`, by the `id` of the parameter."""
         found = {}
         for keeper, place in self._below:
             for name, p in model.named_parameters():

@@ -1,10 +1,10 @@
-"""Unequal workers get unequal shares of a step's samples, after the times that they were seen to need (OmniLearn).
+"""OmniLearn: adapts heterogeneous workers' shares of the global batch to their measured compute times.
 
-Every so many steps each worker says how long its computing took. With times t and shares b a proportional controller
-wants ``b_i t̄ / t_i``, which with times proportional to shares makes all equal; a change of less than the dead band is
-not made. The shares are then brought back to whole numbers within their bounds that sum to the global batch, in
-proportion (the source shifts all by the same number, which makes equal times unequal again). Gradients are weighted by
-samples, so the mean gradient stays that of the whole batch.
+Periodically each worker reports its compute time. With times t and shares b, a proportional controller targets
+``b_i t̄ / t_i``, which equalises the times if they are proportional to the shares. Changes within a dead band are
+ignored. The shares are then rescaled to bounded integers that sum to the global batch. (The paper shifts all shares by
+one constant instead, which makes equal times unequal again.) Gradients are weighted by samples, so the mean gradient is
+still that of the whole batch.
 
 Source: Tyagi and Sharma, "OmniLearn: A Framework for Distributed Deep Learning over Heterogeneous Clusters", TPDS 2025.
 """
@@ -28,7 +28,7 @@ class BatchController:
     """Args:
     shares: samples of each worker; their sum is kept.
     minimum, maximum: bounds of a share.
-    dead_band: changes below this share of the wanted value are not made.
+    dead_band: changes below this fraction of the target are ignored.
 
     Raises:
         ValueError: no whole numbers within the bounds have that sum.
@@ -54,7 +54,7 @@ class BatchController:
         return self.shares
 
     def _bounded(self, wanted: Sequence[float]) -> list[float]:
-        """In proportion to `wanted`, within the bounds, with the sum of the shares: what is cut off goes to others."""
+        """Scale `wanted` to the total of the shares, clamp it to the bounds, and redistribute the excess."""
         total, fixed = float(sum(self.shares)), dict[int, float]()
         while True:
             free = [k for k in range(len(wanted)) if k not in fixed]
@@ -63,7 +63,7 @@ class BatchController:
             tried = {k: wanted[k] * scale for k in free}
             over = sum(max(0.0, x - self._most) for x in tried.values())
             under = sum(max(0.0, self._least - x) for x in tried.values())
-            # Whichever is cut off more is certain; the others' turn comes with what that leaves.
+            # Fix the side with the larger violation; the other is reconsidered in the next round.
             beyond = [k for k in free if (tried[k] > self._most if over >= under else tried[k] < self._least)]
             if not beyond or not (over or under):
                 return [fixed.get(k, tried.get(k, 0.0)) for k in range(len(wanted))]
@@ -80,8 +80,8 @@ class BatchController:
 
 
 def by_speed(shares: Mapping[Peer, int], speeds: Mapping[Peer, float]) -> dict[Peer, int]:
-    """Equal `shares` in proportion to what was measured of each worker, in samples per second, if that differs by more
-    than the dead band. A worker of which nothing is known is taken for a usual one."""
+    """Make equal `shares` proportional to the measured speeds, if those differ by more than the dead band. An
+    unmeasured worker is assumed to be average."""
     known = [speeds[peer] for peer in shares if speeds.get(peer, 0.0) > 0]
     if not known or min(known) >= (1 - DEAD_BAND) * max(known) or sum(shares.values()) < len(shares):
         return dict(shares)
@@ -91,11 +91,11 @@ def by_speed(shares: Mapping[Peer, int], speeds: Mapping[Peer, float]) -> dict[P
 
 
 class Shares:
-    """What each worker has of a step's samples, the same at all of them.
+    """Each worker's share of a step's samples. All workers hold the same table.
 
     Args:
-        shares: at the beginning.
-        every: steps between two looks at the times; 0: never.
+        shares: the initial shares.
+        every: steps between two adaptations; 0: never.
     """
 
     def __init__(self, world: World, shares: Mapping[Peer, int], every: int) -> None:
@@ -106,14 +106,14 @@ class Shares:
         self._seconds: list[float] = []
 
     def keep(self, shares: Mapping[Peer, int]) -> None:
-        """Go on with shares that were learned before, by the same workers."""
+        """Restore shares that the same workers adapted earlier."""
         if self._controller is not None and sorted(shares) == sorted(self.now):
             self._take(torch.tensor([shares[peer] for peer in self._workers]))
 
     async def learn(self, t: int, seconds: float) -> None:
-        """Step `t` is done, and my computing took so long. All workers call it alike."""
+        """Record this worker's compute time for step `t`. All workers must call it."""
         world = self._world
-        if self._controller is None or not world.numeric:  # numbers do not travel in timing mode
+        if self._controller is None or not world.numeric:  # messages have no content in timing mode
             return
         self._seconds.append(seconds)
         if (t + 1) % self._every:

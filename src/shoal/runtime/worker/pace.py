@@ -20,19 +20,19 @@ from shoal.runtime.worker.tuning import Choice, Tuner
 RECENT = 9
 """Steps whose median time counts."""
 SUDDEN = 3.0
-"""A step that takes this many times too long is not waited out."""
+"""A step that takes this many times too long triggers a new epoch at once."""
 GAIN = 1.1
-"""The least speed-up for which to ask."""
+"""The minimum speed-up that justifies a new epoch."""
 PATIENCE = 50
 """An epoch lasts this many times as long as a change takes, unless a member slows down suddenly."""
 CHANGE_S, CHANGE_LATENCIES = 0.15, 6
-"""About what a change of epoch takes."""
+"""An epoch change takes about this many seconds plus this many link latencies."""
 PROBE_EVERY, PROBE_STEPS = 20, 1.5
-"""A spare spends one part in so many on probes, each about so many steps long."""
+"""A spare spends 1 / `PROBE_EVERY` of its time on probes, each about `PROBE_STEPS` steps long."""
 
 
 class Pace:
-    """Args: steps: of the run."""
+    """Args: steps: the length of the run."""
 
     def __init__(self, world: World, steps: int) -> None:
         self._world, self._steps = world, steps
@@ -56,7 +56,7 @@ class Pace:
         return self._alarmed and self._recent[-1] > median(self._recent) * SUDDEN / 2
 
     def note(self, samples: int, seconds: float, *, only: bool = False) -> None:
-        """So many samples took so long. With `only`, earlier measurements no longer count."""
+        """Record a timing. With `only`, earlier timings are discarded."""
         if only:
             self._recent.clear()
             self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._change_s)
@@ -104,7 +104,7 @@ class Pace:
         return max(1, min(micro, int(PROBE_STEPS * choice.step_s * self.speed)))
 
     def review(self, t: int) -> None:
-        """After step `t`: ask for a new epoch if my speed has changed enough."""
+        """After step `t`, ask for a new epoch if this worker's speed has changed enough."""
         if self._epoch is None or t % 3 or self._world.now() - self._began < PATIENCE * self._change_s:
             return
         (tuner, choice), me = self._epoch, self._world.me

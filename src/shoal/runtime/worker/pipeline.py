@@ -1,6 +1,6 @@
-"""A route as its devices see it: my stages, in which order they work, who else has one, and what an action costs.
+"""One device's view of its pipeline replica: its stages, their schedule, its neighbours, and the cost of each action.
 
-Data-parallel training is the case of one stage: it computes the whole model, and waits for nobody.
+Data parallelism is the one-stage case: that stage computes the whole model and waits for no other.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ LABELS = {"F": "forward", "B": "backward", "I": "backward-input", "W": "backward
 
 
 class Pipeline:
-    """`norm` is the constant that every loss is divided by. `adapting` changes the codecs of `wire` as links prove
-    slow; None keeps to the plan. `drop` says which micro-batches come too late to be computed, in a route of one stage.
+    """`norm` is the constant that every loss is divided by. `adapting` updates the codecs of `wire` from measured link
+    speeds; None keeps the planned ones. `drop` skips late micro-batches in a one-stage pipeline.
 
     Args:
-        blocks: those of my stages.
-        ingredients: None in timing mode; its model may hold this device's part alone.
-        captured: None where the model is not cut or stages run its own modules, and in timing mode.
+        blocks: the buckets of the local stages.
+        ingredients: None in timing mode; its model may hold only this device's part.
+        captured: None if the model is not partitioned or stages run its own modules, and in timing mode.
         keeping: None in timing mode.
-        before: the same stages among other peers, and what they keep of a step.
+        before: the previous epoch's pipeline, whose stages and their saved activations are reused.
     """
 
     def __init__(
@@ -65,14 +65,14 @@ class Pipeline:
         self.keeping = keeping
         self.route, self.routes = plan.route_of(world.me), plan.whole_routes
         self.any_shape = self.route.segments[0].span is not None or job.plan.layers is not None
-        """Do stages run modules, which take batches of any shape?"""
+        """Whether stages run modules, which take batches of any shape."""
         self._parameter_shapes = {piece.name: piece.shape for spec in plan.blocks for piece in spec.slices}
         self.devices = Stages.of_route(self.route)
         self.part = self.route.part_of(world.me)
         self.fetching_s = 0.0
-        """For which my passes have waited for samples, since somebody asked."""
+        """Time spent waiting for samples since the last reset."""
         self.first_evaluated: tuple[int, Sequence[int], tuple[Number, Number] | None] | None = None
-        """Step, samples and my result of the latest evaluation's first micro-batch, for the check of lossy codecs."""
+        """Step, samples and local result of the latest evaluation's first micro-batch, for the codec check."""
         self.queues = Queues(world, self.devices, job.plan.queue)
         tokens = 1 if ingredients is None else ingredients.corpus.tokens_per_sample
         self.norm = job.batch.size * tokens / (1 if plan.flows else len(plan.routes))
@@ -113,7 +113,7 @@ class Pipeline:
                 yield Stage(plan, route, place, own, **loaded)
 
     def _order(self, microbatches: int) -> Sequence[Action]:
-        """What I do in a step of so many micro-batches."""
+        """This device's actions in a step with this many micro-batches."""
         found = self.paths.order(self._schedule, microbatches)
         return [a for a in found if a.kind != "F" or not self.stages[a.stage].fused]
 
@@ -134,7 +134,7 @@ class Pipeline:
         return self.wire.pack(value, to, edge, generator, with_shape=self.any_shape)
 
     def receivers(self, edge: Edge, m: int | None = None) -> list[Peer]:
-        """The other devices that need the value, each once; None: on the route that I evaluate."""
+        """The other devices that need the activation; with `m` None, those of this replica, for evaluation."""
         at = self.devices.__getitem__ if m is None else partial(self.paths.at, m=m)
         return sorted({at(k) for k in edge.targets} - {self.world.me})
 
@@ -177,7 +177,7 @@ class Pipeline:
             torch.get_device_module(self.world.device).manual_seed(number)
 
     def work(self, stage: Stage, kind: str, samples: int, t: int, m: int) -> Work:
-        """What an action of a step costs, and is called."""
+        """The label and cost of an action."""
         flops, touched = stage.cost(kind, samples)
         if stage.fused:
             label, place = "forward-backward", ()
@@ -188,9 +188,10 @@ class Pipeline:
 
 
 class Sending:
-    """Messages that leave beside the computations of a step: ``send(to, tag, body)``.
+    """Sends messages in the background of a step: ``send(to, tag, body)``.
 
-    Who has finished, or is lost, gets no message that is not `needed`; whoever needs a lost one finds out by itself.
+    A message that is not `needed` is dropped if its receiver has finished or failed. Peers that depend on a failed
+    receiver detect the failure themselves.
     """
 
     def __init__(self, world: World, adapting: Adapting | None) -> None:
@@ -201,7 +202,7 @@ class Sending:
         self._tasks.append(self._world.spawn(self._timed(to, tag, body, needed), tag.kind))
 
     async def done(self) -> None:
-        """Returns when all of them have left."""
+        """Wait until all messages have been sent."""
         for task in self._tasks:
             await task
 

@@ -24,9 +24,9 @@ from shoal.utils.files import write_whole
 from shoal.utils.text import size
 
 LEAST_GAIN = 0.05
-"""Of a step. Predictions that differ by less do not move layers."""
+"""The minimum predicted gain, as a fraction of a step, for which layers are moved."""
 SLOW = 0.5
-"""Of the fastest device's speed. The planner is also asked without the members below it."""
+"""The planner is also run without members below this fraction of the fastest device's speed."""
 ANY = "*"
 """Stands for all parameters, where a stage runs an operator graph or the whole model."""
 
@@ -48,7 +48,7 @@ class Machine:
 
 
 def assumed(peers: Collection[Peer]) -> Cluster:
-    """For members whose devices nobody has described."""
+    """A default cluster for members whose devices are not described."""
     found = local(len(peers))
     return replace(found, devices=tuple(replace(d, name=p) for d, p in zip(found.devices, sorted(peers), strict=True)))
 
@@ -90,7 +90,7 @@ class Placement:
     cluster: Cluster
 
     def record(self, folder: Path) -> None:
-        with suppress(OSError):  # a full disk ends no run
+        with suppress(OSError):  # a full disk must not end the run
             folder.mkdir(parents=True, exist_ok=True)
             write_whole(folder / "plan.json", self.plan.to_json() + "\n")
             write_whole(folder / "cluster.toml", dump(self.cluster))
@@ -115,7 +115,7 @@ def parameters_of(plan: Plan, device: Peer) -> set[str]:
 
 
 def layers_of(plan: Plan, peer: Peer) -> str:
-    """For people to read."""
+    """The layers of `peer`, for display."""
     spans = [(s.layers[0], s.layers[-1]) if s.layers else ("the whole model",) for s in plan.segments_of(peer)]
     return ", ".join(
         " to ".join(dict.fromkeys(end.removeprefix("base_model.model.") for end in ends)) for ends in spans
@@ -159,8 +159,8 @@ class Chooser:
     ) -> Choice:
         """Args:
         steps: that remain.
-        move_s: for which moving layers stops the training, when their weights are on disk.
-        missing: the bytes that a member would have to download for these parameters.
+        steps: the number of remaining steps.
+        move_s: the pause in training to move layers whose weights are on disk.
         """
         cluster = cluster_of(machines)
         costs = _Costs(cluster, current, max(1, steps), missing)
@@ -218,13 +218,13 @@ class _Costs:
         return max(nbytes / self.cluster.host_of(peer).down_bytes_per_s for peer, nbytes in lacking.items())
 
     def total_s(self, plan: Plan) -> tuple[float, int]:
-        """And, between equals, how many members would load other layers."""
+        """The time until the run ends and, to break ties, the number of members that would load other layers."""
         before = None if self.current is None else self.current.plan
         moved = sum(before is None or _operators(before, peer) != _operators(plan, peer) for peer in plan.peers)
         return float(f"{step_s(plan, self.cluster) * self.steps + self.download_s(plan):.3g}"), moved
 
     def is_as_good(self, kept: Plan, current: Placement) -> bool:
-        """Is planning pointless, since nobody is new, and `kept` begins at once and is no slower than before?"""
+        """Whether planning can be skipped: no member is new, and `kept` starts at once and is no slower than before."""
         known = {*self.cluster.peers} <= {*current.cluster.peers} and {*self.cluster.peers} <= {*kept.peers}
         fast = step_s(kept, self.cluster) <= (1 + LEAST_GAIN) * step_s(current.plan, current.cluster)
         return known and fast and not self.download_s(kept)
@@ -308,7 +308,7 @@ def step_s(plan: Plan, cluster: Cluster) -> float:
 
 
 def _bottleneck_s(plan: Plan, prediction: Prediction, cluster: Cluster) -> float:
-    """What the busiest device or link does in a step."""
+    """The time that the busiest device or link needs for a step."""
     links = [each for route in plan.routes for each in route.link_bytes(route.share).items()]
     dense = sum(nbytes for _, nbytes in links)
     coded = min(1.0, sum(load.sent_bytes for load in prediction.loads.values()) / dense) if dense else 1.0

@@ -27,7 +27,7 @@ class Status:
         epoch: the number of the last plan that it knows.
         missing: bytes that it would have to download, for each parameter of the model.
         move_s: how long it last took to load a stage and take its state.
-        ways: of the micro-batches of an interrupted step, where stages are held by pools.
+        ways: the micro-batch paths of an interrupted flow-routed step.
     """
 
     machine: Machine
@@ -61,7 +61,7 @@ class Loaded:
 
 
 def interrupted(said: Mapping[Peer, Status], state: State | None) -> Ways | None:
-    """The ways of a step that pools can complete: all survivors are in it, and each still has its own work."""
+    """The paths of a step that the pools can complete, because all survivors are in it and still hold their work."""
     if state is None:
         return None
     at = (state.version, state.step, False)

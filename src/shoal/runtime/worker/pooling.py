@@ -1,12 +1,11 @@
-"""Open runs whose members pool their memory: each membership epoch has a plan of its own.
+"""Elastic runs whose members pool their memory: each membership epoch has a plan of its own.
 
 At each change the members
 
 1. tell each other their devices, links and which shards of the training state they have;
 2. find the latest whole state, live or in a checkpoint (`shoal.runtime.worker.resharding`);
-3. get a plan from the one of them that knows the last plan (`shoal.runtime.worker.placement`), or wait for more
-members;
-4. download and load their stages, and take their parameters' state from whoever has it.
+3. get a plan from a member that knows the last one (`shoal.runtime.worker.placement`), or wait for more members;
+4. download and load their stages, and fetch their parameters' state from its holders.
 
 A failure at any point starts this over. Samples and random numbers are functions of the step, so steps that were rolled
 back are repeated exactly. Members outside the plan are spares: they keep copies of checkpoints and prefetch weights.
@@ -70,14 +69,14 @@ from shoal.utils.text import size
 T = TypeVar("T")
 
 WAIT_S = 24 * 3600.0
-"""For members that bring what is lacking: as long as an invitation holds by default."""
+"""How long to wait for more members: the default lifetime of an invitation."""
 REPLICATE_S, REPLICATION_SHARE = 30.0, 0.05
 """The least time between checkpoints, and the largest share of the time for which one is being written or copied."""
 
 
 def is_pooled(job: Job) -> bool:
-    """Does an open run of `job` plan anew at each change? It does unless every member holds the whole model and the
-    survivors of a failure can go on synchronising without rolling back."""
+    """Whether an elastic run of `job` replans at each change. It does unless every member holds the whole model and
+    the survivors of a failure can keep synchronising without rolling back."""
     whole = getattr(registry.load("planners", job.plan.name), "whole", False)
     return not whole or not all(traits_of(part).reforms for part in job.by_mixing)
 
@@ -88,21 +87,21 @@ class Pool(Membership):
     def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
         super().__init__(world, job, plan, run_options, history)
         if not world.numeric:
-            raise UserError("members that hold stages cannot come and go in timing mode", hint="leave out --timing")
+            raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
         self._links, self._chooser = LinkMeter(world), Chooser(job)
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
-        """Is all that workers keep between steps their parameters and optimizer state, the same at all replicas?"""
+        """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
         given = plan.pipelined and {*plan.peers} <= {*self._own.peers}
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._names: list[str] = []  # of the parameters, where weights are downloaded
         self._holdings = Holdings(world, job, run_options.folder, synchronous=self._synchronous)
-        self._version: Version | None = None  # of the epoch in which I train
+        self._version: Version | None = None  # of the epoch in which this worker trains
         self._replicator: Replicator | None = None
         self._notices = Notices(world, world.me, ())
-        self._upcoming: Collection[str] = ()  # parameters to download, after which I ask for a new plan
+        self._upcoming: Collection[str] = ()  # parameters to download before asking for a new plan
         self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
         self._move_s, self._waiting_since, self._leaving = 0.0, None, False
 
@@ -271,7 +270,7 @@ class Pool(Membership):
         return Order(plan="" if found.plan is None else found.plan.to_json(), why=found.why, upcoming=upcoming)
 
     async def _reshard(self, said: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
-        """Carry out `order`. Returns my epoch; None if I am a spare; or why nobody can train."""
+        """Carry out `order`. Returns this worker's epoch, None for a spare, or the reason why training cannot start."""
         world, history = self._world, self._history
         plan = checked(world.members.leader, self._tag("order"), partial(Plan.from_json, order.plan))
         if not {*plan.peers} <= {*world.peers}:
@@ -331,7 +330,7 @@ class Pool(Membership):
         step: int,
         ways: Ways | None,
     ) -> Loaded:
-        """Build my part of `plan`, with the values of `state` if there is one."""
+        """Build this worker's part of `plan`, with the values of `state` if there is one."""
         world, job, loaded = self._world, self._job, None
         if self._holdings.parts is None and (problem := await self._download(plan)):
             return Loaded(problem=problem)
@@ -400,7 +399,7 @@ class Pool(Membership):
             self._run_options.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {result}"}))
 
     def _wait(self, why: str) -> None:
-        """Nobody trains in this epoch."""
+        """Begin an idle epoch, in which no member trains."""
         world = self._world
         self._notices, self._replicator = Notices(world, world.peers[0], world.peers[1:], idle=True), None
         self._waiting_since, self._why = self._waiting_since or world.now() or 1e-9, why
@@ -430,7 +429,7 @@ class Pool(Membership):
             self._departing = True
             self._world.depart()
         if self._waiting_since is not None and self._world.now() > self._waiting_since + WAIT_S:
-            hint = "bring more members, and go on with --resume"
+            hint = "add more members, and continue with --resume"
             raise UserError(f"waited {WAIT_S / 3600:g} hours for more members: {self._why}", hint=hint)
         self._poll_downloads()
 

@@ -1,4 +1,4 @@
-"""Who computes what of a step, where a stage of the model is held by a pool of peers."""
+"""Assigns the work of a step to peers, for plans in which each stage is held by a pool."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def pools(plan: Plan) -> tuple[tuple[Peer, ...], ...]:
 
 
 def crossing(route: Route) -> list[list[Edge]]:
-    """For each stage the values of a micro-batch that it hands to the next one: what it makes and what it passes on,
-    for any later stage. So a stage knows its neighbours in a flow, and nobody else."""
+    """For each stage, the activations that it sends to the next: its own, and those it forwards to later stages. A
+    stage therefore communicates only with its neighbours in a flow."""
     return [
         [e for e in route.edges if not e.per_step and e.source <= k < max(e.targets)]
         for k in range(len(route.segments))
@@ -30,17 +30,17 @@ def crossing(route: Route) -> list[list[Edge]]:
 
 @dataclass(frozen=True, slots=True)
 class Ways:
-    """The way of every micro-batch of a step: `flows` has the peers of its stages, `pools` who may take their places.
+    """The path of every micro-batch of a step: `flows` gives each stage's peer, and `pools` its possible substitutes.
 
-    Whoever sees the same losses finds the same substitutes, without asking anybody.
+    Peers that know of the same failures derive the same substitutes without communicating.
     """
 
     flows: tuple[tuple[Peer, ...], ...]
     pools: tuple[tuple[Peer, ...], ...]
 
     def holder(self, m: int, k: int, gone: Collection[Peer]) -> Peer | None:
-        """Who computes stage `k` of micro-batch `m`, now that some are gone: the flow's own peer, else the next of its
-        pool, another one for each micro-batch. None: nobody is left who holds the weights."""
+        """The peer that computes stage `k` of micro-batch `m`: the flow's own or, if that is `gone`, another of its
+        pool, chosen round-robin by micro-batch. None if the whole pool is gone."""
         first = self.flows[m][k]
         if first not in gone:
             return first
@@ -48,16 +48,15 @@ class Ways:
         return next((peer for n in range(len(pool)) if (peer := pool[(m + n) % len(pool)]) not in gone), None)
 
     def of(self, peer: Peer, gone: Collection[Peer], stages: Collection[int]) -> list[Job]:
-        """What `peer` computes of these stages."""
+        """The (micro-batch, stage) pairs that `peer` computes among `stages`."""
         return [(m, k) for k in stages for m in range(len(self.flows)) if self.holder(m, k, gone) == peer]
 
 
 def reformed(plan: Plan, members: Members, holds: Mapping[Peer, Collection[int]]) -> Plan:
-    """`plan` for `members`: those who hold stages keep them, and each newcomer joins the pool that has most to compute
-    for each of its peers.
+    """`plan` for `members`: holders keep their stages, and each joiner enters the pool with the most work per peer.
 
     Raises:
-        UserError: nobody is left who holds a stage.
+        UserError: a stage has no holder left.
     """
     template = plan.routes[0]
     depth = len(template.segments)
@@ -65,8 +64,8 @@ def reformed(plan: Plan, members: Members, holds: Mapping[Peer, Collection[int]]
     for k, pool in enumerate(found):
         if not pool:
             which = " to ".join(dict.fromkeys((template.segments[k].layers[0], template.segments[k].layers[-1])))
-            hint = "go on from a checkpoint with --resume"
-            raise UserError(f"the run is over: nobody is left who holds the part {which}", hint=hint)
+            hint = "continue from a checkpoint with --resume"
+            raise UserError(f"the run is over: no remaining member holds the layers {which}", hint=hint)
     together = _together(found)
     work = {
         ks: sum(sum(plan.work(template.segments[k]).cost(kind, 1)[0] for kind in "FB") for k in ks) for ks in together
@@ -108,6 +107,5 @@ def _together(pools: Sequence[Sequence[Peer]]) -> list[tuple[int, ...]]:
 
 
 def plain(pools: Sequence[Sequence[Peer]], count: int) -> tuple[tuple[Peer, ...], ...]:
-    """Ways for `count` micro-batches, each peer's turn coming round. They end where they began, if the same peers hold
-    the first and the last stage."""
+    """Round-robin paths for `count` micro-batches. A path ends where it began if one pool holds both end stages."""
     return tuple(tuple(pool[m % len(pool)] for pool in pools) for m in range(count))

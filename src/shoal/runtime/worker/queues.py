@@ -1,7 +1,7 @@
-"""How far a part of the model that learns by a loss of its own may be ahead of the next one.
+"""Bounds how far a stage with a local loss may run ahead of the next stage.
 
-It waits for no gradient, so without a bound a fast device would fill the memory of a slower one. Whoever takes a value
-out of its queue says so, in a message without content; whoever hands values on makes the next one when there is room.
+Such a stage waits for no gradient, so without a bound a fast device would fill the memory of a slower one. The receiver
+acknowledges each activation with an empty message, and the sender computes the next only when the queue has space.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ TAKEN = "taken"
 
 
 class Queues:
-    """Of all that my stages hand to other devices and get nothing back for. They last from step to step.
+    """The queues of outgoing activations that get no gradient. They persist across steps.
 
-    A device that has stages at several places hands on all of a step whatever waits: by its schedule it may do so
-    before it takes what comes back to it, and others would wait in a circle.
+    A device with stages at several positions sends all activations of the current step regardless of the bound. Its
+    schedule may send them before it receives anything, so waiting could deadlock.
 
     Args:
-        devices: of each stage.
-        room: micro-batches that may wait for a device, on their way or there.
+        devices: the device of each stage.
+        room: the number of micro-batches that may be in transit to a device or queued there.
     """
 
     def __init__(self, world: World, devices: Sequence[Peer], room: int) -> None:
@@ -32,7 +32,7 @@ class Queues:
         self._waiting: dict[tuple[str, Peer], deque[Tag]] = {}
 
     async def wait(self, t: int, m: int, gives: Sequence[Edge]) -> None:
-        """Returns when all who read `gives` have room for those of micro-batch `m` of step `t`."""
+        """Wait until all readers of `gives` have space for micro-batch `m` of step `t`."""
         for edge in gives:
             for to in sorted({self._devices[k] for k in edge.targets} - {self._world.me}) if edge.local else ():
                 queue = self._waiting.setdefault((edge.value, to), deque())
@@ -41,6 +41,6 @@ class Queues:
                 queue.append(Tag(TAKEN, t, (m, edge.value)))
 
     def take(self, t: int, m: int, edge: Edge, send: Callable[..., None]) -> None:
-        """The value of `edge` has come from another device, and waits no longer. Who made it may have finished."""
+        """Acknowledge a received activation. Its sender may already have finished."""
         if edge.local:
             send(self._devices[edge.source], Tag(TAKEN, t, (m, edge.value)), only_bytes(0), needed=False)

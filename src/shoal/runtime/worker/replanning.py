@@ -1,7 +1,7 @@
-"""The plan of whoever takes part, when somebody has come or gone.
+"""Adapts a data-parallel plan to the current members.
 
-A pure function of the plan that the run began with and of what all members know, so that all of them, newcomers too,
-make the same.
+The result is a pure function of the initial plan and of information that all members share, so all of them, including
+joiners, compute the same plan.
 """
 
 from __future__ import annotations
@@ -16,19 +16,18 @@ from shoal.runtime.worker.omnilearn import by_speed
 
 
 def remaining(plan: Plan, members: Members, speeds: Mapping[Peer, float] | None = None) -> Plan:
-    """`plan` for `members`: without the devices that are gone, and with routes for those that it has never heard of.
-    All share the samples out anew.
+    """`plan` without departed devices, with a replica for each joiner, and with the batch divided among `members`.
 
     Args:
-        speeds: samples per second of each, where they were measured: who is faster gets more. None: all get as many.
+        speeds: measured samples per second; faster members get more samples. None: equal shares.
 
     Raises:
-        PeerLost: the others cannot go on without one of them.
+        PeerLost: training cannot continue without a member that has left.
     """
     gone = [device for device in plan.peers if device not in members.peers]
-    idle = sum(not route.share for route in plan.routes)  # the first ones hold parameters for the others
+    idle = sum(not route.share for route in plan.routes)  # the first ones are parameter servers
     if gone and (plan.pipelined or len(members.peers) <= idle):
-        why = "it has left, and held a part of the model" if plan.pipelined else "it has left, and nobody else computes"
+        why = "it has left, and held a part of the model" if plan.pipelined else "it was the last worker that computed"
         raise PeerLost(gone[0], members.since, why)
     batch = sum(route.share for route in plan.routes)
     even = split(batch, members.peers[idle:])
@@ -37,11 +36,11 @@ def remaining(plan: Plan, members: Members, speeds: Mapping[Peer, float] | None 
     new = [peer for peer in shares if peer not in known]
     routes = [known.get(peer) or _like(plan.routes[-1], peer) for peer in shares]
     island = {peer: plan.island[peer] for peer in shares if peer in plan.island}
-    if plan.island:  # nobody knows who is near a newcomer
+    if plan.island:  # a joiner's location is unknown, so it gets its own island
         island |= {peer: max(plan.island.values()) + n for n, peer in enumerate(new, start=1)}
     return replace(plan, routes=tuple(replace(r, share=shares[r.name]) for r in routes), island=island)
 
 
 def _like(route: Route, peer: Peer) -> Route:
-    """The same way, through the device `peer`, which holds the whole model."""
+    """A copy of the one-device `route` on `peer`."""
     return replace(route, name=peer, segments=tuple(replace(s, device=peer) for s in route.segments))

@@ -21,7 +21,7 @@ STATE_VECTORS = 3
 
 
 async def give(world: World, parts: Parts, found: RecoveryPlan) -> dict[Peer, list[Task[None]]]:
-    """Copy what others need of me; it travels while I go on."""
+    """Snapshot the state that other members need from this one, and send it in the background."""
     copies, sends = dict[tuple[int | None, bool], Payload](), dict[Peer, list[Task[None]]]()
     for move in found.takes:
         if world.me not in move.givers or move.to == world.me:
@@ -31,14 +31,14 @@ async def give(world: World, parts: Parts, found: RecoveryPlan) -> dict[Peer, li
             work = Work("copy", touched_bytes=_touched(parts, [move]), lane="serve")
             size = only_bytes(0 if move.block is None else STATE_VECTORS * parts.blocks[move.block].nbytes)
             copies[what] = await world.run(partial(_told, parts, move), work, timing=size)
-        priority = BEHIND if move.whole else 0  # who is new can wait; training cannot
+        priority = BEHIND if move.whole else 0  # a joiner can wait; training cannot
         send = world.send(move.to, _tag(world, move), copies[what], priority=priority)
         sends.setdefault(move.to, []).append(world.spawn(send, STATE))
     return sends
 
 
 async def take(world: World, parts: Parts, found: RecoveryPlan, said: Mapping[Peer, MemberState]) -> None:
-    """Go on with what others have. It takes effect at once, when all of it is there."""
+    """Receive this member's transfers, and install them together once all have arrived."""
     mine = [move for move in found.takes if move.to == world.me]
     messages: list[list[Message | None]] = []
     for move in mine:
@@ -76,10 +76,10 @@ def _install(
     messages: Sequence[Sequence[Message | None]],
     said: Mapping[Peer, MemberState],
 ) -> None:
-    """My state becomes what `takes` say.
+    """Apply the received transfers.
 
     Raises:
-        BadMessage: what came is not of this model.
+        BadMessage: a received state does not match this model.
     """
     for move, came in zip(takes, messages, strict=True):
         states = [_state(parts, move) if message is None else transfer.unpack(message) for message in came]

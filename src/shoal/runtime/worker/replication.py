@@ -38,7 +38,7 @@ from shoal.runtime.worker.spares import among
 
 HEADER, PIECE, STORED = "replica-header", "replica-piece", "replica-stored"
 PIECE_BYTES = 1 << 18
-"""A message of the training waits for at most one piece: 0.1 s at 20 Mbit/s."""
+"""A training message waits for at most one piece: 0.1 s at 20 Mbit/s."""
 BACKGROUND = -1
 CONFIRMED = "confirmed"
 _VERSION, _INFOS = TypeAdapter(Version), TypeAdapter(list[ShardInfo])
@@ -79,14 +79,14 @@ class Store:
         return [held for _, held in self._found.values()]
 
     def shards(self, version: Version, step: int) -> dict[Peer, Shard]:
-        """Those that I have of this checkpoint. Their tensors are not read yet."""
+        """The local shards of this checkpoint. Their tensors are read lazily."""
         found, held = self._found.get((version.name, step), (None, None))
         if found is None or held is None:
             return {}
         return {peer: lazy(found.path / found.shards[peer].file) for peer in held.shards}
 
     def commit(self, version: Version, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path:
-        """All files that I am to have of this checkpoint are written. Returns where a user finds it."""
+        """Commit a checkpoint whose local files are all written. Returns its user-facing path."""
         folder = self.root / version.name
         checkpoint.step_folder(folder, step).mkdir(parents=True, exist_ok=True)
         checkpoint.commit(folder, step, infos, {**meta, "version": asdict(version)})
@@ -177,7 +177,7 @@ def lazy(file: Path) -> Shard:
 
 
 def to_all(job: Job, step: int) -> bool:
-    """Does every member get all shards of this checkpoint?"""
+    """Whether every member gets all shards of this checkpoint."""
     return job.model.adapt.name != "none" or step >= job.run.steps
 
 
@@ -216,7 +216,7 @@ class Replicator:
     epoch: int
 
     def write(self, step: int, shard: Shard, meta: Mapping[str, Any]) -> dict[str, Any]:
-        """Write my live `shard`. Returns what `replicate` takes."""
+        """Write this member's live `shard`. Returns the argument for `replicate`."""
         try:
             info = _write(self.store.root / self.version.name, step, self.world.me, shard, {"job": meta["trained_by"]})
         except OSError as error:
@@ -304,7 +304,7 @@ def _cannot_write(peer: Peer, error: OSError | UserError) -> str:
 
 
 class ReplicatingSaver(Saver):
-    """Args: on_begin: told the step of each checkpoint, and when it began, before it is replicated."""
+    """Args: on_begin: called with each checkpoint's step and start time, before it is replicated."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""What a worker tells: the person who watches while it runs, and its caller in the end."""
+"""A worker's progress reports for the user, and its final result for the caller."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ Kind = Literal[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """What the leader (the first peer) tells the person, as it happens. `fields` is ready for JSON.
+    """A progress report from the leader (the first peer). `fields` is JSON-serialisable.
 
     ============  ===================================================================================
     kind          fields
     ============  ===================================================================================
     start         peers, steps, first_step, parameters, tokens_per_step, baselines {"bigram": nats};
-                  notes (what to know of the checkpoint that the run goes on from), if there are some
+                  notes (warnings about the checkpoint that is resumed), if there are any
     step          step, loss (mean over all workers' tokens since the last report), tokens_per_s,
                   sent_bytes, received_bytes (all workers, so far), seconds (world time)
     eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),
@@ -44,10 +44,10 @@ class Report:
     untrained     step, text (the model asks for gradients of what was frozen when the run was planned)
     checkpoint    step, path
     unsaved       step, text (a checkpoint could not be written, and why; training goes on)
-    refused       step, source, by, text (what `source` sent is left out of a mean; each worker tells it once)
+    refused       step, source, by, text (what `source` sent is excluded from a mean; each worker reports it once)
     stopping      step (a peer was asked to stop; all stop after this step)
     members       step, peers, came, left, again (samples so far whose work was lost, and which were drawn again), twice
-                  (samples that two halves of the run have both seen); only in an open run
+                  (samples that both sides of a network partition trained on); only in an elastic run
     plan          step, steps, epoch, layers {peer: text}, spares, rolled_back (steps); only in a pooled run
     waiting       step, steps, text (why this member of a pooled run does not train yet)
     sample        step, prompt, text (the prompt and what the model wrote after it)
@@ -62,11 +62,11 @@ class Report:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What one worker ends with. Losses are nats per token; `digest` is of parameters and buffers.
+    """One worker's result. Losses are in nats per token; `digest` covers parameters and buffers.
 
     Args:
-        again: samples whose work was lost with somebody, and which were drawn again.
-        twice: samples that two halves of an open run have both seen while they were apart.
+        again: samples that were drawn again because their work was lost in a failure.
+        twice: samples that both sides of a network partition trained on, in an elastic run.
     """
 
     peer: str

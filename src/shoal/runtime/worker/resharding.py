@@ -1,8 +1,8 @@
-"""Moves training state to whoever needs it under a new plan, keyed by parameter name.
+"""Moves training state, keyed by parameter name, to the members that need it under a new plan.
 
 The state after a step exists in *shards*, one for each worker that trained then: live in its memory, or in checkpoints
-on several disks. `newest` finds the latest state whose shards the members still have, `sources` says who provides
-which shard, and `take` requests its own parameters from them, one block at a time.
+on several disks. `newest` finds the latest state whose shards the members still have, `sources` picks a provider for
+each shard, and `take` requests this worker's parameters from them, one bucket at a time.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class State:
 
 
 def states(holdings: Mapping[Peer, Iterable[Held]]) -> list[State]:
-    """All that the members have parts of, the latest first; at one step, checkpoints before live states."""
+    """All states of which members have shards, the latest first; at one step, checkpoints before live states."""
     found: dict[tuple[int, bool, str], tuple[Version, dict[Peer, tuple[Peer, ...]]]] = {}
     for peer in sorted(holdings):
         for held in holdings[peer]:
@@ -98,7 +98,7 @@ def newest(holdings: Mapping[Peer, Iterable[Held]]) -> State | None:
 
 
 def sources(state: State, nearest_first: Sequence[Peer]) -> dict[Peer, Peer]:
-    """Shard → the member to ask for it; only so many shards as make a whole state."""
+    """Shard → the member to ask for it, for just enough shards to make a complete state."""
     found: dict[Peer, Peer] = {}
     for peer in nearest_first:
         for shard in state.holders.get(peer, ()):
@@ -108,7 +108,7 @@ def sources(state: State, nearest_first: Sequence[Peer]) -> dict[Peer, Peer]:
 
 
 def live(parts: Parts) -> Shard:
-    """My shard, as views of the tensors that I train."""
+    """This worker's shard, as views of the trained tensors."""
     assert parts.ingredients is not None
     tensors, scalars = snapshot.capture(parts.ingredients.model, parts.trainer.blocks)
     return {**tensors, **scalars}
@@ -132,11 +132,11 @@ async def serve(world: World, to: Peer, shards: Mapping[Peer, Shard]) -> None:
 async def take(
     world: World, parts: Parts, state: State, source: Mapping[Peer, Peer], mine: Mapping[Peer, Shard]
 ) -> None:
-    """Give my blocks and buffers their values in `state`.
+    """Load the local buckets and buffers from `state`.
 
     Args:
         source: see `sources`.
-        mine: the shards of `state` that I have myself.
+        mine: the shards of `state` that this worker has.
     """
     assert parts.ingredients is not None
     blocks, work = parts.trainer.blocks, Work("take", lane="update", slow=True)
@@ -157,7 +157,7 @@ async def take(
 
 
 async def release(world: World, holders: Iterable[Peer]) -> None:
-    """Tell those who `serve` me that I need nothing more."""
+    """Tell the `holders` that this worker has no more requests."""
     for peer in holders:
         if peer != world.me:
             await world.send(peer, _tag(world, WANT), letter({}))

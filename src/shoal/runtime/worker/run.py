@@ -1,7 +1,7 @@
 """The run loop of one worker: membership epochs, one after another, until the last step is done.
 
-A run with fixed membership has a single epoch, and a failure ends it. In an open run the failure of a member ends only
-the `World.attempt`; the survivors agree on who goes on, and enter the next epoch.
+A run with fixed membership has a single epoch, and a failure ends it. In an elastic run the failure of a member ends
+only the `World.attempt`; the survivors agree on the new membership and enter the next epoch.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Run:
         self._training: Training | None = None
         self._stopping: Stopping | None = None
         self._members: Members | None = None
-        """Of the last epoch in which I trained."""
+        """The members of the last epoch in which this worker trained."""
         self._outcome: Outcome | None = None
 
     async def go(self) -> Outcome:
@@ -62,7 +62,7 @@ class Run:
         return await self._left()
 
     async def _exclude(self, bad: PeerError) -> None:
-        """A member that sends nothing, or nonsense, is treated as lost."""
+        """Treat a member that times out or sends malformed messages as failed."""
         if bad.peer == self._world.me or bad.peer not in self._world.peers:
             raise bad
         self._world.event("refused", step=self._history.done, source=bad.peer, why=bad.why)
@@ -74,7 +74,7 @@ class Run:
             await self._world.attempt(lose())
 
     async def _take_part(self) -> Outcome:
-        """Train until the run ends, is stopped, or I leave."""
+        """Train until the run ends or is stopped, or this worker leaves."""
         while await self._enter():
             if await self._train():
                 break
@@ -83,7 +83,7 @@ class Run:
         return self._outcome or await self._close()
 
     async def _enter(self) -> bool:
-        """Begin the next epoch, if there is one for me."""
+        """Begin the next epoch; False if this worker has none."""
         history = self._history
         history.unsaved = self._training is not None and self._training.unsaved
         if self._membership.reshards:
@@ -153,7 +153,7 @@ class Run:
         }
 
     async def _left(self) -> Outcome:
-        """I am no member any more. I keep a checkpoint if I hold the whole model, or if nobody else is left."""
+        """Finish after leaving the run. Saves a checkpoint if this worker holds the whole model or was the last."""
         training = self._training
         keeps = training is not None and (training.holds_all or not self._world.peers)
         if training is not None and keeps and self._world.open and not self._membership.reshards:

@@ -1,4 +1,4 @@
-"""A sample of what the model writes: by the leader alone, or token by token through the stages of its pipeline.
+"""Generates a text sample, at the leader alone or token by token through the stages of its pipeline.
 
 Every token takes a forward pass over the whole text so far; there is no key-value cache.
 """
@@ -31,7 +31,7 @@ _OPENING_TOKENS = 12
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prompt:
-    """What a sample begins with, and how it goes on.
+    """The prompt of a sample and its decoding settings.
 
     Args:
         temperature: 0 takes the most likely token.
@@ -57,7 +57,7 @@ async def alone(pipeline: Pipeline, model: nn.Module, prompt: Prompt, *, keep: b
     """The tokens with which a whole `model` continues `prompt`.
 
     Args:
-        keep: its parameters may be offloaded like those of my stage.
+        keep: its parameters may be offloaded like those of the local stage.
     """
     world, generator = pipeline.world, pipeline.world.rng(SAMPLE)
 
@@ -74,7 +74,7 @@ async def alone(pipeline: Pipeline, model: nn.Module, prompt: Prompt, *, keep: b
 
 
 async def through_stages(pipeline: Pipeline, model: nn.Module, prompt: Prompt, step: int) -> list[int]:
-    """The same where `model` holds my stages, which run its own modules. All devices of my route call it."""
+    """Like `alone`, for a `model` that holds the local module stages. All devices of the replica must call it."""
     world, last = pipeline.world, pipeline.devices[-1]
     send, generator, lent = Sending(world, None), world.rng(SAMPLE), dict[str, Tensor]()
 
@@ -103,7 +103,7 @@ async def through_stages(pipeline: Pipeline, model: nn.Module, prompt: Prompt, s
 
 
 def _window(pipeline: Pipeline, prompt: Prompt, written: Sequence[int]) -> list[int]:
-    """What the model is shown for the next token; empty when the sample is complete."""
+    """The context for the next token; empty when the sample is complete."""
     assert pipeline.ingredients is not None
     if len(written) >= pipeline.job.run.sample or (written and written[-1] in prompt.stop):
         return []

@@ -1,4 +1,4 @@
-"""From a job and a plan to the parts of a worker: model, blocks, gate, mixing."""
+"""Builds a worker's components from a job and a plan: model, buckets, gradient checks, synchronisation, trainer."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts:
-    """What a worker is made of.
+    """The components of a worker.
 
     Args:
-        ingredients: None in timing mode; where the plan cuts the model, its model holds this device's part alone.
-        keeping: where my tensors are between their uses; None in timing mode.
-        described: the whole model, as `ingredients.describe` says it, for the hand-shake.
+        ingredients: the model, loss and data; None in timing mode. A partitioned model holds only this device's part.
+        keeping: None in timing mode.
+        described: the whole model's `shoal.core.loading.describe`, for the handshake.
         corpus: the digest of the data.
-        gate: knows whose contributions were left out, and which step counts.
-        trainer: does a step.
-        replicas: the peers that hold the same part of the model as I, me included.
-        residents: the experts that live here, where they are shared out.
+        gate: clips and checks gradients; records refused contributions and whether a step counts.
+        trainer: runs a step.
+        replicas: the peers that hold the same part of the model, including this one.
+        residents: the experts hosted here, if experts are distributed.
     """
 
     ingredients: LoadedJob | None
@@ -61,7 +61,7 @@ class Parts:
 
 
 class Loaded(NamedTuple):
-    """My part of the model, as in `Parts`; `captured` is the operator graph, if my stages run it."""
+    """This worker's part of the model, as in `Parts`. `captured` is the operator graph, if its stages run one."""
 
     keeping: OffloadManager | None
     ingredients: LoadedJob | None
@@ -74,8 +74,8 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
     """Build this peer's part of the plan.
 
     Args:
-        before: goes on with its model and blocks, among the world's present peers; its stages stay the same.
-        loaded: what `load` has given.
+        before: parts whose model, buckets and stages are reused with the world's current peers.
+        loaded: the result of `load`.
 
     Raises:
         UserError: the plan is of other peers or another model, or a strategy cannot be used.
@@ -137,7 +137,7 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
 
 def _check_peers(world: World, plan: Plan) -> None:
     if plan.peers != world.peers:
-        raise UserError("the plan is of other devices", value=list(plan.peers), hint="make the plan anew")
+        raise UserError("the plan is for other devices", value=list(plan.peers), hint="make a new plan")
 
 
 def load(world: World, job: Job, plan: Plan) -> Loaded:
@@ -158,13 +158,13 @@ def load(world: World, job: Job, plan: Plan) -> Loaded:
 
 
 def _owners(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:
-    """Who holds what, by `BlockSpec.owners`; blocks of the same owners share the object."""
+    """`BlockSpec.owners` → `Owners`. Buckets with the same owners share the object."""
     epoch = world.members.epoch
     return {spec.owners: Owners(epoch, spec.owners or world.peers, island=plan.island) for spec in specs}
 
 
 def _shapes(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> list[Block]:
-    """My blocks in timing mode."""
+    """The local buckets in timing mode."""
     groups, cost = _owners(world, plan, specs), plan.costs.update_bytes_per_element
     return [Block.shape_only(spec, groups[spec.owners], update_bytes_per_element=cost) for spec in specs]
 
@@ -193,7 +193,7 @@ def _optimizer(job: Job, flat: nn.Parameter, decay: bool) -> torch.optim.Optimiz
 
 
 def _replicas(plan: Plan, me: Peer) -> tuple[Peer, ...]:
-    """The devices whose segments compute the same operators as mine; me alone where routes are cut differently."""
+    """The devices that compute the same operators as `me`; only `me` if replicas are partitioned differently."""
     ops = {device: _ops_of(plan, device) for device in plan.peers}
     return tuple(device for device in plan.peers if ops[device] == ops[me])
 
@@ -216,7 +216,7 @@ def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
 
 
 def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate) -> Mixing:
-    """What mixes all blocks, or each group of them."""
+    """The synchronisation algorithm for all buckets, or one for each parameter group."""
     parts: list[tuple[str, Mixing, Sequence[Block]]] = []
     for sync in plan.sync:
         name, _ = registry.split(sync.mixing)
@@ -238,7 +238,7 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate)
 
 
 def same_stages(parts: Parts, plan: Plan, me: Peer) -> bool:
-    """Can `parts` go on with their model and blocks under `plan`?"""
+    """Whether the model and buckets of `parts` can be reused under `plan`."""
     if me not in plan.peers or plan.splits:
         return False
     before, after = [stage.segment for stage in parts.trainer.pipeline.stages.values()], plan.segments_of(me)

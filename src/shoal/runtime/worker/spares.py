@@ -1,4 +1,4 @@
-"""Members that are outside the plan: hidden from those who train, and told what happens by the first of these."""
+"""Spares are members outside the plan. They are hidden from the training members, whose leader sends them progress."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Notices:
     """From `leader` to `spares`, during the world's present epoch.
 
     Args:
-        idle: nobody trains, so the leader only advances the clock of `World.regroup`.
+        idle: no member trains, so the leader only advances the clock of `World.regroup`.
     """
 
     FORWARDED = ("step", "eval", "sample")

@@ -1,8 +1,8 @@
-"""One segment of a route on this device: what it takes in, computes, keeps until the backward pass, and hands out.
+"""A pipeline stage on this device: its inputs, outputs, and the activations saved for the backward pass.
 
-Everything here is synchronous and runs inside `World.run` or `World.reach`. A backward pass needs the passes' own
-tensors, so a stage keeps them by micro-batch; with recomputation it keeps the inputs alone and makes the rest again,
-with the same random numbers and without writing running statistics a second time.
+Everything here is synchronous and runs inside `World.run` or `World.reach`. Activations are saved per micro-batch. With
+activation checkpointing only the inputs are saved, and the rest is recomputed with the same random numbers and without
+updating running statistics twice.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from shoal.runtime.worker.offloading import OffloadManager
 
 @dataclass(slots=True)
 class Kept:
-    """Of one micro-batch. `later`: weight gradients that wait for their action."""
+    """The saved activations of one micro-batch. `later` holds its deferred weight gradients."""
 
     leaves: dict[str, Tensor]
     outputs: dict[str, Tensor] = field(default_factory=dict)
@@ -39,7 +39,7 @@ class Kept:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inputs:
-    """What a micro-batch is computed from, besides the values of other stages."""
+    """The inputs of a micro-batch, other than activations."""
 
     samples: int
     batch: Sequence[Tensor]
@@ -48,17 +48,17 @@ class Inputs:
 
 
 class Stage:
-    """It `takes` and `gives` values of every micro-batch. Once a step it `borrows` parameters of other stages and
-    `lends` its own; it `awaits` the gradients of those that are trained.
+    """A stage `takes` and `gives` activations for every micro-batch. Once per step it `borrows` tied parameters from
+    other stages, `lends` its own, and `awaits` the gradients of the trained ones.
 
     Args:
-    place: of `segment` in `route`.
-    blocks: those that hold the segment's parameters.
-    captured, model, keeping: None in timing mode; the model may hold this device's part alone.
+        place: the index of `segment` in `route`.
+        blocks: the buckets of the segment's parameters.
+        captured, model, keeping: None in timing mode. The model may hold only this device's part.
     """
 
     fused = False
-    """Is a micro-batch's forward pass a part of its backward pass?"""
+    """Whether a micro-batch's forward pass runs in the same action as its backward pass."""
 
     def __init__(
         self,
@@ -93,13 +93,13 @@ class Stage:
         self._variables: dict[str, Tensor] = {}  # values that hold for the whole step, and gather gradients over it
         self.loss, self.weight = ("", "") if captured is None else (captured.graph.loss, captured.graph.weight)
         self.losses: tuple[str, ...] = ()  # from which backward passes start
-        self.targets = ""  # who counts them; empty where there is no loss
-        self._judged: Program | None = None  # what is evaluated, if that is less
+        self.targets = ""  # the operator that counts targets; empty without a loss
+        self._judged: Program | None = None  # for evaluation, without auxiliary heads
         self._program = None if captured is None or device is None else self._compile(captured, device)
         self.reads_batch = self._program is not None and bool(self._program.batch)
 
     def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
-        """Block → share of the stage's last backward pass after which its gradients are there."""
+        """Bucket → the fraction of the stage's last backward pass after which its gradients are complete."""
         order = sorted(blocks, key=lambda block: block.spec.ready)
         total = sum(block.numel for block in blocks) or 1
         return {block.key: n / total for block, n in zip(order, accumulate(b.numel for b in order), strict=True)}
@@ -111,7 +111,7 @@ class Stage:
         self.targets = graph.weight if self.last else ends[-1].weight if ends else ""
         outputs = [edge.value for edge in self.gives]
         outputs += [*self.losses, self.targets] if self.losses else []
-        if ends:  # their heads only serve to learn
+        if ends:  # auxiliary heads are used only in training
             wanted = [edge.value for edge in self.gives] + ([graph.loss, graph.weight] if self.last else [])
             self._judged = captured.program(captured.behind(wanted, self.segment.ops), wanted, device=device)
         return captured.program(self.segment.ops, outputs, device=device)
@@ -128,10 +128,10 @@ class Stage:
         self._variables[edge.value] = value.requires_grad_(edge.gradient)
 
     def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
-        """Compute micro-batch `m`; returns what others need, without gradient history.
+        """Compute micro-batch `m` and return its detached outputs.
 
         Args:
-            values: of the other stages, by operator.
+            values: activations of other stages, by operator.
             split: weight gradients will be made by `weights`, not by `backward`.
         """
         taken = {edge.value: values[edge.value].detach().requires_grad_(edge.gradient) for edge in self.takes}
@@ -147,15 +147,15 @@ class Stage:
         return {name: value.detach() for name, value in made.items()}
 
     def shape(self, edge: Edge, m: int) -> tuple[int, ...] | None:
-        """Of what I gave for micro-batch `m`, and so of its gradient; None: I did not."""
+        """The shape of an output of micro-batch `m`, and so of its gradient; None if it was not computed here."""
         return self._kept[m].shapes.get(edge.value) if m in self._kept else None
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
-        """Back through micro-batch `m`; returns the gradients of the values it took that are due now.
+        """Backpropagate micro-batch `m` and return the gradients of its input activations.
 
         Args:
-            gradients: of what `forward` handed out, by operator, already summed over its readers.
-            inputs: those of the forward pass, where that is made again.
+            gradients: of the outputs of `forward`, by operator, already summed over their readers.
+            inputs: those of the forward pass, if it is recomputed.
         """
         kept = self._kept[m]
         with self._present("B"):
@@ -173,7 +173,7 @@ class Stage:
         return {edge.value: _gradient(leaves[edge.value]) for edge in self.takes if edge.gradient}
 
     def weights(self, m: int) -> None:
-        """Make the weight gradients of micro-batch `m` that `backward` left."""
+        """Compute the weight gradients of micro-batch `m` that `backward` deferred."""
         later = self._kept.pop(m).later or []
         with self._present("W"):
             while later:
@@ -186,7 +186,7 @@ class Stage:
         return found
 
     def add_to_variable(self, edge: Edge, gradient: Tensor) -> None:
-        """Add what other devices found for a parameter of mine."""
+        """Add another stage's gradient to a tied parameter of this one."""
         parameter = self._parameters[edge.value]
         with self._present("variables"):
             torch.autograd.backward([parameter.view_as(parameter)], [gradient])
@@ -209,7 +209,7 @@ class Stage:
         return self._program(how, values=values, parameters=self._parameters, buffers=buffers, batch=inputs.batch)
 
     def _present(self, kind: str, model: nn.Module | None = None) -> AbstractContextManager[object]:
-        """For computations with the parameters of mine, or of a copy of the model."""
+        """A context that makes the offloaded parameters of the model, or of a copy, available."""
         model = self._model if model is None else model
         return (
             nullcontext()
@@ -218,7 +218,7 @@ class Stage:
         )
 
     def _saving(self, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
-        """For a forward pass. What is `lasting` is on the device anyway, and so are the parameters and buffers."""
+        """A context that offloads saved activations, except `lasting`, parameters and buffers."""
         if self._keeping is None or self._model is None:
             return nullcontext()
         return self._keeping.saving(self.segment, (*lasting, *self._model.parameters(), *self._model.buffers()))
@@ -230,7 +230,7 @@ class Stage:
 
 
 class Whole(Stage):
-    """The model and its loss as they are, in a route of one stage. Nothing is captured, so any module will do.
+    """An unpartitioned model and its loss as a single stage. Nothing is captured, so any module works.
 
     Args:
         norm: the constant that every loss is divided by.
@@ -288,10 +288,10 @@ class Whole(Stage):
 
 
 def _gradient(leaf: Tensor) -> Tensor:
-    """Whoever made the value waits for a gradient, even if nothing that was computed from it needs one."""
+    """Zeros if the activation was unused, because its sender still waits for a gradient."""
     return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
 
 
 def segment_work(segment: Segment, kind: str, samples: int) -> tuple[float, float]:
-    """(FLOPs, bytes touched) of an action on a micro-batch, as slow as was measured."""
+    """(FLOPs, bytes touched) of an action on a micro-batch, scaled by the measured slowdown."""
     return (0.0, 0.0) if segment.work is None else segment.work.cost(kind, samples, segment.recompute)

@@ -1,11 +1,11 @@
-"""One step of a route: this device's stages compute, and exchange values with others (remote autodiff).
+"""One pipeline step: this device's stages compute, and exchange activations and gradients (remote autodiff).
 
-For every stage and micro-batch: take the values of other stages, compute, send what others need; later take their
-gradients, add them up in the order of stages, go back, and send gradients on. The schedule says in which order; what
-arrives early waits in the inbox, so no order of messages can deadlock, and sends run beside the computations.
+For each stage and micro-batch, the forward pass receives activations, computes and sends its outputs. The backward pass
+receives their gradients, sums them in stage order and sends the input gradients. The schedule sets the order. Early
+messages wait in the inbox, so no arrival order can deadlock, and sends overlap with computation.
 
-A stage's last backward pass *marks* each block when all of its gradients are there: its update starts at once, and
-communicates while that pass goes on.
+A stage's last backward pass *marks* each bucket as soon as its gradients are complete. The bucket's update starts at
+once, so its communication overlaps with the rest of the pass.
 
 Source: Tang et al., "FusionLLM", arXiv 2410.12707, section on remote automatic differentiation.
 """
@@ -32,12 +32,12 @@ from shoal.utils.gpu import Number, total
 T = TypeVar("T")
 VALUE, GRADIENT, WEIGHT = "value", "gradient", "weight"
 Ready = Callable[[Hashable], None]
-"""Told of the key of each block whose gradients are all there; it is sealed."""
+"""Called with the key of each bucket that is sealed because its gradients are complete."""
 
 
 class Passes(Protocol):
-    """What a worker computes in a step. `loss` and `weight` are sums over the micro-batches, where they are computed;
-    `clock` says when it began, and at last when it ended."""
+    """A worker's computation in one step. `loss` and `weight` are sums over the micro-batches whose loss is computed
+    here. The first entry of `clock` is the start time, and the last the end time."""
 
     clock: list[float]
 
@@ -46,15 +46,15 @@ class Passes(Protocol):
     @property
     def weight(self) -> float: ...
     async def go(self) -> None:
-        """Up to the gradients."""
+        """Compute the step's gradients."""
         ...
 
 
 class Step:
-    """What my stages do in step `t`.
+    """The work of the local stages in step `t`; see `Passes`.
 
-    Messages are about (micro-batch, value), and gradients about the reader's stage too. `loss` and `weight` are sums
-    over the micro-batches, where they are computed; `clock` says when I began, and when each of my computations ended.
+    Messages are tagged with (micro-batch, activation), and gradients also with the consuming stage. `clock` holds the
+    start time and the end time of each computation.
     """
 
     def __init__(self, pipeline: Pipeline, t: int, micros: list[Sequence[int]], ready: Ready) -> None:
@@ -62,20 +62,20 @@ class Step:
         self.world, self.wire, self.me = pipeline.world, pipeline.wire, pipeline.world.me
         self.order = pipeline.order(len(micros))
         self.split = any(action.kind == "W" for action in self.order)
-        self.values: dict[tuple[str, int], Tensor] = {}  # what arrived or was made here, until its last reader
+        self.values: dict[tuple[str, int], Tensor] = {}  # activations, kept until their last reader
         self.readers: dict[tuple[str, int], int] = {}
         self.masks: dict[tuple[str, int, Peer], Mask | None] = {}  # of what went to or came from a peer
-        self.local: dict[tuple[str, int], dict[int, Tensor]] = {}  # gradients that my own stages found, by reader
+        self.local: dict[tuple[str, int], dict[int, Tensor]] = {}  # gradients from local stages, by reader
         self.send = Sending(pipeline.world, pipeline.adapting)
         self.variables = Variables(pipeline, t, self.send)
         self.clock = [self.world.now()]
-        self.losses: list[Number] = []  # of the micro-batches; the host waits for none before somebody asks
+        self.losses: list[Number] = []  # per micro-batch; read lazily, to avoid a device synchronisation
         self.weights: list[Number] = []
-        self.targets: dict[int, Number] = {}  # of the loss that my gradients come from, if it is computed here
+        self.targets: dict[int, Number] = {}  # target counts of the losses that are computed here
         self.judged = pipeline.paths.judged(len(micros))
         self.untold = {whose: len(theirs) for whose, theirs in self.judged.items()}  # losses that are still to come
         self.told: dict[Key, float] = {}  # by lot, the targets of losses that others compute
-        self.left_out = 1.0  # all of my samples over those that I compute
+        self.left_out = 1.0  # assigned samples / computed samples
 
     @property
     def loss(self) -> float:
@@ -112,7 +112,7 @@ class Step:
         await self.send.done()
 
     def _leave_out(self, m: int) -> None:
-        """Micro-batch `m` and those after it, if it is too late for them. They count with a gradient of zero."""
+        """Drop micro-batch `m` and later ones if the threshold has passed. They count as zero gradients."""
         drop = self.p.drop
         if drop is None or not m or not self.micros[m] or not drop.drops(self.clock[0]):
             return
@@ -123,10 +123,10 @@ class Step:
     async def _compute(
         self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, heard: bool = False
     ) -> T:
-        """Run a computation. The one that `ends` a stage's part of the step seals its blocks, and hands them out.
+        """Run a computation. The one that `ends` a stage's work seals its buckets and starts their updates.
 
         Args:
-            heard: each parameter gets its gradient once in it, so a block is ready when it has heard of all of its own.
+            heard: every parameter gets exactly one gradient in it, so buckets can be sealed from gradient hooks.
         """
         if not ends:
             return await self.world.run(compute, work, timing=timing)
@@ -192,7 +192,7 @@ class Step:
         return made, bodies
 
     def _opened(self, edge: Edge, m: int, value: Message | Tensor | None) -> Tensor:
-        """A value that arrived is decoded once, by its first reader."""
+        """Decode a received activation once, for its first reader."""
         key = (edge.value, m)
         if isinstance(value, Message):
             source = value.source
@@ -210,7 +210,7 @@ class Step:
         return {(e.value, to): self.wire.size(to, e, count) for e in stage.gives for to in self.p.receivers(e, m)}
 
     async def _value(self, edge: Edge, m: int) -> Message | Tensor | None:
-        """The value of another stage: made here, arrived before, or awaited."""
+        """Another stage's activation: computed locally, already received, or received now."""
         source, key = self._at(edge.source, m), (edge.value, m)
         if source == self.me or key in self.values:
             return self.values.get(key)
@@ -223,7 +223,7 @@ class Step:
         return message
 
     def _read(self, edge: Edge, m: int) -> None:
-        """One reader less; the last one lets the value go."""
+        """Count one read, and free the activation after the last."""
         key = (edge.value, m)
         if key in self.readers:
             self.readers[key] -= 1
@@ -254,7 +254,7 @@ class Step:
                 self.send(self._at(edge.source, m), tag, bodies[edge.value])
 
     async def _gradient_messages(self, stage: Stage, m: int) -> dict[tuple[str, int], Message]:
-        """What the stages on other devices found for the values that this stage handed out."""
+        """Receive the gradients of this stage's outputs from other devices."""
         found = {}
         for edge in stage.gives:
             if edge.gradient:
@@ -306,8 +306,10 @@ class Step:
     # -------------------------------------------------------------------------------------------------- weight
 
     def _tell_weight(self, m: int) -> None:
-        """The loss of `m` is known: tell those for whom it was the last one how many targets theirs were. To wait for
-        losses of others, too, might be for ever: these may come only when the former have gone back."""
+        """The loss of `m` is known: send the target count to each peer whose last micro-batch this was.
+
+        Waiting for other peers' losses too could deadlock, since those may depend on this peer's backward passes.
+        """
         for (to, lot), theirs in self.judged.items():
             if m in theirs:
                 self.untold[to, lot] -= 1
@@ -322,7 +324,7 @@ class Step:
             self.told[lot] = sum(float(message.one(torch.zeros(1, dtype=torch.float64))) for message in messages)
 
     def _share(self, stage: Stage) -> float:
-        """The weight of the samples that `stage` has had here, as a share of an equal part of the step."""
+        """The weight of the samples that `stage` computed here, relative to an equal part of the step."""
         own = total([number for m, number in self.targets.items() if self._at(stage.place, m) == self.me])
         return (own + self.told[self.p.paths.lot(stage.place)]) / self.p.norm * self.left_out
 

@@ -1,12 +1,11 @@
-"""One peer knows that it is time to stop, or to save; all do so after the same step.
+"""Makes all peers stop, or save a checkpoint, after the same step.
 
-Neighbours in a gossip may be two steps apart, so nobody may simply stop where it stands: a partner would wait for it
-for ever. The asked peer tells the leader; the leader asks everybody; each answers *at once*, from beside its training,
-with the step that it is doing, and promises to begin no later one before it is told more; the leader announces the
-largest answer. Everybody can reach that step, because nobody stopped before it. Checkpoints by the clock, which is the
-leader's, are agreed on in the same way; then training goes on. A step without an agreement sends nothing.
+Under gossip neighbours may be two steps apart, so a peer that simply stopped would block its partner forever. Instead
+it notifies the leader, which queries all peers. Each replies immediately, from a background task, with its current step
+and starts no later one until the leader announces the maximum. Every peer can reach that step, since none has stopped
+before it. Timed checkpoints follow the leader's clock and use the same protocol. Other steps send no messages.
 
-At the end of a run that nobody stopped, the leader releases the others, so an agreement never meets a peer that left.
+At the normal end of a run the leader releases the others, so an agreement never involves a peer that has left.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from shoal.core.world import Message, Payload, Tag, World, patiently
 
 ASK, WHEN, AT, AFTER = "stop-ask", "stop-when", "stop-at", "stop-after"
 OVER, STOP, SAVE = 0, 1, 2
-"""What the leader's `WHEN` says: the run is over, or what there is to agree on."""
+"""The content of the leader's `WHEN`: the run is over, or the subject of the agreement."""
 
 
 class Stopping:
@@ -76,15 +75,15 @@ class Stopping:
         return step - 1 in self._saves
 
     def saved(self) -> None:
-        """A checkpoint was made, for whatever reason: the clock begins anew."""
+        """Restart the checkpoint timer after any checkpoint."""
         self._due, self._saving = self._world.now() + self._every, False
 
     def save_in(self, seconds: float) -> None:
-        """The next checkpoint by the clock is due then."""
+        """Schedule the next timed checkpoint."""
         self._due = self._world.now() + seconds
 
     async def finish(self) -> None:
-        """My part of the run is done. Returns when no agreement can come any more."""
+        """Call after the last step. Returns when no further agreement can start."""
         if not self._others:
             return
         if self._world.me != self._leader:
@@ -94,16 +93,16 @@ class Stopping:
             async with self._agreeing:
                 if not self._agreed:
                     self._agreed = True
-                    self.cancel()  # the released leave at once: whoever still listens to them would take it for a loss
+                    self.cancel()  # released peers leave at once, which a listener would take for a failure
                     for peer in self._others:
                         await self._world.send(peer, Tag(WHEN), _number(OVER, OVER))
         self._others = ()
 
     def anew(self, *, forget: bool = False) -> Stopping:
-        """The same among the world's present peers, once this one has finished.
+        """A successor for the world's current peers, once this instance has finished.
 
         Args:
-            forget: what was agreed on, since not all of these have heard it; whoever wants it says so again.
+            forget: discard earlier agreements, which not all current peers know. Requests are then repeated.
         """
         last, saves = self._given if forget else (self.last_step, self._saves)
         new = Stopping(self._world, self._should_stop, last, save_every=self._every, saves=saves)
@@ -113,7 +112,7 @@ class Stopping:
         return new
 
     def cancel(self) -> None:
-        """Whatever happened, wait for nothing any more."""
+        """Stop the background task."""
         if self._server is not None:
             self._server.cancel()
 
@@ -132,7 +131,7 @@ class Stopping:
                 self._decide(what, _read(await self._world.recv(Tag(AFTER), source=self._leader)))
 
     async def _agree(self, what: int) -> None:
-        """The leader asks everybody, unless all have agreed to stop."""
+        """Run an agreement as the leader, unless a stop is already agreed."""
         async with self._agreeing:
             if self._agreed:
                 return
@@ -156,8 +155,8 @@ class Stopping:
 
 
 def _number(value: int, about: int = STOP) -> Payload:
-    """`value` on its way. Only those who were asked to stop count it, so a run sends as many bytes as its rehearsal,
-    whose clock is another."""
+    """A message with `value`. Only stop messages count as traffic, so that a run and its simulation, whose clocks
+    differ, send the same number of bytes."""
     return letter(torch.tensor([value]), counted=about == STOP)
 
 

@@ -16,20 +16,20 @@ from shoal.runtime.worker.stage import Stage
 
 LENT, RETURNED = "value", "gradient"
 WHOLE_STEP = -1
-"""In the place of a micro-batch's number."""
+"""Used in tags in place of a micro-batch number."""
 
 
 class Variables:
-    """Those of step `t`."""
+    """The exchange of tied parameters and their gradients in step `t`."""
 
     def __init__(self, pipeline: Pipeline, t: int, send: Sending) -> None:
         self._p, self._t, self._send = pipeline, t, send
         self._numeric, self._me = pipeline.world.numeric, pipeline.world.me
         self._arrived: dict[str, Tensor | None] = {}
-        self._local: dict[str, dict[int, Tensor]] = {}  # gradients that my own stages found for parameters of mine
+        self._local: dict[str, dict[int, Tensor]] = {}  # gradients from local stages for local parameters
 
     async def share(self) -> None:
-        """Hand mine out, and take those of others."""
+        """Send the tied parameters that this device owns, and receive the others."""
         for stage in self._p.stages.values():
             for edge in stage.lends:
                 for to in sorted(
@@ -54,7 +54,7 @@ class Variables:
         return self._arrived[edge.value]
 
     def give_back(self, stage: Stage) -> None:
-        """After its last backward pass: what `stage` found for the parameters of others."""
+        """After the last backward pass of `stage`, return its gradients of borrowed parameters to their owners."""
         found = stage.variable_gradients() if self._numeric else {}
         for edge in stage.borrows:
             if not edge.gradient:
@@ -67,7 +67,7 @@ class Variables:
                 self._local.setdefault(edge.value, {})[stage.place] = found[edge.value]
 
     async def returned(self, stage: Stage) -> dict[tuple[str, int, Peer], Message]:
-        """What other devices found for the parameters that `stage` has lent, by value and reader."""
+        """Receive other devices' gradients of the parameters that `stage` has lent, by parameter and reader."""
         return {
             (edge.value, k, peer): await self._p.world.recv(
                 Tag(RETURNED, self._t, (WHOLE_STEP, edge.value, k)), source=peer
@@ -79,7 +79,7 @@ class Variables:
         }
 
     def add(self, stage: Stage, messages: Mapping[tuple[str, int, Peer], Message]) -> None:
-        """Add that to the parameters' gradients, in the order of readers; call it inside a computation."""
+        """Accumulate the returned gradients in reader order. Call it inside a computation."""
         for edge in stage.awaits:
             local = self._local.pop(edge.value, {})
             for k in edge.targets:

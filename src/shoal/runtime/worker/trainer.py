@@ -1,4 +1,4 @@
-"""One training step: my route's samples are computed, and each block is updated as soon as its gradient is complete."""
+"""One training step: compute this replica's samples, and update each bucket as soon as its gradient is complete."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from shoal.runtime.worker.step import Passes, Ready, Step
 from shoal.utils.tensors import fill
 
 MEASURED = 3
-"""Micro-batches that `Trainer.measure` computes. The last one counts: before, memory and kernels are made ready."""
+"""Micro-batches that `Trainer.measure` computes. Only the last is timed; the others warm up memory and kernels."""
 
 FETCHING = 0.02
-"""Of a step's computing. A worker that waits longer for its samples logs it."""
+"""A worker logs data loading that takes more than this fraction of a step's compute time."""
 
 
 class Trainer:
@@ -56,36 +56,36 @@ class Trainer:
         self.drawn = Drawn(leases=Leases(), since=0, shares=((0, shares),))
         """Which samples each worker takes."""
         self.rested: tuple[Span, ...] = ()
-        """Steps in which I have computed nothing."""
+        """Ranges of steps that this worker has skipped."""
         self.pace = Pace(world, pipeline.job.run.steps)
-        """My speed. An elastic run hands it on from one trainer to the next."""
+        """This worker's speed. An elastic run passes it from one trainer to the next."""
 
     @property
     def blocks(self) -> list[Block]:
-        """All that I train, mixed with others or not."""
+        """All buckets that this worker trains, synchronised or not."""
         return list(self._blocks.values())
 
     def still(self) -> AbstractAsyncContextManager[object]:
-        """None of `blocks` changes between steps while this is entered."""
+        """A context in which `blocks` do not change between steps."""
         return nullcontext()
 
     def copies(self) -> transfer.State:
-        """What I keep for others: my checkpoints have it, too."""
+        """Backups of other peers' state, which are included in this worker's checkpoints."""
         return {}
 
     def hold(self, names: Collection[str]) -> None:
-        """Make room for the parameters of these names, of which a checkpoint of mine is."""
+        """Allocate the parameters `names` before a checkpoint that contains them is restored."""
 
     async def complete(self, t: int) -> None:
-        """All have done their last step, `t` in all: take copies of what only others have."""
+        """After all workers have done the last of `t` steps, copy the state that only others have."""
 
     def learned(self) -> dict[str, Any]:
-        """What was found out about the workers on the way; ready for JSON."""
+        """The adapted shares and drop threshold, as JSON-serialisable data."""
         drop = self.pipeline.drop
         return {"shares": dict(self._shares.now), "threshold": None if drop is None else drop.learned()}
 
     def keep(self, learned: Mapping[str, Any]) -> None:
-        """Go on with what the same workers `learned` before."""
+        """Restore what the same workers `learned` earlier."""
         self._shares.keep(learned.get("shares", {}))
         self.drawn = replace(self.drawn, shares=((self.drawn.since, dict(self._shares.now)),))
         if self.pipeline.drop is not None:
@@ -93,11 +93,11 @@ class Trainer:
 
     @property
     def speed(self) -> float:
-        """Samples that I compute in a second; 0.0 before the first step."""
+        """Samples computed per second; 0.0 before the first step."""
         return self._computed / self._seconds if self._seconds else 0.0
 
     async def step(self, t: int) -> Tally:
-        """Do step `t`; returns my route's sum of losses and number of targets where they are known, else zeros."""
+        """Run step `t`. Returns the replica's summed loss and target count at its last stage, and zeros elsewhere."""
         traits = self._mixing.traits
         if traits.alone and traits.rests and t < self.pace.excused_until():
             self.rested = joined([*self.rested, (t, t + 1)])
@@ -148,18 +148,18 @@ class Trainer:
         return Step(self.pipeline, t, micros, ready)
 
     async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
-        """My part of an evaluation; as `held_out_loss`."""
+        """This worker's part of an evaluation; see `held_out_loss`."""
         return await held_out_loss(self.pipeline, t, mean, own=own)
 
     async def finish(self) -> None:
-        """I have done my last step among these peers. Returns when none of them needs me for his."""
+        """Call after the last step with these peers. Returns when none of them needs this worker any more."""
 
     async def leave_out(self, t: int) -> None:
-        """Compute nothing of step `t`, which the others do while I am not ready yet."""
+        """Skip step `t`, which the others run before this worker is ready."""
         await self._shares.learn(t, 0.0)
 
     async def measure(self) -> None:
-        """Find out how fast I compute, before I have anything to lose."""
+        """Measure this worker's speed before it starts training."""
         await self.probe([self.pipeline.micro] * MEASURED)
 
     async def probe(self, sizes: Sequence[int]) -> None:
@@ -179,7 +179,7 @@ class Trainer:
         self.pace.note(self._computed, self._seconds, only=True)
 
     def _close(self, t: int) -> None:
-        """Passes may read the parameters from now on."""
+        """Prepare the stages for a step, and set the learning rates of step `t`."""
         me, shares, island = self.pipeline.route.name, self._shares.now, self._plan.island
         weighed = self._world.open and self._mixing.traits.weighs  # fixed-membership runs keep their results
         length = cache(lambda traits: 1.0 if weighed else step_length(traits, shares, me, island))
@@ -189,7 +189,7 @@ class Trainer:
             block.lr = self._rate(t) * length(mixing_of(self._mixing, block).traits)
 
     def _micros(self, t: int) -> list[Sequence[int]]:
-        """The micro-batches of step `t`; empty ones are others', on routes that share devices with mine."""
+        """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
         pipeline, me = self.pipeline, self._world.me
         if not pipeline.paths.turns:
             return micro_batches(self._samples(t), pipeline.micro)
@@ -201,7 +201,7 @@ class Trainer:
         return [mine[n][k] if n in mine else () for n, k in pipeline.paths.turns]
 
     def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
-        """My route's part of the global batch of step `t`, or that of the one with this name."""
+        """The part of the global batch of step `t` for the named pipeline replica; by default this worker's."""
         name, loaded = route or self.pipeline.route.name, self.pipeline.ingredients
         if loaded is None:
             return range(self._shares.now[name])

@@ -28,10 +28,10 @@ from shoal.utils.tensors import is_given
 
 
 class Training:
-    """Everything that knows the peers of an epoch.
+    """The training loop's state for one membership epoch.
 
     Args:
-        before: of the previous epoch.
+        before: the previous epoch's `Stopping`.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Training:
         self._run_options, self._history = run_options, history
         self._world, self._plan, self.parts = epoch.world, epoch.plan, epoch.parts
         self._speaks = self._world.open or self._world.me == self._world.members.leader
-        """In an open run every member has a user who watches."""
+        """Whether this worker reports to a user. In an elastic run every member does."""
         self._meter = Meter(self._world, everyone=self._world.open)
         self._mean: MeanModel | None = None
         self._apart = (0.0, 0.0)
@@ -67,22 +67,22 @@ class Training:
             self._membership.reported(report)
 
     async def begin(self) -> None:
-        """What is due before the epoch's first step."""
+        """Do the work that is due before the epoch's first step."""
         epoch, done = self._epoch, self._history.done
         if epoch.note:
             self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
         if epoch.baseline and done == 0 and (self._job.model.pretrained or self._job.model.weights):
-            await self._evaluate(0)  # what there is to improve on
+            await self._evaluate(0)  # the baseline
             await self._show_sample(0)
         if done == self._history.first:
-            self._history.reported_at = self._world.now()  # start-up is no part of the throughput
+            self._history.reported_at = self._world.now()  # start-up is excluded from the throughput
         if epoch.owes:
             await self._between(done)
         if epoch.owes_checkpoint:
             await self._save(done)
 
     async def advance(self) -> None:
-        """The next step, and what is due after it."""
+        """Run the next step and the periodic work after it."""
         t = self._history.done
         await self._check_codecs(t)
         self._membership.stepping(t)
@@ -91,7 +91,7 @@ class Training:
         await self._between(t + 1)
 
     async def pause(self, *, save: bool = False) -> None:
-        """The members change: leave nothing in flight."""
+        """Drain all communication before the members change."""
         await self.parts.mixing.leave()
         if save:
             await self._save(self._history.done)
@@ -117,13 +117,13 @@ class Training:
             await self._show_sample(done)
 
     async def release(self) -> None:
-        """Returns when no peer of this epoch needs me any more."""
+        """Wait until no peer of this epoch needs this worker any more."""
         await self.parts.trainer.finish()
         await self.stopping.finish()
 
     @property
     def unsaved(self) -> bool:
-        """Was a checkpoint interrupted?"""
+        """Whether a checkpoint was interrupted."""
         return self.saver is not None and self.saver.broken_off
 
     @property
@@ -138,7 +138,7 @@ class Training:
             await self.saver.flush()
 
     async def _check_codecs(self, t: int) -> None:
-        """Before the first step. Members of an open run have no first step in common but step 0."""
+        """Check lossy codecs before the first step. In an elastic run only step 0 is first for all members."""
         first = 0 if self._world.open else self._history.first
         if t == first and self.parts.ingredients and lossy_activation_codecs(self._plan):
             fresh = self._mean is not None and self._history.evaluated == t
@@ -160,7 +160,7 @@ class Training:
         self._history.since.add(tally.loss, tally.weight)
 
     async def _between(self, done: int) -> None:
-        """After `done` steps: what is due every so often."""
+        """The periodic work after `done` steps: reports, evaluation, checkpoints."""
         run, ingredients = self._job.run, self.parts.ingredients
         self._name_refused(done)
         if done % run.log_every == 0 or done == run.steps:
@@ -174,16 +174,16 @@ class Training:
         self._history.seen_to = done
 
     async def _try_again(self, saver: Saver, done: int) -> None:
-        """The last checkpoint is the one that counts, and there is more room by now."""
+        """Retry the final checkpoint; the failed attempt has freed disk space."""
         await saver.save(done)
         await saver.flush()
         if saver.problem:
-            folder, hint = self._run_options.folder, "make room there, and go on with --resume"
+            folder, hint = self._run_options.folder, "free disk space there, and continue with --resume"
             where = str(folder and folder.checkpoints)
             raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=where, hint=hint)
 
     def _name_refused(self, done: int) -> None:
-        """Say, once, whose contributions the mean does without. Every worker judges for itself."""
+        """Warn once about each peer whose contributions this worker has excluded from a mean."""
         for peer, why in self.parts.gate.refused.items():
             if peer not in self._history.named:
                 self._history.named.add(peer)
@@ -192,7 +192,7 @@ class Training:
                 self._run_options.tell(Report(kind="refused", fields=fields))
 
     def _look_for_thawed(self, done: int, model: nn.Module) -> None:
-        """Say so, once, if parameters have come to require gradients that no block holds: nothing trains them."""
+        """Warn once about parameters that were unfrozen during the run. They are in no bucket, so are not trained."""
         trained = {piece.name for block in self.parts.trainer.blocks for piece in block.spec.slices}
         wanted = {name for name, p in model.named_parameters() if p.requires_grad and name not in trained}
         if new := sorted(wanted - self._history.thawed):
@@ -205,7 +205,7 @@ class Training:
             self.tell(Report(kind="untrained", fields={"step": done, "text": text}))
 
     async def _flush(self) -> None:
-        """Returns when every checkpoint is whole, and all has been told."""
+        """Wait for pending checkpoints and reports."""
         if self.saver is not None:
             await self.saver.flush()
         await self._meter.flush()
@@ -265,7 +265,7 @@ class Training:
         self._meter.gather("eval", done, [loss, weight, *apart], then)
 
     def _alarm(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
-        """Say so if the workers' models are so far apart that their mean may be worse than any of them."""
+        """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""
         text = drifted(share, unlike, alarm=self._job.run.drift_alarm)
         if text is not None:
             self._world.event("drifting", step=done, drift=share)
@@ -308,7 +308,7 @@ class Training:
         self.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {why}; training goes on"}))
 
     async def _show_sample(self, done: int) -> None:
-        """The mean model writes, if the data is text: in the leader's pipeline, or put together at the leader."""
+        """Generate text with the mean model, through the leader's pipeline or gathered at the leader."""
         ingredients, mean, world, plan = self.parts.ingredients, self._mean, self._world, self._plan
         if not self._job.run.sample or ingredients is None or mean is None or ingredients.corpus.vocab is None:
             return
@@ -322,7 +322,7 @@ class Training:
         elif not plan.pipelined and not plan.experts:
             written = await sampling.alone(pipeline, mean.copy, prompt, keep=True)
         elif not small(self._job, plan, devices, pipeline.captured):
-            text = 'no sample: the model is too large for one worker; stages write it if plan.execution = "modules"'
+            text = 'no sample: the model is too large for one worker; set plan.execution = "modules" to get one'
             self.tell(Report(kind="note", fields={"step": done, "text": text}))
         elif (whole := await gather(world, self._job, plan, devices, mean.copy, done)) is not None:
             written = await sampling.alone(pipeline, whole.eval(), prompt, keep=False)
@@ -331,8 +331,8 @@ class Training:
             self.tell(Report(kind="sample", fields=fields))
 
     async def digest(self, done: int) -> str:
-        """Of a large model it takes longer than others wait for a sign of life, so the loop goes on meanwhile; and no
-        update comes between."""
+        """Hash the model. This runs off the event loop, since a large model would delay heartbeats, and on the update
+        lane, so that no update interleaves."""
         if self.parts.ingredients is None:
             return ""
         model = self.parts.ingredients.model

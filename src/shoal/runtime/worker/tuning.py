@@ -1,4 +1,4 @@
-"""Chooses how the replicas of an elastic run synchronise, and who computes how many samples.
+"""Chooses how the replicas of an elastic run synchronise, and each member's share of the batch.
 
 A pure function of measured speeds and links, so all members reach the same choice. It minimises the predicted time to
 a given loss: the time of a step, times the steps that an inexact method needs for one exact step.
@@ -32,9 +32,9 @@ LOCAL_MARGIN = 1.2
 """Four members with local steps were measured to reach a loss 1.4 times sooner than one: the fourth root of their
 speed. At the job's number of steps their model is worse, hence this margin."""
 MEMBER = 1.002
-"""A member has to gain this much to be waited for."""
+"""The minimum speed-up that a member must bring to be given samples."""
 SIZES = 16
-"""Numbers of contributors that are tried, at most."""
+"""The maximum number of group sizes that are tried."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,7 +104,7 @@ class Tuner:
         return "; ".join(parts)
 
     def step_bytes(self, codec: str) -> int:
-        """Of one gradient."""
+        """The size of one encoded gradient."""
         return sum(self._block_bytes(codec))
 
     def _method(self, choice: Choice) -> str:
@@ -127,7 +127,7 @@ class Tuner:
         exact = min(c.step_s for c in tried if c.options and c.options["codec"] == "none" and not c.options["late"])
         return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact - choice.compute_s)}"
 
-    # ------------------------------------------------------------------------------------------------- who computes
+    # ------------------------------------------------------------------------------------------------------- shares
 
     def _speed(self, peer: Peer) -> float:
         """A member that has not been measured is taken for an average one."""
@@ -169,7 +169,7 @@ class Tuner:
         return max(share / self._speed(peer) for peer, share in shares.items())
 
     def _unsynchronised(self, shares: Mapping[Peer, int]) -> Choice:
-        """Where steps do not wait for the network."""
+        """The choice in which steps do not wait for the network."""
         compute_s = self._compute_s(shares)
         alone_s = self._batch / max(map(self._speed, shares))
         cost_s = LOCAL_MARGIN * alone_s / math.sqrt(math.sqrt(alone_s / compute_s))  # sqrt has the same bits everywhere
@@ -187,7 +187,7 @@ class Tuner:
         for codec, hops, late in product(*([self.fixed[k]] if k in self.fixed else ways[k] for k in ways)):
             sizes = self._block_bytes(codec)
             per_byte, feed = (among, to_spares) if hops == 1 else (2 * among / count, to_spares / count)
-            queued = accumulate(reversed(sizes))  # a block, and all that become ready after it
+            queued = accumulate(reversed(sizes))  # a bucket, and all that become ready after it
             hidden = ((1 - spec.ready) * last_pass_s for spec in reversed(self.plan.blocks))
             exposed = max(0.0, *(nbytes * per_byte - early for nbytes, early in zip(queued, hidden, strict=True)))
             sum_s = hops * latency_s + exposed
@@ -214,7 +214,7 @@ class Tuner:
 
 
 def is_adaptive(job: Job) -> bool:
-    """Does an elastic run of `job` choose its synchronisation?"""
+    """Whether an elastic run of `job` chooses its own synchronisation."""
     return job.mixing.name == ADAPTIVE and not job.mixing.group
 
 

@@ -1,11 +1,11 @@
-"""Values and gradients between stages, on their way: encoded for their link, and checked when they arrive.
+"""Encodes activations and their gradients for the link between two stages, and validates them on arrival.
 
-The sender decides how a message is encoded and the message says so, so the codec may change at any of them. What is no
-gradient-carrying floating-point value (ids, masks) and what holds for a whole step (parameters) always goes as it is.
+The sender chooses the codec and names it in the message, so it may change at any time. Tensors without gradients (IDs,
+masks) and per-step tensors (parameters) are never compressed.
 
-A value of which only some elements arrived has a gradient at those elements alone: the others were zeros, whatever they
-had been. So its gradient comes back at just these, without indices (`MASKED`). To choose the largest elements of the
-gradient anew would pass on derivatives of what was never used; small models do not learn with that.
+A sparsified activation has a gradient only at the elements that were sent, since the receiver saw zeros elsewhere. Its
+gradient therefore returns at those elements, without indices (`MASKED`). A separate top-k of the gradient would
+propagate derivatives of values that were never used; small models do not learn that way.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class Mask:
 
 class Wire:
     """Args:
-    codecs: peer → codec of what I send there.
-    incoming: peer → codec of what it sends me, as far as is planned; for timing mode.
+    codecs: peer → codec of outgoing messages.
+    incoming: peer → planned codec of incoming messages, for timing mode.
     """
 
     def __init__(self, world: World, codecs: Mapping[Peer, Codec], incoming: Mapping[Peer, Codec]) -> None:
@@ -84,7 +84,7 @@ class Wire:
     def pack_gradient(
         self, gradient: Tensor, to: Peer, edge: Edge, mask: Mask | None, generator: Callable[[], Generator]
     ) -> Payload:
-        """The gradient of a value from `to`, of which only a part arrived; None: all did. In a computation."""
+        """Encode the gradient of an activation from `to`, at the elements of `mask` if given. In a computation."""
         if mask is None:
             return self.pack(gradient, to, edge, generator)[0]
         body = encoded.encode(
@@ -103,11 +103,11 @@ class Wire:
     def unpack(
         self, message: Message, shape: tuple[int, ...] | None, edge: Edge, mask: Mask | None = None
     ) -> tuple[Tensor, Mask | None]:
-        """The tensor of a message, on my device, and which elements came; None: all. Call it inside a computation.
+        """Decode a message onto this device, with the mask of its elements (None: all). Call it inside a computation.
 
         Args:
             shape: None: any shape that the message itself states.
-            mask: of a gradient: which elements of the value I sent.
+            mask: for a gradient, the elements of the activation that were sent.
 
         Raises:
             BadMessage: it has another shape or kind than the plan says, or cannot be decoded.
@@ -124,7 +124,7 @@ class Wire:
             name, shape = _codec_and_shape(body.codec, packet, shape)
             if name.startswith(MASKED):
                 if mask is None:
-                    raise ValueError("part of a tensor all of which was sent")
+                    raise ValueError("a masked gradient for a tensor that was sent in full")
                 like = torch.empty(mask.index.numel(), dtype=dtype, device=device)
                 part = compress.parse(name.removeprefix(MASKED)).decode(packet, like)
                 return part.new_zeros(math.prod(shape)).index_copy_(0, mask.index, part).view(shape), mask

@@ -1,4 +1,4 @@
-"""One peer's part of a run, whatever the world and whoever its members are."""
+"""The entry point of a worker, for every world and every kind of membership."""
 
 from __future__ import annotations
 
@@ -32,16 +32,18 @@ async def work(
     check_plan: Callable[[Plan], None] = lambda plan: None,
     logs: SharedLogs | None = None,
 ) -> Outcome:
-    """Train. `should_stop` is polled between steps; when one peer says so, all stop after the same step, save once and
-    return; all the same after `last_step`, if they know it beforehand. Likewise they save when the clock says so, or
-    after the steps `saves`. Without a `folder` nothing is written.
+    """Train as one peer of a run.
 
-    In an open run `should_stop` makes this peer leave, while the others go on; the last one saves and stops. Where its
-    members hold parts of the model, they plan anew at each change: `cluster` describes at least this peer's device,
-    `weights` brings the pretrained weights of its stages, and `check_plan` may refuse another member's plan.
-    Members with separate folders all pass `logs`, and exchange them when the run ends.
+    `should_stop` is polled between steps. When it is true at any peer, all peers stop after the same step, save once
+    and return. They do the same after `last_step`. They also save on a timer, or after the steps in `saves`. Without a
+    `folder` nothing is written.
 
-    In timing mode only the training steps are rehearsed: evaluation, checkpoints and reports of losses are left out.
+    In an elastic run `should_stop` makes only this peer leave; the last peer saves and stops. Members that hold parts
+    of the model replan at each change: `cluster` describes at least this peer's device, `weights` fetches its stages'
+    pretrained weights, and `check_plan` may refuse another member's plan. Members with separate folders all pass
+    `logs`, and exchange them when the run ends.
+
+    Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
     run_options = RunOptions(
         folder=folder,
