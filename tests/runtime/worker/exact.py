@@ -46,8 +46,8 @@ def check_exact(job: Job, cluster: Cluster, draft: Draft | None = None, *, steps
         for t in range(steps):
             await parts.trainer.step(t)
         await parts.mixing.settle()
-        assert parts.ingredients is not None
-        model = parts.ingredients.model
+        assert parts.loaded is not None
+        model = parts.loaded.model
         return {name: t.detach().clone() for name, t in (*model.named_parameters(), *model.named_buffers())}
 
     found = Simulation(cluster, seed=job.run.seed, threads=1).run(program, peers=plan.peers)

@@ -59,8 +59,8 @@ class Steps:
         for t in range(self.steps):
             await parts.trainer.step(t)
         await parts.mixing.settle()
-        assert parts.ingredients is not None
-        model = parts.ingredients.model
+        assert parts.loaded is not None
+        model = parts.loaded.model
         return {name: t.detach().clone() for name, t in (*model.named_parameters(), *model.named_buffers())}
 
 
@@ -84,8 +84,8 @@ def trained(job: Job, plan: Plan, workers: int, steps: int = 3, **settings: obje
         for t in range(steps):
             await parts.trainer.step(t)
         await parts.mixing.settle()
-        assert parts.ingredients is not None
-        model = parts.ingredients.model
+        assert parts.loaded is not None
+        model = parts.loaded.model
         return {name: t.detach().clone() for name, t in (*model.named_parameters(), *model.named_buffers())}
 
     cluster = clusters.local(workers, islands=2 if workers > 1 else 1)

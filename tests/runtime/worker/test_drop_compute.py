@@ -92,8 +92,8 @@ def test_the_gradient_is_the_completed_share_of_the_mean_over_what_was_completed
         parts = assemble(world, job, plan)
         for t in range(2):
             await parts.trainer.step(t)
-        assert parts.ingredients is not None
-        return {name: p.detach().clone() for name, p in parts.ingredients.model.named_parameters()}
+        assert parts.loaded is not None
+        return {name: p.detach().clone() for name, p in parts.loaded.model.named_parameters()}
 
     jitter = Jitter(kind="none", straggler="worker-1", slowdown=4.0)
     found = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter).run(train)

@@ -50,8 +50,8 @@ def test_one_trainer_with_experts_anywhere_trains_like_one_process(job_file: Pat
         for t in range(3):
             await parts.trainer.step(t)
         await parts.trainer.finish()
-        assert parts.ingredients is not None
-        return {name: p.detach().clone() for name, p in parts.ingredients.model.named_parameters()}
+        assert parts.loaded is not None
+        return {name: p.detach().clone() for name, p in parts.loaded.model.named_parameters()}
 
     found = Simulation(clusters.local(workers), seed=job.run.seed, threads=1).run(program)
     held = [name for own in found.values() for name in own if ".experts." in name]

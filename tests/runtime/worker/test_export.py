@@ -114,7 +114,7 @@ def test_models_that_do_not_agree_are_not_averaged(job_file: Path, tmp_path: Pat
     job = load(job_file, (*SETS, GPT, 'mixing={name="none"}'))
     ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
     found = newest(tmp_path / "checkpoints", None)
-    with pytest.raises(UserError, match=r"--peer: .* a mean of them is no model.*worker-0, worker-1"):
+    with pytest.raises(UserError, match=r"--peer: .* their mean is meaningless.*worker-0, worker-1"):
         export(job, found, tmp_path / "out")
     one, other = (export(job, found, tmp_path / peer, peer=peer).path for peer in ("worker-0", "worker-1"))
     first, second = safetensors.torch.load_file(one), safetensors.torch.load_file(other)
@@ -127,7 +127,7 @@ def test_what_cannot_be_written_is_refused(job_file: Path, tmp_path: Path) -> No
         newest(tmp_path, None)
     ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
     found = newest(tmp_path / "checkpoints", None)
-    with pytest.raises(UserError, match="GPT is no Hugging Face model"):
+    with pytest.raises(UserError, match="GPT is not a Hugging Face model"):
         export(job, found, tmp_path / "out", layout="huggingface")
     with pytest.raises(UserError, match=r"no worker of that name.*worker-0, worker-1"):
         export(job, found, tmp_path / "out", peer="w")

@@ -64,6 +64,6 @@ def test_the_last_one_is_tried_again(run: Callable[[Collection[int]], list[Repor
 def test_if_the_last_one_is_lost_the_run_has_failed(
     run: Callable[[Collection[int]], list[Report]], tmp_path: Path
 ) -> None:
-    with pytest.raises(UserError, match=f"the last checkpoint could not be saved: {FULL}; make room"):
+    with pytest.raises(UserError, match=f"the last checkpoint could not be saved: {FULL}; free disk space"):
         run({4, 5})
     assert checkpoint.committed(tmp_path / "checkpoints") == [6]

@@ -26,7 +26,7 @@ from shoal.models.compact import Kind, compact
 from shoal.planners import planning
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.export import ADAPTER, export, newest
-from shoal.runtime.worker.handshake import brief, refuse_unlike
+from shoal.runtime.worker.handshake import brief, refuse_mismatch
 from shoal.runtime.worker.setup import assemble, hello
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
@@ -278,13 +278,15 @@ def test_who_joins_with_another_base_is_refused(folder: Path) -> None:
     async def say(world: World) -> dict[str, str]:
         parts = assemble(world, job, plan)
         mine = brief(hello(plan, parts, []))
-        assert parts.ingredients is not None
-        next(p for p in parts.ingredients.model.parameters() if not p.requires_grad).data.add_(1.0)
-        parts = replace(parts, described=loading.describe(parts.ingredients.model))
+        assert parts.loaded is not None
+        next(p for p in parts.loaded.model.parameters() if not p.requires_grad).data.add_(1.0)
+        parts = replace(parts, described=loading.describe(parts.loaded.model))
         theirs = brief(hello(plan, parts, []))
         del mine["weights"], theirs["weights"]  # as when a run is under way
-        with pytest.raises(UserError, match=r"trains with another pretrained model.*copy what model.pretrained"):
-            refuse_unlike(mine, theirs, "other")
+        with pytest.raises(
+            UserError, match=r"trains with another pretrained model.*copy the files of model.pretrained"
+        ):
+            refuse_mismatch(mine, theirs, "other")
         return mine
 
     Simulation(clusters.local(1)).run(say)

@@ -54,8 +54,8 @@ def alone(job: Job, leaver: Peer) -> dict[Peer, str]:
         for t in range(AT):
             await parts.trainer.step(t)
         await parts.mixing.leave()
-        assert parts.ingredients is not None
-        tensors, scalars = snapshot.capture(parts.ingredients.model, parts.blocks)
+        assert parts.loaded is not None
+        tensors, scalars = snapshot.capture(parts.loaded.model, parts.blocks)
         states[world.me] = {name: t.clone() for name, t in tensors.items()}, dict(scalars)
 
     Simulation(cluster, seed=job.run.seed, threads=1).run(first)
@@ -64,12 +64,12 @@ def alone(job: Job, leaver: Peer) -> dict[Peer, str]:
 
     async def then(world: World) -> str:
         parts = assemble(world, job, rest)
-        assert parts.ingredients is not None
-        snapshot.restore(parts.ingredients.model, parts.blocks, *states[world.me])
+        assert parts.loaded is not None
+        snapshot.restore(parts.loaded.model, parts.blocks, *states[world.me])
         for t in range(AT, STEPS):
             await parts.trainer.step(t)
         await parts.mixing.leave()
-        return digest_of([*parts.ingredients.model.parameters(), *parts.ingredients.model.buffers()])
+        return digest_of([*parts.loaded.model.parameters(), *parts.loaded.model.buffers()])
 
     return Simulation(fewer, seed=job.run.seed, threads=1).run(then)
 

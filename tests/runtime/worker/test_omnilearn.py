@@ -96,8 +96,8 @@ def test_whatever_the_shares_it_trains_like_one_process(make_job: MakeJob) -> No
         parts = assemble(world, job, plan)
         for t in range(5):
             await parts.trainer.step(t)
-        assert parts.ingredients is not None
-        return {name: p.detach().clone() for name, p in parts.ingredients.model.named_parameters()}
+        assert parts.loaded is not None
+        return {name: p.detach().clone() for name, p in parts.loaded.model.named_parameters()}
 
     jitter = Jitter(kind="none", straggler="worker-1", slowdown=3.0)
     simulation = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter)

@@ -169,7 +169,7 @@ def test_what_several_hold_is_averaged(job_file: Path, tmp_path: Path) -> None:
 def test_a_mixing_with_an_optimizer_of_its_own_cannot_begin_in_mid_run(job_file: Path, tmp_path: Path) -> None:
     base = (*BASE, GPT, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=1"), 2, resume=False)
-    with pytest.raises(UserError, match=r"mixing\.name: its own optimizer cannot begin in mid-run"):
+    with pytest.raises(UserError, match=r"mixing\.name: it has its own optimizer, so it cannot start"):
         copied(job_file, tmp_path, (*base, 'mixing={name="one-bit-adam", freeze=1}', "run.steps=2"), 2, resume=True)
 
 
@@ -177,5 +177,5 @@ def test_a_shard_that_is_not_here_is_named(job_file: Path, tmp_path: Path) -> No
     base = (*BASE, GPT, *SETS, 'mixing={name="all-reduce"}')
     copied(job_file, tmp_path, (*base, "run.steps=1"), 3, resume=False)
     next((tmp_path / "checkpoints" / "step-00000001").glob("worker-2*")).unlink()
-    with pytest.raises(UserError, match="no whole checkpoint"):
+    with pytest.raises(UserError, match="no complete checkpoint"):
         copied(job_file, tmp_path, (*base, "run.steps=2"), 2, resume=True)

@@ -102,7 +102,7 @@ def test_a_damaged_checkpoint_is_passed_over(make_job: MakeJob, tmp_path: Path) 
     rest = run(make_job("run.steps=6", *both), tmp_path / "cut", resume=True, reports=reports)
     assert reports[0].fields["first_step"] == 2
     (why,) = reports[0].fields["notes"]
-    assert why.startswith("passed over step-00000004: shard worker-1.safetensors has ")
+    assert why.startswith("skipped step-00000004: shard worker-1.safetensors has ")
     assert digests(rest) == digests(whole)
 
 
@@ -112,7 +112,9 @@ def test_where_all_checkpoints_are_damaged_none_is_trained_over(make_job: MakeJo
     content = bytearray(shard.read_bytes())
     content[len(content) // 2] ^= 1
     shard.write_bytes(content)
-    with pytest.raises(UserError, match=r"no whole checkpoint to resume from: step-00000002: shard worker-1\S+ has an"):
+    with pytest.raises(
+        UserError, match=r"no complete checkpoint to resume from: step-00000002: shard worker-1\S+ has an"
+    ):
         run(make_job("run.steps=3", *SHORT), tmp_path, resume=True)
 
 
@@ -135,7 +137,7 @@ def test_a_run_goes_on_with_a_longer_corpus_and_says_so(make_job: MakeJob, tmp_p
     run(make_job("run.steps=3", *SHORT, f"data.files=['{tmp_path}/text']"), tmp_path, resume=True, reports=reports)
     assert reports[0].fields["first_step"] == 2
     assert reports[0].fields["notes"] == [
-        "the data has changed since that checkpoint: the run goes on with what is there now"
+        "the data has changed since that checkpoint: the run continues with the current data"
     ]
 
 

@@ -10,7 +10,7 @@ import shoal
 from shoal.errors import UserError
 from shoal.runtime.launch import torchrun
 from shoal.runtime.worker import handshake
-from shoal.runtime.worker.handshake import Hello, brief, judge, refuse_unlike
+from shoal.runtime.worker.handshake import Hello, brief, judge, refuse_mismatch
 from shoal.transport import _protocol as transport
 
 
@@ -44,7 +44,7 @@ def test_another_version_is_named_before_what_follows_from_it(other: Hello, name
     problem = judge({"a": hello(), "b": other})["problem"]
     assert "protocol 2 with torch 2.13" in problem and named in problem
     with pytest.raises(UserError, match=f"another version: .*{named}.* there, shoal protocol 2"):
-        refuse_unlike(brief(hello()), brief(other), "b")
+        refuse_mismatch(brief(hello()), brief(other), "b")
 
 
 def test_a_released_peer_is_refused_when_it_connects() -> None:

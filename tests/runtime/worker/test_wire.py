@@ -125,7 +125,7 @@ BAD = {
     "module": (Payload((torch.zeros(120),), 480, "os:system"), "no codec 'os:system'"),
     "parts": (Payload((torch.zeros(5),), 20, "int8/256"), "a packet of"),
     "indices": (Payload((torch.zeros(12), torch.full((12,), 200, dtype=torch.uint8)), 60, "top-k/0.1"), "ascending"),
-    "masked": (Payload((torch.zeros(12),), 48, "masked/none"), "all of which was sent"),
+    "masked": (Payload((torch.zeros(12),), 48, "masked/none"), "that was sent in full"),
 }
 
 

@@ -24,7 +24,7 @@ LEAST_BYTES = 4096
 """A shorter message says more about latency than about the link's rate."""
 
 
-class Adapting:
+class CodecAdapter:
     """Args:
     samples: micro-batch size.
     policy: chooses the codecs.
@@ -60,8 +60,8 @@ class Adapting:
         """Choose the codec of every link from the devices' timings."""
         seconds = {
             (peer, to): value
-            for peer, said in zip(self._route.devices, told, strict=True)
-            for to, value in _seconds(said, peer, t).items()
+            for peer, report in zip(self._route.devices, told, strict=True)
+            for to, value in _seconds(report, peer, t).items()
             if (peer, to) in self._all
         }
         names = {">".join(link): codec.name for link, codec in self._policy(seconds, self._all).items()}
@@ -69,15 +69,15 @@ class Adapting:
         return {"codecs": names}
 
 
-def _seconds(said: Mapping[str, Any], peer: Peer, t: int) -> dict[Peer, float]:
-    raw = said.get("seconds")
+def _seconds(report: Mapping[str, Any], peer: Peer, t: int) -> dict[Peer, float]:
+    raw = report.get("seconds")
     if not isinstance(raw, dict) or not all(isinstance(v, float | int) and 0 <= v < 1e9 for v in raw.values()):
         raise BadMessage(peer, t, f"{CODECS}: not readable")
     return {str(to): float(value) for to, value in raw.items()}
 
 
-def _codecs(said: Mapping[str, Any], peer: Peer, t: int) -> dict[str, Codec]:
-    raw = said.get("codecs")
+def _codecs(report: Mapping[str, Any], peer: Peer, t: int) -> dict[str, Codec]:
+    raw = report.get("codecs")
     try:
         if isinstance(raw, dict) and all(isinstance(v, str) for v in raw.values()):
             return {link: compress.parse(name) for link, name in raw.items()}

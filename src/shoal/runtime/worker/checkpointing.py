@@ -51,13 +51,13 @@ class Saver:
         on_whole: Callable[[int, Path], None],
         on_problem: Callable[[int, str], None],
     ) -> None:
-        assert parts.ingredients is not None
-        self._world, self._job, self._model, self._blocks = world, job, parts.ingredients.model, parts.trainer.blocks
+        assert parts.loaded is not None
+        self._world, self._job, self._model, self._blocks = world, job, parts.loaded.model, parts.trainer.blocks
         self._peers = world.peers
-        self._mixing, self._folder, self._on_whole, self._learner = parts.mixing, folder, on_whole, parts.trainer
+        self._mixing, self._folder, self._on_whole, self._trainer = parts.mixing, folder, on_whole, parts.trainer
         self._on_problem, self.problem = on_problem, ""
         self._corpus = parts.corpus
-        self._frozen = parts.ingredients.frozen
+        self._frozen = parts.loaded.frozen
         self.more: Callable[[int], Mapping[str, Any]] = lambda step: {}
         """Step → extra shard metadata, which `load_alone` returns."""
         self.settles = True
@@ -97,7 +97,7 @@ class Saver:
             await self.flush()
             await self._mixing.settle()
         try:
-            async with self._learner.still():
+            async with self._trainer.still():
                 mine = await self._world.run(lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True))
         except OSError as error:
             mine = self._failed(error)
@@ -105,7 +105,7 @@ class Saver:
         self._pending = self._world.spawn(self._confirm(step, mine, counted, self._pending), "checkpoint")
 
     @property
-    def broken_off(self) -> bool:
+    def interrupted(self) -> bool:
         """Whether the last checkpoint is still uncommitted. Meaningful once its tasks have been cancelled."""
         return self._pending is not None and self._confirmed != self._saved
 
@@ -129,8 +129,8 @@ class Saver:
         same_way = refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
         same_devices = sorted(found.shards) == sorted(self._world.peers)
         if same_devices:
-            self._learner.keep(shard.meta.get("learned", {}))
-        same_way = same_way and shard.meta.get("elsewhere", []) == self._elsewhere()
+            self._trainer.keep(shard.meta.get("learned", {}))
+        same_way = same_way and shard.meta.get("elsewhere", []) == self._remote_state()
         if same_way and same_devices and mine == merge.names_of(shard.tensors):
             snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
             return
@@ -155,29 +155,29 @@ class Saver:
                 with suppress(checkpoint.DamagedError):  # or on another peer's disk
                     shard = checkpoint.read_shard(found, peer)
                     refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
-                    self._learner.hold(merge.names_of(shard.tensors))
-                    snapshot.restore(self._model, self._learner.blocks, shard.tensors, shard.scalars)
+                    self._trainer.hold(merge.names_of(shard.tensors))
+                    snapshot.restore(self._model, self._trainer.blocks, shard.tensors, shard.scalars)
                     return step, shard.meta
         return None
 
-    def be_alone(self) -> None:
+    def go_solo(self) -> None:
         """Commit later checkpoints without the other peers, which have left or failed, and abandon a pending one."""
         self._peers, self.settles, self._pending = (self._world.me,), False, None
 
     def _write(self, step: int) -> dict[str, Any]:
         """Write this peer's shard and return its description for the leader."""
         tensors, scalars = snapshot.capture(self._model, self._blocks)
-        for key, value in self._learner.copies().items():
+        for key, value in self._trainer.copies().items():
             if isinstance(value, Tensor):
                 tensors[key] = value
             else:
                 scalars[key] = value
-        meta = {"job": trained_by(self._job), "learned": self._learner.learned(), **self.more(step)}
-        meta |= {"elsewhere": names} if (names := self._elsewhere()) else {}
+        meta = {"job": trained_by(self._job), "learned": self._trainer.learned(), **self.more(step)}
+        meta |= {"elsewhere": names} if (names := self._remote_state()) else {}
         info = checkpoint.write_shard(self._folder, step, self._world.me, tensors, scalars, meta)
         return {"shards": [asdict(info)]}
 
-    def _elsewhere(self) -> list[str]:
+    def _remote_state(self) -> list[str]:
         """Local parameters whose optimizer state is on another peer."""
         return sorted(piece.name for block in self._blocks if not block.stepped_here for piece in block.spec.slices)
 
@@ -187,22 +187,22 @@ class Saver:
     async def _confirm(self, step: int, mine: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
         if before is not None:
             await before
-        result = await self._make_whole(step, mine, counted)
+        result = await self._commit_all(step, mine, counted)
         self._confirmed, self.problem = step, "" if isinstance(result, Path) else result
         if isinstance(result, Path):
             self._on_whole(step, result)
         else:
             self._on_problem(step, result)
 
-    async def _make_whole(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
         """Returns the checkpoint's folder, or why there is none."""
         peers, committed = self._peers, False
 
         def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             nonlocal committed
-            if failed := [said for said in told if "problem" in said]:
+            if failed := [report for report in told if "problem" in report]:
                 return {**failed[0], "oldest": checkpoint.committed(self._folder)[:-1][:1]}
-            infos = [shard for peer, said in zip(peers, told, strict=True) for shard in _shards(said, peer, step)]
+            infos = [shard for peer, report in zip(peers, told, strict=True) for shard in _shards(report, peer, step)]
             try:
                 committed = self._commit(step, infos)
             except OSError as error:
@@ -321,8 +321,8 @@ def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job
             raise job.error(key, f"{name} is not what the checkpoint's adapter was trained for", hint=hint)
 
 
-def _shards(said: Mapping[str, Any], peer: Peer, step: int) -> list[checkpoint.ShardInfo]:
-    raw = said.get("shards")
+def _shards(report: Mapping[str, Any], peer: Peer, step: int) -> list[checkpoint.ShardInfo]:
+    raw = report.get("shards")
     fields = {"peer", "file", "nbytes", "sha256"}
     if not isinstance(raw, list) or not all(isinstance(s, dict) and set(s) == fields for s in raw):
         raise BadMessage(peer, step, f"{WHOLE}: not readable")

@@ -56,8 +56,8 @@ async def check_codecs(
 
 async def _losses(pipeline: Pipeline, model: nn.Module, t: int) -> list[float]:
     """[exact loss, compressed loss, weight], summed over the micro-batch; zeros except at the last stage."""
-    assert pipeline.ingredients is not None
-    corpus, send = pipeline.ingredients.corpus, Sending(pipeline.world, None)
+    assert pipeline.loaded is not None
+    corpus, send = pipeline.loaded.corpus, Sending(pipeline.world, None)
     train = len(corpus.held_out) == 0
     if pipeline.first_evaluated is not None and pipeline.first_evaluated[0] == t:
         _, samples, exact = pipeline.first_evaluated

@@ -23,10 +23,10 @@ def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
 
 
 def fetch(
-    ingredients: LoadedJob, job: Job, device: torch.device, samples: Sequence[int], *, train: bool
+    loaded: LoadedJob, job: Job, device: torch.device, samples: Sequence[int], *, train: bool
 ) -> tuple[Tensor, ...]:
     """The batch of these samples on `device`, floating-point inputs in the parameters' dtype."""
-    source = ingredients.corpus.train if train else ingredients.corpus.held_out
+    source = loaded.corpus.train if train else loaded.corpus.held_out
     dtype = DTYPES[job.run.precision]
     return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in source.batch(samples))
 

@@ -157,7 +157,9 @@ class MeanValues:
 
     async def _largest(self, step: int, counts: Tensor) -> Tensor:
         tag = Tag("mean", step, ("counters",))
-        return await settle(self._world, self._replicas, tag, counts.cpu(), lambda said: torch.stack(said).amax(0))
+        return await settle(
+            self._world, self._replicas, tag, counts.cpu(), lambda reports: torch.stack(reports).amax(0)
+        )
 
     def _compare(self, counted: Mapping[str, Tensor]) -> tuple[float, float]:
         """Find those of `counted` that are further from their mean than rounding moves them."""

@@ -97,10 +97,12 @@ class DropCompute:
             return math.inf
         mine = torch.tensor([[*row, wait] for row, wait in zip(rows, waits, strict=True)], dtype=torch.float64)
         like = mine.new_zeros(1)
-        return float(await settle(world, world.peers, Tag(THRESHOLD, t), mine, _from, answer=like, ragged=True))
+        return float(
+            await settle(world, world.peers, Tag(THRESHOLD, t), mine, _threshold_from, answer=like, ragged=True)
+        )
 
 
-def _from(found: Sequence[Tensor]) -> Tensor:
+def _threshold_from(found: Sequence[Tensor]) -> Tensor:
     """The threshold, from every worker's latencies with the total step time in the last column."""
     widest = max(rows.shape[1] for rows in found) - 1
     padded = [torch.nn.functional.pad(r[:, :-1], (0, widest - (r.shape[1] - 1)), value=math.nan) for r in found]

@@ -117,22 +117,22 @@ async def forward(
 
 def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
     """The held-out batches that this pipeline replica evaluates."""
-    assert pipeline.ingredients is not None
-    held_out, job = pipeline.ingredients.corpus.held_out, pipeline.job
+    assert pipeline.loaded is not None
+    held_out, job = pipeline.loaded.corpus.held_out, pipeline.job
     micro, routes = job.batch.micro, pipeline.routes
     count = min(job.run.eval_batches, -(-len(held_out) // micro))
     if pipeline.route not in routes:
         return []
     mine = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
     if pipeline.world.open and not own and any(route.share for route in routes):
-        mine = _dealt(count, [route.share for route in routes], routes.index(pipeline.route))
+        mine = _assigned(count, [route.share for route in routes], routes.index(pipeline.route))
     found: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
     if pipeline.route.segments[0].ops:
         return found
     return [part for batch in found for part in micro_batches(batch, pipeline.micro)]  # a joiner's may be smaller
 
 
-def _dealt(count: int, shares: Sequence[int], me: int) -> list[int]:
+def _assigned(count: int, shares: Sequence[int], me: int) -> list[int]:
     """The batches of replica `me`, if each batch goes to the replica that would finish it first."""
     finished = sorted(((k + 1) / share, n) for n, share in enumerate(shares) if share for k in range(count))
     return [k for k, (_, n) in enumerate(finished[:count]) if n == me]

@@ -30,23 +30,23 @@ LODGING, MOVES = "expert-lodging", "expert-moves"
 class ExpertGroup(Group):
     """A `Group` that also moves experts between members."""
 
-    _housed = False
+    _has_valid_experts = False
     """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
 
     async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
-        assert parts.residents is not None and self._first_plan.experts is not None
+        assert parts.local_experts is not None and self._first_plan.experts is not None
         if not self._world.numeric:
-            raise UserError("members cannot come and go in timing mode", hint="leave out --timing")
-        if self._came and not self._housed:
-            parts.residents.move_out([*parts.residents.experts])
-        self._housed = True
-        found = homes(
+            raise UserError("an elastic run with experts cannot be simulated in timing mode", hint="leave out --timing")
+        if self._is_joiner and not self._has_valid_experts:
+            parts.local_experts.move_out([*parts.local_experts.experts])
+        self._has_valid_experts = True
+        placement = homes(
             [(n, e) for n, layer in enumerate(self._first_plan.experts.layers) for e in range(len(layer.homes))],
-            await self._hear(parts.residents, done),
+            await self._gather_holdings(parts.local_experts, done),
         )
-        await self._move(parts.residents, found)
+        await self._move(parts.local_experts, placement)
         layers = tuple(
-            replace(layer, homes=tuple(found[n, e].peer for e in range(len(layer.homes))))
+            replace(layer, homes=tuple(placement[n, e].peer for e in range(len(layer.homes))))
             for n, layer in enumerate(self._first_plan.experts.layers)
         )
         self._experts = replace(self._first_plan.experts, layers=layers)
@@ -54,61 +54,65 @@ class ExpertGroup(Group):
 
     def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
         super().resume(parts, done, meta)
-        self._housed = True
+        self._has_valid_experts = True
 
     def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
         plan = replace(super()._remaining(speeds), experts=self._experts)
         homes = {spec: (self._experts.home(name),) for spec in plan.blocks if (name := plan.expert_of(spec))}
         return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
 
-    async def _begin(self, parts: Parts, found: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
+    async def _begin(self, parts: Parts, recovery: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
         assert isinstance(parts.trainer, ExpertTrainer)
         parts.trainer.serve()
-        return await super()._begin(parts, found, sends)
+        return await super()._begin(parts, recovery, sends)
 
-    async def _hear(self, residents: LocalExperts, done: int) -> dict[Peer, Lodging]:
+    async def _gather_holdings(self, local_experts: LocalExperts, done: int) -> dict[Peer, Lodging]:
         members = self._world.members
-        copies = tuple((name, message.tag.step) for name, message in sorted(residents.copies.items()))
-        mine = Lodging(done=done, lives=tuple(sorted(residents.experts)), copies=copies)
+        copies = tuple((name, message.tag.step) for name, message in sorted(local_experts.copies.items()))
+        mine = Lodging(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
         return await gather(self._world, Tag(LODGING, members.since, (members.epoch,)), mine)
 
-    async def _move(self, residents: LocalExperts, found: Mapping[Name, Home]) -> None:
+    async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, Home]) -> None:
         """Send and receive the experts that move. A sender frees an expert once it has been sent."""
         world, me = self._world, self._world.me
         sends = list[Task[None]]()
-        for name, home in found.items():
+        for name, home in placement.items():
             if home.source == me != home.peer:
                 if not home.copied:  # it stays here as a copy
-                    body = await world.run(partial(residents.state, name), Work("copy", lane="serve"))
-                    residents.keep(Message(me, Tag(MOVES, world.members.since, name), body))
-                sends.append(world.spawn(world.send(home.peer, self._moving(name), residents.copies[name].body), MOVES))
-        anew = None
-        for name, home in found.items():
+                    body = await world.run(partial(local_experts.state, name), Work("copy", lane="serve"))
+                    local_experts.keep(Message(me, Tag(MOVES, world.members.since, name), body))
+                sends.append(
+                    world.spawn(world.send(home.peer, self._move_tag(name), local_experts.copies[name].body), MOVES)
+                )
+        initial_model = None
+        for name, home in placement.items():
             if home.peer != me or (home.source == me and not home.copied):
                 continue
-            if home.source is None and anew is None:
+            if home.source is None and initial_model is None:
                 load = partial(loading.unloaded, self._job)
-                anew = (await world.run(load, Work("load", lane="to_device", slow=True))).model
+                initial_model = (await world.run(load, Work("load", lane="to_device", slow=True))).model
             message = None
             if home.source is not None:
                 own = home.source == me
-                message = residents.copies[name] if own else await world.recv(self._moving(name), source=home.source)
-            await world.run(partial(_move_in, residents, name, message, anew), Work("take", lane="update"))
+                message = (
+                    local_experts.copies[name] if own else await world.recv(self._move_tag(name), source=home.source)
+                )
+            await world.run(partial(_move_in, local_experts, name, message, initial_model), Work("take", lane="update"))
             world.event("expert moves in", expert=list(name), source=home.source, copied=home.copied)
         for send in sends:
             await send
-        residents.move_out([name for name in residents.experts if found[name].peer != me])
+        local_experts.move_out([name for name in local_experts.experts if placement[name].peer != me])
 
-    def _moving(self, name: Name) -> Tag:
+    def _move_tag(self, name: Name) -> Tag:
         members = self._world.members
         return Tag(MOVES, members.since, (members.epoch, *name))
 
 
-def _move_in(residents: LocalExperts, name: Name, message: Message | None, anew: Any) -> None:
+def _move_in(local_experts: LocalExperts, name: Name, message: Message | None, initial_model: Any) -> None:
     if message is None:
-        residents.move_in(name, None, anew)
+        local_experts.move_in(name, None, initial_model)
         return
     try:
-        residents.move_in(name, transfer.unpack(message))
+        local_experts.move_in(name, transfer.unpack(message))
     except (UserError, ValueError) as error:
         raise BadMessage(message.source, message.tag.step, f"{MOVES}: {error}") from error

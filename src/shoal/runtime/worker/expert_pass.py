@@ -47,7 +47,7 @@ class ExpertPass:
         self._sections = 0
         self._passage: Passage | None = None
         if model is not None:
-            (stage,), loaded = pipeline.stages.values(), pipeline.ingredients
+            (stage,), loaded = pipeline.stages.values(), pipeline.loaded
             assert loaded is not None
             self._passage = Passage(
                 model,
@@ -106,7 +106,7 @@ class ExpertPass:
             then: the layer whose experts are needed next.
         """
         samples, costs = self._count, self._plan.costs
-        mine = (costs.backward_flops if back else costs.forward_flops) - self._elsewhere(back)
+        mine = (costs.backward_flops if back else costs.forward_flops) - self._expert_flops(back)
         self._sections += 1
         work = Work(
             "backward" if back else "forward" if self._train else "evaluate",
@@ -122,7 +122,7 @@ class ExpertPass:
         with precision(self._p.job, self._p.world.device), nullcontext() if self._train else torch.no_grad():
             return go(self._passage)
 
-    def _elsewhere(self, back: bool) -> float:
+    def _expert_flops(self, back: bool) -> float:
         """FLOPs per sample in the experts, without their recomputation, which a plan's costs exclude too."""
         each = BACKWARD_FLOPS - FORWARD_FLOPS if back else FORWARD_FLOPS
         tokens = self._plan.tokens_per_sample

@@ -27,7 +27,7 @@ from shoal.runtime.worker.step import Ready
 from shoal.runtime.worker.trainer import Trainer
 
 DONE, COPY, LAST = "experts-done", "expert-copy", "expert-last"
-BEHIND = -1
+BACKGROUND = -1
 """Priority of copies: training does not wait for them."""
 
 
@@ -56,17 +56,17 @@ class ExpertStep:
 
     async def go(self) -> None:
         """Compute the step's gradients."""
-        tasks = [self.world.spawn(self._through(m), "micro-batch") for m in range(len(self._micros))]
+        tasks = [self.world.spawn(self._run_micro_batch(m), "micro-batch") for m in range(len(self._micros))]
         for task in tasks:
             loss, weight = await task
             self.loss, self.weight = self.loss + loss, self.weight + weight
         await self._seal()
         self.clock.append(self.world.now())
 
-    async def _through(self, m: int) -> tuple[float, float]:
-        way = self._begin(m)
-        loss, weight = await way.forward()
-        await way.backward(self.p.norm, weight / self.p.norm)
+    async def _run_micro_batch(self, m: int) -> tuple[float, float]:
+        expert_pass = self._begin(m)
+        loss, weight = await expert_pass.forward()
+        await expert_pass.backward(self.p.norm, weight / self.p.norm)
         return loss, weight
 
     async def _seal(self) -> None:
@@ -92,14 +92,16 @@ class ExpertStep:
 class ExpertTrainer(Trainer):
     """A `Trainer` for plans with experts. `more` is passed to it."""
 
-    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, *, residents: LocalExperts, **more: Any) -> None:
+    def __init__(
+        self, world: World, plan: Plan, pipeline: Pipeline, *, local_experts: LocalExperts, **more: Any
+    ) -> None:
         super().__init__(world, plan, pipeline, **more)
         assert plan.experts is not None
         job, wanted, self._ahead = pipeline.job, plan.experts, plan.experts.ahead
         within = partial(precision, job, world.device)
-        self.host = Host(world, residents.experts, rate=self._rate, clip=job.optimizer.clip, within=within)
+        self.host = Host(world, local_experts.experts, rate=self._rate, clip=job.optimizer.clip, within=within)
         self._asking = Asking(world, self.host, plan.peers, grace_s=wanted.grace_s, expiry_s=wanted.expiry_s)
-        self._residents, self._copy_every = residents, wanted.copy_every
+        self._local_experts, self._copy_every = local_experts, wanted.copy_every
         self._serving: list[Task[None]] = []
         self._finished = False
 
@@ -113,23 +115,25 @@ class ExpertTrainer(Trainer):
     def serve(self) -> None:
         """Start answering other peers' requests."""
         if not self._serving and len(self._world.peers) > 1:
-            self._serving = [self._world.spawn(each, "experts") for each in (self.host.serve(), self._keep())]
+            self._serving = [
+                self._world.spawn(each, "experts") for each in (self.host.serve(), self._receive_backups())
+            ]
 
-    async def _keep(self) -> None:
+    async def _receive_backups(self) -> None:
         """Receive backup copies of remote experts."""
         while True:
             with suppress(Late):
                 message = await self._world.recv_any(COPY)
-                self._residents.keep(message)
+                self._local_experts.keep(message)
 
     async def _copy(self, t: int, to: Collection[Peer], kind: str = COPY) -> list[Task[None]]:
         """Send backups of the local experts after `t` steps, in the background."""
         sends = []
-        for name in sorted(self._residents.experts) if to else ():
+        for name in sorted(self._local_experts.experts) if to else ():
             async with self.still():
-                body = await self._world.run(partial(self._residents.state, name), Work("copy", lane="serve"))
+                body = await self._world.run(partial(self._local_experts.state, name), Work("copy", lane="serve"))
             for peer in to:
-                send = self._world.send(peer, Tag(kind, t, name), body, priority=BEHIND)
+                send = self._world.send(peer, Tag(kind, t, name), body, priority=BACKGROUND)
                 sends.append(self._world.spawn(send, kind))
         return sends
 
@@ -141,7 +145,7 @@ class ExpertTrainer(Trainer):
             for e, home in enumerate(layer.homes):
                 if home in of:
                     take = partial(self._world.recv, Tag(LAST, t, (n, e)), source=home)
-                    self._residents.keep(await patiently(take))
+                    self._local_experts.keep(await patiently(take))
         for send in sends:
             await send
 
@@ -152,10 +156,10 @@ class ExpertTrainer(Trainer):
             await self._exchange(t, to=others, of=others)
 
     def copies(self) -> transfer.State:
-        return self._residents.kept()
+        return self._local_experts.kept()
 
     def hold(self, names: Collection[str]) -> None:
-        self._residents.hold(names)
+        self._local_experts.hold(names)
 
     async def step(self, t: int) -> Tally:
         tally = await super().step(t)
@@ -167,7 +171,7 @@ class ExpertTrainer(Trainer):
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
         self.serve()
-        model, room = None if self.pipeline.ingredients is None else self.pipeline.ingredients.model, Room(self._ahead)
+        model, room = None if self.pipeline.loaded is None else self.pipeline.loaded.model, Room(self._ahead)
 
         def begin(m: int) -> ExpertPass:
             return ExpertPass(self.pipeline, self._plan, self._asking, t, m, micros[m], model=model, room=room)
@@ -178,8 +182,8 @@ class ExpertTrainer(Trainer):
         self.serve()
         loss = weight = 0.0
         for k, samples in enumerate(batches(self.pipeline, own=own)):
-            way = ExpertPass(self.pipeline, self._plan, self._asking, t, k, samples, model=mean)
-            more, targets = await way.forward()
+            expert_pass = ExpertPass(self.pipeline, self._plan, self._asking, t, k, samples, model=mean)
+            more, targets = await expert_pass.forward()
             loss, weight = loss + more, weight + targets
         return loss, weight
 
@@ -202,4 +206,4 @@ class ExpertTrainer(Trainer):
     async def _all_done(self) -> None:
         """Wait until all peers have done their last step."""
         self.serve()
-        await settle(self._world, self._plan.peers, Tag(DONE), {}, lambda said: {}, patient=True)
+        await settle(self._world, self._plan.peers, Tag(DONE), {}, lambda reports: {}, patient=True)

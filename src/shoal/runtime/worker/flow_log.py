@@ -44,5 +44,5 @@ class Book:
     sealed: dict[Key, Tensor] = field(default_factory=dict)
 
 
-def last_one(peer: Peer, t: int) -> PeerLost:
+def last_holder_lost(peer: Peer, t: int) -> PeerLost:
     return PeerLost(peer, t, "was the last peer that held its part of the model")

@@ -27,15 +27,15 @@ from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import Late, PeerLost
 from shoal.runtime.flows import Flow, control_messages, flows_of
-from shoal.runtime.worker.flow_log import GRADIENT, VALUE, Book, Made, last_one
+from shoal.runtime.worker.flow_log import GRADIENT, VALUE, Book, Made, last_holder_lost
 from shoal.runtime.worker.pipeline import Pipeline, Sending
 from shoal.runtime.worker.pools import Job, crossing
 from shoal.runtime.worker.stage import Stage
 from shoal.runtime.worker.step import Ready
-from shoal.runtime.worker.tied_parameters import Variables
+from shoal.runtime.worker.tied_parameters import TiedParameters
 from shoal.utils.gpu import Number, total
 
-WANT, DONE, WORD = "flow-want", "flow-done", "flow-word"
+WANT, DONE, ANNOUNCE = "flow-want", "flow-done", "flow-word"
 
 
 class FlowStep:
@@ -74,11 +74,11 @@ class FlowStep:
         self._events: dict[Made, asyncio.Event] = {}
         self._jobs: dict[Job, Task[None]] = {}
         self._busy = 0
-        self._beside: list[Task[Any]] = []  # tasks that serve other peers
-        self._news = asyncio.Event()
+        self._background: list[Task[Any]] = []  # tasks that serve other peers
+        self._changed = asyncio.Event()
         self._stuck = ""  # a failed peer that was the last of its pool
         self._failure: PeerLost | None = None
-        self._variables = Variables(pipeline, self.t, Sending(self.world, None))
+        self._variables = TiedParameters(pipeline, self.t, Sending(self.world, None))
 
     @property
     def loss(self) -> float:
@@ -112,40 +112,40 @@ class FlowStep:
         leader = self.world.members.leader
         for kind in (VALUE, GRADIENT, WANT):
             self.world.discard(kind, before_step=self.t)  # unused messages of earlier steps
-        self._aside(self._serve())
-        self._take_over()
+        self._spawn(self._serve())
+        self._start_assigned()
         try:
             await (self._lead() if leader == self.me else self._follow(leader))
         finally:
-            for task in (*self._beside, *self._jobs.values()):
+            for task in (*self._background, *self._jobs.values()):
                 task.cancel()
 
     # --------------------------------------------------------------------------------------------------- scheduling
 
-    def _take_over(self) -> None:
+    def _start_assigned(self) -> None:
         """Start every pass that is assigned to this peer and not yet started."""
         for job in self.book.ways.of(self.me, self.gone, list(self.p.stages)):
-            self._take(job)
+            self._start_pass(job)
 
-    def _take(self, job: Job) -> None:
+    def _start_pass(self, job: Job) -> None:
         if job not in self._jobs and job not in self.book.done:
             self._busy += 1
-            self._jobs[job] = self.world.spawn(self._carry(*job), "flow")
+            self._jobs[job] = self.world.spawn(self._run_pass(*job), "flow")
 
-    def _lose(self, peer: Peer) -> None:
+    def _mark_failed(self, peer: Peer) -> None:
         if peer not in self.gone:
             self.gone.add(peer)
             self.world.event("flow-lost", step=self.t, peer=peer)
-            self._take_over()
-            self._news.set()
+            self._start_assigned()
+            self._changed.set()
 
-    async def _carry(self, m: int, k: int) -> None:
+    async def _run_pass(self, m: int, k: int) -> None:
         try:
             await self._pass(m, k)
         except PeerLost as lost:
             self._stuck = lost.peer
         self._busy -= 1
-        self._news.set()
+        self._changed.set()
 
     async def _pass(self, m: int, k: int) -> None:
         """The forward and backward pass of micro-batch `m` at local stage `k`."""
@@ -153,7 +153,7 @@ class FlowStep:
         room = self._rooms.get(k)
         if (VALUE, m, k) not in self.book.made:
             inputs = await self._fetch(VALUE, m, k - 1, to=k) if k else {}
-            async with self._turns.turn(self._urgency("F", m, k), room):
+            async with self._turns.turn(self._priority("F", m, k), room):
                 sizes = self._sizes(m, k, inputs)
                 work = self.p.work(stage, "F", samples, self.t, m)
                 made = await self._timed(partial(self._forward, stage, m, inputs), work, sizes)
@@ -161,7 +161,7 @@ class FlowStep:
         elif room is not None:
             room.free -= 1
         gradients = await self._fetch(GRADIENT, m, k + 1, to=k) if k < self._last else {}
-        async with self._turns.turn(self._urgency("B", m, k)):
+        async with self._turns.turn(self._priority("B", m, k)):
             sizes = self._gradient_sizes(m, k)
             work = self.p.work(stage, "B", samples, self.t, m)
             made = await self._timed(partial(self._backward, stage, m, gradients), work, sizes)
@@ -178,7 +178,7 @@ class FlowStep:
         self.computed_s += self.world.now() - began
         return made
 
-    def _urgency(self, kind: str, m: int, k: int) -> int:
+    def _priority(self, kind: str, m: int, k: int) -> int:
         """Backward passes come first, and late stages before early ones, because they free activation memory."""
         count, depth = len(self.book.micros), self._last + 1
         return m * depth + k if kind == "B" else count * depth + (self._last - k) * count + m
@@ -199,12 +199,12 @@ class FlowStep:
         to = k + 1 if kind == VALUE else k - 1
         flow = self.book.ways.flows[m]
         if 0 <= to <= self._last and self._fresh and flow[k] == self.me != flow[to]:
-            self._hand(flow[to], key)
+            self._send_result(flow[to], key)
 
-    def _hand(self, to: Peer, key: Made) -> None:
+    def _send_result(self, to: Peer, key: Made) -> None:
         kind, m, k = key
         for edge in self._edges(kind, k):
-            self._aside(self._send(to, Tag(kind, self.t, (m, k, edge.value)), self.book.made[key][edge.value]))
+            self._spawn(self._send(to, Tag(kind, self.t, (m, k, edge.value)), self.book.made[key][edge.value]))
 
     async def _send(self, to: Peer, tag: Tag, body: Payload) -> None:
         with suppress(PeerLost):  # its substitute will request the result
@@ -216,9 +216,9 @@ class FlowStep:
         while edges:
             holder = self.book.ways.holder(m, k, self.gone)
             if holder is None:
-                raise last_one(self.book.ways.flows[m][k], self.t)
+                raise last_holder_lost(self.book.ways.flows[m][k], self.t)
             if holder == self.me:
-                self._take((m, k))
+                self._start_pass((m, k))
                 await self._event(key).wait()
                 made = self.book.made[key]
                 return {e.value: Message(self.me, Tag(kind, self.t, (m, k, e.value)), made[e.value]) for e in edges}
@@ -229,7 +229,7 @@ class FlowStep:
                 tags = {edge.value: Tag(kind, self.t, (m, k, edge.value)) for edge in edges}
                 return {value: await self.world.recv(tag, source=holder) for value, tag in tags.items()}
             except PeerLost:
-                self._lose(holder)
+                self._mark_failed(holder)
         return {}
 
     async def _serve(self) -> None:
@@ -238,12 +238,12 @@ class FlowStep:
             with suppress(Late):
                 asked = await self.world.recv_any(WANT, match=lambda message: message.tag.step == self.t)
                 kind, m, k = asked.tag.part
-                self._take((m, k))  # type: ignore[arg-type]
-                self._aside(self._answer(asked.source, (kind, m, k)))  # type: ignore[arg-type]
+                self._start_pass((m, k))  # type: ignore[arg-type]
+                self._spawn(self._answer(asked.source, (kind, m, k)))  # type: ignore[arg-type]
 
     async def _answer(self, to: Peer, key: Made) -> None:
         await self._event(key).wait()
-        self._hand(to, key)
+        self._send_result(to, key)
 
     def _event(self, key: Made) -> asyncio.Event:
         if key not in self._events:
@@ -252,8 +252,8 @@ class FlowStep:
                 self._events[key].set()
         return self._events[key]
 
-    def _aside(self, coro: Coroutine[Any, Any, None]) -> None:
-        self._beside.append(self.world.spawn(coro, "flows"))
+    def _spawn(self, coro: Coroutine[Any, Any, None]) -> None:
+        self._background.append(self.world.spawn(coro, "flows"))
 
     # ------------------------------------------------------------------------------------------------- computations
 
@@ -323,41 +323,41 @@ class FlowStep:
         others = [peer for peer in self.world.peers if peer != self.me]
         told: dict[Peer, dict[str, Any]] = {}
         for peer in others:
-            self._aside(self._listen(peer, told))
+            self._spawn(self._listen(peer, told))
         known, number = set[Peer](), 0
         while True:
             living = [peer for peer in others if peer not in self.gone]
             if known != self.gone & set(self.world.peers):
                 known, number = self.gone & set(self.world.peers), number + 1
-                await self._tell(living, number, {"gone": sorted(known)})
+                await self._announce(living, number, {"gone": sorted(known)})
                 continue
-            if stuck := next((said["stuck"] for said in told.values() if said["stuck"]), self._stuck):
-                await self._tell(living, number + 1, {"stuck": stuck})
-                raise last_one(stuck, self.t)
+            if stuck := next((report["stuck"] for report in told.values() if report["stuck"]), self._stuck):
+                await self._announce(living, number + 1, {"stuck": stuck})
+                raise last_holder_lost(stuck, self.t)
             if not self._busy and all(peer in told and told[peer]["heard"] == number for peer in living):
                 break
-            await self._hear_news()
+            await self._wait_for_change()
         reports = {self.me: await self._report(number), **{peer: told[peer] for peer in living}}
-        found = {peer: said["flows"] for peer, said in reports.items()}
+        found = {peer: report["flows"] for peer, report in reports.items()}
         over = {
-            "weights": {m: weight for said in reports.values() for m, weight in said["weights"].items()},
+            "weights": {m: weight for report in reports.values() for m, weight in report["weights"].items()},
             "flows": [] if None in found.values() else flows_of(found, self._last),
         }
         self._end(over)
-        await self._tell(living, number + 1, over)
+        await self._announce(living, number + 1, over)
 
     async def _report(self, heard: int) -> dict[str, Any]:
         """This peer's idle report, after `heard` announcements of the leader."""
         weights = {str(m): total([weight]) for m, weight in self.book.weights.items()}
         return {"heard": heard, "weights": weights, "flows": await self._records(), "stuck": self._stuck}
 
-    def _end(self, word: Mapping[str, Any]) -> None:
-        self.weights = {int(m): float(weight) for m, weight in word["weights"].items()}
-        self.found = [tuple(map(str, flow)) for flow in word["flows"]]
+    def _end(self, announcement: Mapping[str, Any]) -> None:
+        self.weights = {int(m): float(weight) for m, weight in announcement["weights"].items()}
+        self.found = [tuple(map(str, flow)) for flow in announcement["flows"]]
 
-    async def _tell(self, peers: Sequence[Peer], number: int, word: Mapping[str, Any]) -> None:
+    async def _announce(self, peers: Sequence[Peer], number: int, announcement: Mapping[str, Any]) -> None:
         for peer in peers:
-            await self._send(peer, Tag(WORD, self.t, (number,)), control_messages.said(self.world, word))
+            await self._send(peer, Tag(ANNOUNCE, self.t, (number,)), control_messages.said(self.world, announcement))
 
     async def _listen(self, peer: Peer, told: dict[Peer, dict[str, Any]]) -> None:
         number = 0
@@ -368,10 +368,10 @@ class FlowStep:
             except Late:
                 continue
             except PeerLost:
-                self._lose(peer)
+                self._mark_failed(peer)
                 return
             finally:
-                self._news.set()
+                self._changed.set()
 
     async def _follow(self, leader: Peer) -> None:
         """Report to the leader whenever this peer is idle, until the leader ends the step."""
@@ -381,24 +381,26 @@ class FlowStep:
             nonlocal heard
             while not over.is_set():
                 try:
-                    word = control_messages.heard(await self.world.recv(Tag(WORD, self.t, (heard + 1,)), source=leader))
+                    announcement = control_messages.heard(
+                        await self.world.recv(Tag(ANNOUNCE, self.t, (heard + 1,)), source=leader)
+                    )
                 except Late:
                     continue
                 except PeerLost as lost:
                     self._failure = lost
-                    self._news.set()
+                    self._changed.set()
                     return
                 heard += 1
-                if "stuck" in word:
-                    self._failure = last_one(word["stuck"], self.t)
-                if "weights" in word:
-                    self._end(word)
+                if "stuck" in announcement:
+                    self._failure = last_holder_lost(announcement["stuck"], self.t)
+                if "weights" in announcement:
+                    self._end(announcement)
                     over.set()
-                for peer in word.get("gone", ()):
-                    self._lose(peer)
-                self._news.set()
+                for peer in announcement.get("gone", ()):
+                    self._mark_failed(peer)
+                self._changed.set()
 
-        self._aside(listen())
+        self._spawn(listen())
         reported, number = -1, 0
         while not over.is_set():
             if (not self._busy or self._stuck) and reported != heard:
@@ -407,11 +409,11 @@ class FlowStep:
                 await self.world.send(leader, Tag(DONE, self.t, (number,)), report)
                 number += 1
                 continue
-            await self._hear_news()
+            await self._wait_for_change()
 
-    async def _hear_news(self) -> None:
-        self._news.clear()
-        await self._news.wait()
+    async def _wait_for_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
         if self._failure is not None:
             raise self._failure
 

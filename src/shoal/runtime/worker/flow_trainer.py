@@ -20,7 +20,7 @@ from shoal.runtime.worker.step import Ready
 from shoal.runtime.worker.trainer import Trainer
 
 SECONDS, FOUND = "flow-seconds", "flow-found"
-AGAIN = 100
+SEARCH_EVERY = 100
 """Steps between two flow searches, since machines and links change. The first search uses the planned times."""
 
 
@@ -33,14 +33,14 @@ class FlowTrainer(Trainer):
         self.flows: Sequence[Flow] = ()
         self._steps = 0
         self._search: tuple[Finder, Task[None]] | None = None
-        self._now: FlowStep | None = None
+        self._current: FlowStep | None = None
         self._book: Book | None = None  # of an interrupted step
         self._seconds = self._planned_seconds()
 
     @property
     def begun(self) -> Book | None:
         """The log of the unfinished step, if any."""
-        return self._book if self._now is None else self._now.book
+        return self._book if self._current is None else self._current.book
 
     def take_back(self) -> None:
         """Restore the local gradients of an interrupted step if synchronisation had begun. Call it in a computation."""
@@ -71,15 +71,15 @@ class FlowTrainer(Trainer):
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> FlowStep:
         more = {"rooms": self.rooms(len(micros)), "records": self._records}
         if self._book is not None:
-            self._now, self._book = FlowStep(self.pipeline, self._book, ready, fresh=False, **more), None
-            return self._now
+            self._current, self._book = FlowStep(self.pipeline, self._book, ready, fresh=False, **more), None
+            return self._current
         flows = [self.flows[m % len(self.flows)] for m in range(len(micros))] if self.flows else None
         book = Book(t, Ways(tuple(flows or plain(self._pools, len(micros))), self._pools), micros)
-        if self._search is None and self._steps % AGAIN == 0:
+        if self._search is None and self._steps % SEARCH_EVERY == 0:
             finder = self._finder(t, len(micros))
             self._search = finder, self._world.spawn(finder.go(), "find flows")
-        self._now = FlowStep(self.pipeline, book, ready, **more)
-        return self._now
+        self._current = FlowStep(self.pipeline, book, ready, **more)
+        return self._current
 
     async def _records(self) -> list[Any] | None:
         if self._search is None:
@@ -92,7 +92,7 @@ class FlowTrainer(Trainer):
 
     async def step(self, t: int) -> Tally:
         tally = await super().step(t)
-        step, self._now, self._steps = self._now, None, self._steps + 1
+        step, self._current, self._steps = self._current, None, self._steps + 1
         assert step is not None
         if step.found:
             self.flows, self._search = step.found, None
@@ -134,7 +134,7 @@ class FlowTrainer(Trainer):
 
     def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
         """The global batch of step `t`."""
-        loaded, job = self.pipeline.ingredients, self.pipeline.job
+        loaded, job = self.pipeline.loaded, self.pipeline.job
         if loaded is None:
             return range(job.batch.size)
         return samples_of(loaded.corpus.train, job.run.seed, t, size=job.batch.size)

@@ -63,8 +63,8 @@ async def gather(
         place = _place(state, name)
         assert place is not None, f"the local model has {name}"
         place.copy_(tensor)
-    for device, said in zip(devices[1:], told[1:], strict=True):
-        names = said.get("names")
+    for device, report in zip(devices[1:], told[1:], strict=True):
+        names = report.get("names")
         places = {n: _place(state, n) for n in names if isinstance(n, str)} if isinstance(names, list) else {}
         known = {name: place for name, place in places.items() if place is not None}
         if not isinstance(names, list) or len(known) != len(names) or not _names(plan, device) <= known.keys():

@@ -30,31 +30,31 @@ from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._protocol import Lagging
 from shoal.runtime.worker import replica_transfer
 from shoal.runtime.worker.census import TRANSFER_S, gather
-from shoal.runtime.worker.handshake import align_members, brief, refuse_unlike
+from shoal.runtime.worker.handshake import align_members, brief, refuse_mismatch
 from shoal.runtime.worker.links import LinkMeter
-from shoal.runtime.worker.lora_phases import rest_a, turns_of
+from shoal.runtime.worker.lora_phases import freeze_a, phases_of
 from shoal.runtime.worker.member_state import (
     NEW,
     MemberState,
     RecoveryPlan,
-    course,
     heads_of,
-    keeps_local_steps,
     owed,
+    plan_recovery,
+    uses_local_steps,
 )
 from shoal.runtime.worker.replanning import remaining
 from shoal.runtime.worker.setup import Parts, assemble, hello
 from shoal.runtime.worker.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
 from shoal.utils import registry
 
-STANDING, WHERE, BEGINS = "standing", "where", "begins"
+MEMBER_STATE, WHERE, BEGINS = "standing", "where", "begins"
 RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
-FAR = (1e9, 1.0)
+LAST_RESORT_LINK = (1e9, 1.0)
 """(latency in s, bandwidth in B/s) that makes a link the last resort."""
-REMEMBERED = 64
+MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
-_STANDINGS = TypeAdapter(MemberState)
+_MEMBER_STATES = TypeAdapter(MemberState)
 
 
 class Group:
@@ -66,12 +66,12 @@ class Group:
     """
 
     def __init__(self, world: World, job: Job, plan: Plan) -> None:
-        _refuse(job, plan)
+        _refuse_inelastic(job, plan)
         self._world, self._job, self._first_plan = world, job, plan
         self.plan = plan
         """The plan for the current members."""
-        self._mine = MemberState()
-        self._came = world.members.mark == 0
+        self._state = MemberState()
+        self._is_joiner = world.members.mark == 0
         """Whether this worker joins a run that already exists."""
         self._first: dict[Peer, int] = {}
         self._distrusted: set[Peer] = set()
@@ -96,12 +96,12 @@ class Group:
     @property
     def again(self) -> int:
         """The number of samples that were drawn again because their work was lost in a failure."""
-        return self._mine.again
+        return self._state.again
 
     @property
     def twice(self) -> int:
         """The number of samples that both sides of a network partition trained on."""
-        return self._mine.twice
+        return self._state.twice
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it."""
@@ -133,88 +133,90 @@ class Group:
         if not parts.trainer.pace.speed and len(members.peers) > 1 and self._first_plan.experts is None:
             half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
             await parts.trainer.probe([1, min(parts.trainer.pipeline.micro, half_share)])
-        said = await self._hear_all(parts, done, more)
-        self.since = since = max(members.since, *(one.done for one in said.values()))
-        tuner = self._tuner(said)
+        reports = await self._gather_states(parts, done, more)
+        self.since = since = max(members.since, *(one.done for one in reports.values()))
+        tuner = self._tuner(reports)
         choice = tuner.choose()
         local = self._adaptive and choice.options is None
-        continues = local and keeps_local_steps(said)
-        found = course(said, [block.nbytes for block in parts.blocks], local=local)
+        continues = local and uses_local_steps(reports)
+        recovery = plan_recovery(reports, [block.nbytes for block in parts.blocks], local=local)
         if self._adaptive:
-            takes = (replace(take, mixing=LOCAL if continues else ADAPTIVE) for take in found.takes)
-            found = replace(found, takes=tuple(takes))
+            transfers = (replace(transfer, mixing=LOCAL if continues else ADAPTIVE) for transfer in recovery.transfers)
+            recovery = replace(recovery, transfers=tuple(transfers))
         # A member that returns from an earlier lineage is behind, and is not counted.
-        lines = {one.line for one in said.values() if one.line != NEW and one.done == since}
-        halves = [[one for one in said.values() if one.line == line] for line in lines]
-        self.owes = owed([one.done == since > one.seen_to for one in half] for half in halves)
-        self.owes_checkpoint = owed([one.unsaved for one in half] for half in halves)
-        if not found.lines and world.numeric and (since or not any(one.founder for one in said.values())):
+        lines = {one.line for one in reports.values() if one.line != NEW and one.done == since}
+        partitions = [[one for one in reports.values() if one.line == line] for line in lines]
+        self.owes = owed([one.done == since > one.seen_to for one in partition] for partition in partitions)
+        self.owes_checkpoint = owed([one.unsaved for one in partition] for partition in partitions)
+        if not recovery.lines and world.numeric and (since or not any(one.founder for one in reports.values())):
             hint = "join another run, or continue from a checkpoint with --resume"
             raise UserError("the run is over: no remaining member has its model", hint=hint)
-        example = min((peer for peer, one in said.items() if one.line != NEW), default=members.leader)
-        refuse_unlike(said[world.me].hello, said[example].hello, example)
-        briefs = {peer: one.hello for peer, one in said.items()}
+        example = min((peer for peer, one in reports.items() if one.line != NEW), default=members.leader)
+        refuse_mismatch(reports[world.me].hello, reports[example].hello, example)
+        briefs = {peer: one.hello for peer, one in reports.items()}
         if await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
             self._brief = {}
-        sends = await replica_transfer.give(world, parts, found)
-        for block in parts.blocks if continues and not self._mine.local else ():
+        sends = await replica_transfer.give(world, parts, recovery)
+        for block in parts.blocks if continues and not self._state.local else ():
             block.mixing_state.clear()
-        await replica_transfer.take(world, parts, found, said)
+        await replica_transfer.take(world, parts, recovery, reports)
         for block in parts.blocks:
             if not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
                 block.mixing_state.clear()
             if local and not continues:  # more than any earlier state has
-                block.met, block.merged = max(since, *(max(one.met) for one in said.values())) + 1, {}
-        self.fresh = not found.lines
-        self._adopt(members, found, local=local)
-        self.plan = self._remaining({peer: one.speed for peer, one in said.items() if one.speed})
+                block.met, block.merged = max(since, *(max(one.met) for one in reports.values())) + 1, {}
+        self.fresh = not recovery.lines
+        self._start_lineage(members, recovery, local=local)
+        self.plan = self._remaining({peer: one.speed for peer, one in reports.items() if one.speed})
         if self.plan.experts is None:
-            self._follow(parts, tuner, choice)
+            self._apply_choice(parts, tuner, choice)
         new = assemble(world, self._job, self.plan, before=parts)
         new.trainer.pace = parts.trainer.pace
         shares = {route.name: route.share for route in self.plan.routes}
-        new.trainer.drawn = Drawn(leases=found.leases, since=since, shares=((since, shares),))
+        new.trainer.drawn = Drawn(leases=recovery.leases, since=since, shares=((since, shares),))
         self.doing = since
-        return new, await self._begin(new, found, sends)
+        return new, await self._begin(new, recovery, sends)
 
-    async def _hear_all(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
+    async def _gather_states(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
         """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
-        said = await self._exchange(parts, replace(self._say(parts, done), starts={}, unmeasured=unmeasured, **more), 0)
-        wanted = {peer: one.unmeasured for peer, one in said.items() if one.unmeasured}
-        if not wanted and len(heads_of(said)) < 2:
-            return said
+        reports = await self._exchange(
+            parts, replace(self._own_state(parts, done), starts={}, unmeasured=unmeasured, **more), 0
+        )
+        wanted = {peer: one.unmeasured for peer, one in reports.items() if one.unmeasured}
+        if not wanted and len(heads_of(reports)) < 2:
+            return reports
         await self._links.measure(wanted)
-        return await self._exchange(parts, replace(self._say(parts, done), **more), 1)
+        return await self._exchange(parts, replace(self._own_state(parts, done), **more), 1)
 
     async def _exchange(self, parts: Parts, mine: MemberState, turn: int) -> dict[Peer, MemberState]:
         world, members = self._world, self._world.members
-        tag = Tag(STANDING, members.since, (members.epoch, turn))
-        said = await gather(world, tag, mine)
-        for peer, one in said.items():
+        tag = Tag(MEMBER_STATE, members.since, (members.epoch, turn))
+        reports = await gather(world, tag, mine)
+        for peer, one in reports.items():
             if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
-                raise BadMessage(peer, members.since, f"{STANDING}: a link without bandwidth")
+                raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
             if len(one.met) != len(parts.blocks) or (one.line != NEW) != (one.drawn is not None):
-                raise BadMessage(peer, members.since, f"{STANDING}: not of this model")
-        return said
+                raise BadMessage(peer, members.since, f"{MEMBER_STATE}: not of this model")
+        return reports
 
-    def _tuner(self, said: Mapping[Peer, MemberState]) -> Tuner:
+    def _tuner(self, reports: Mapping[Peer, MemberState]) -> Tuner:
         """A tuner with the reported speeds and links."""
         tuner = Tuner(
             plan=self._first_plan,
-            micro=max(1, min(one.micro for one in said.values())),
-            speeds={peer: one.speed for peer, one in said.items()},
-            links={peer: one.near for peer, one in said.items()},
+            micro=max(1, min(one.micro for one in reports.values())),
+            speeds={peer: one.speed for peer, one in reports.items()},
+            links={peer: one.near for peer, one in reports.items()},
             fixed=self._job.mixing.extra if self._adaptive else None,
         )
-        return tuner.after_local_steps(self._job.run.steps - self.since) if keeps_local_steps(said) else tuner
+        return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
 
-    def _follow(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
+    def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
         """Train as `choice` says."""
         self.plan = planned(self.plan, choice, adaptive=self._adaptive)
         parts.trainer.pace.begin(tuner, choice)
         if self._adaptive:
-            rest_a(self._job, parts, rests=choice.options is None)
+            freeze_a(self._job, parts, rests=choice.options is None)
         chosen = choice.shares, choice.options
         self.note, self._chosen = "" if chosen == self._chosen else tuner.describe(choice), chosen
         fields = {"mixing": self.plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
@@ -226,7 +228,7 @@ class Group:
 
     def kept(self, parts: Parts, done: int) -> dict[str, Any]:
         """This member's state as checkpoint metadata."""
-        return {"standing": asdict(replace(self._say(parts, done), near={}, hello={}))}
+        return {"standing": asdict(replace(self._own_state(parts, done), near={}, hello={}))}
 
     def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
         """Restore the metadata from `kept`. A fixed-membership checkpoint has none; all its samples count as done."""
@@ -235,9 +237,9 @@ class Group:
             parts.trainer.drawn = Drawn(
                 leases=Leases(done * self._job.batch.size), since=done, shares=((done, shares),)
             )
-            self._mine = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
+            self._state = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
             return
-        self._mine = one = _STANDINGS.validate_python(meta["standing"])
+        self._state = one = _MEMBER_STATES.validate_python(meta["standing"])
         assert one.drawn is not None
         parts.trainer.drawn, self._first = one.drawn, dict(one.first)
         for block, met in zip(parts.blocks, one.met, strict=True):
@@ -245,20 +247,20 @@ class Group:
 
     # ------------------------------------------------------------------------------------------- this member's report
 
-    def _say(self, parts: Parts, done: int) -> MemberState:
+    def _own_state(self, parts: Parts, done: int) -> MemberState:
         links = self._links.links()
         near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
-        near |= dict.fromkeys(self._distrusted & near.keys(), FAR)
-        if not self._brief and parts.ingredients is not None:
+        near |= dict.fromkeys(self._distrusted & near.keys(), LAST_RESORT_LINK)
+        if not self._brief and parts.loaded is not None:
             self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
             self._brief["number of steps"] = str(self._job.run.steps)
-        drawn = None if self._mine.line == NEW else parts.trainer.drawn
+        drawn = None if self._state.line == NEW else parts.trainer.drawn
         workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
-        resumed = self._mine.local and parts.mixing.traits.replicas_equal  # its rounds are not known
-        compared = {name: what for name, what in self._brief.items() if name != "weights" or self._mine.line == NEW}
+        resumed = self._state.local and parts.mixing.traits.replicas_equal  # its rounds are not known
+        compared = {name: what for name, what in self._brief.items() if name != "weights" or self._state.line == NEW}
         return replace(
-            self._mine,
-            founder=not self._came,
+            self._state,
+            founder=not self._is_joiner,
             done=done,
             merged={
                 peer: 0 if resumed else parts.mixing.merged(done - self._cut_short, peer) for peer in sorted(workers)
@@ -275,69 +277,72 @@ class Group:
 
     def _met(self, parts: Parts, block: Block, done: int) -> int:
         traits = mixing_of(parts.mixing, block).traits
-        if self._mine.local:
+        if self._state.local:
             return block.met
         if traits.replicas_equal:
             return done
         return block.met if traits.common and self._topology[block.spec.name] is None else -1
 
-    def _adopt(self, members: Members, found: RecoveryPlan, *, local: bool) -> None:
+    def _start_lineage(self, members: Members, recovery: RecoveryPlan, *, local: bool) -> None:
         """Start a new lineage for the state that all members now share."""
         self._cut_short = False
         name = f"{self.since}.{members.epoch}.{members.leader}"
-        while name in found.lines:  # a resumed run restarts its epoch count
+        while name in recovery.lines:  # a resumed run restarts its epoch count
             name += "'"
-        lines = dict([*found.lines.items(), (name, found.leases.seen)][-REMEMBERED:])
-        self._mine = MemberState(
+        lines = dict([*recovery.lines.items(), (name, recovery.leases.seen)][-MAX_ANCESTORS:])
+        self._state = MemberState(
             line=name,
             lines=lines,
-            starts={line: start for line, start in self._mine.starts.items() if line in lines} | {name: found.leases},
-            trunk=found.trunk or name,
+            starts={line: start for line, start in self._state.starts.items() if line in lines}
+            | {name: recovery.leases},
+            trunk=recovery.trunk or name,
             local=local,
-            alone=found.alone,
-            again=found.again,
-            twice=found.twice,
+            alone=recovery.alone,
+            again=recovery.again,
+            twice=recovery.twice,
         )
-        self.inherited = found.kept
+        self.inherited = recovery.kept
 
     # ---------------------------------------------------------------------------------------------------- late joiners
 
-    async def _begin(self, parts: Parts, found: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
+    async def _begin(self, parts: Parts, recovery: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
         world, since = self._world, self.since
         self._first = {}
         ahead = parts.mixing.awaited(since)
-        if (turns := turns_of(world, self._job, self.plan, parts)) is not None:
+        if (turns := phases_of(world, self._job, self.plan, parts)) is not None:
             ahead = min(ahead, turns.next(since))
-        if ahead == since or not found.late or not world.numeric:
+        if ahead == since or not recovery.late or not world.numeric:
             return since
-        for peer in found.late:
+        for peer in recovery.late:
             if peer != world.me:
-                world.spawn(self._hear_of(peer), BEGINS)
-        if world.me not in found.late:
-            for peer in found.late:
+                world.spawn(self._receive_first_step(peer), BEGINS)
+        if world.me not in recovery.late:
+            for peer in recovery.late:
                 if peer in sends:
-                    world.spawn(self._say_where(peer, sends[peer]), WHERE)
+                    world.spawn(self._send_progress(peer, sends[peer]), WHERE)
             return since
-        givers = sorted({giver for take in found.takes if take.to == world.me for giver in take.givers})
-        where = [_number(await world.recv(Tag(WHERE, since), source=giver, within=TRANSFER_S)) for giver in givers]
+        senders = sorted(
+            {sender for transfer in recovery.transfers if transfer.to == world.me for sender in transfer.senders}
+        )
+        where = [_number(await world.recv(Tag(WHERE, since), source=sender, within=TRANSFER_S)) for sender in senders]
         self._first[world.me] = first = max(since, min(ahead, *where))
         for peer in world.peers:
             if peer != world.me:
                 world.spawn(world.send(peer, Tag(BEGINS, since), letter(torch.tensor([first]))), BEGINS)
         return first
 
-    async def _say_where(self, to: Peer, sends: Sequence[Task[None]]) -> None:
+    async def _send_progress(self, to: Peer, sends: Sequence[Task[None]]) -> None:
         for send in sends:
             await send
         await self._world.send(to, Tag(WHERE, self.since), letter(torch.tensor([self.doing])))
 
-    async def _hear_of(self, peer: Peer) -> None:
+    async def _receive_first_step(self, peer: Peer) -> None:
         tag = Tag(BEGINS, self.since)
         self._first[peer] = _number(await self._world.recv(tag, source=peer, within=TRANSFER_S))
 
 
-def _refuse(job: Job, plan: Plan) -> None:
+def _refuse_inelastic(job: Job, plan: Plan) -> None:
     """Refuse settings that cannot survive a failure."""
     for sync in plan.sync:
         name, _ = registry.split(sync.mixing)

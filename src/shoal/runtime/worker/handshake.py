@@ -53,14 +53,14 @@ def engine() -> str:
 
 def brief(hello: Hello) -> dict[str, str]:
     """Name → digest of what all members of an elastic run must share. Weights must match only at the start."""
-    said = {"version": hello.engine, "plan": hello.plan, "data": hello.corpus}
+    reported = {"version": hello.engine, "plan": hello.plan, "data": hello.corpus}
     for name, kind in ((PRETRAINED, GIVEN), (UNTRAINED, FIXED)):
         if some := [one for one in hello.model if kind_of(one[1]) == kind]:
-            said[name] = summary(some)
-    return said | {WEIGHTS: summary(hello.model)}
+            reported[name] = summary(some)
+    return reported | {WEIGHTS: summary(hello.model)}
 
 
-def refuse_unlike(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer) -> None:
+def refuse_mismatch(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer) -> None:
     """Compare this member's `brief` with that of `peer`, which is already in the run.
 
     Raises:
@@ -83,7 +83,7 @@ def refuse_unlike(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer
 async def align_members(
     world: World, briefs: Mapping[Peer, Mapping[str, str]], example: Peer, mine: Callable[[], Hello]
 ) -> bool:
-    """In an elastic run, after `refuse_unlike`: replace initial values that differ by rounding with `example`'s.
+    """In an elastic run, after `refuse_mismatch`: replace initial values that differ by rounding with `example`'s.
 
     Trained tensors are left alone once a member has trained, since that member transfers them.
 
@@ -91,10 +91,10 @@ async def align_members(
         Whether there was such a difference, so that `brief` may have changed.
     """
     there = briefs[example]
-    pairs = [(said[name], there[name]) for said in briefs.values() for name in said.keys() & there.keys()]
+    pairs = [(reported[name], there[name]) for reported in briefs.values() for name in reported.keys() & there.keys()]
     if all(a == b for a, b in pairs) or not all(alike(a, b) for a, b in pairs):
         return False  # a member with another model refuses, and the others then meet again
-    await align(world, mine().held, first=example, trained=all(WEIGHTS in said for said in briefs.values()))
+    await align(world, mine().held, first=example, trained=all(WEIGHTS in reported for reported in briefs.values()))
     return True
 
 
@@ -109,8 +109,8 @@ async def agree(world: World, mine: Hello) -> int | None:
     """
     peers = world.members.peers
 
-    def decide(said: list[dict[str, Any]]) -> dict[str, Any]:
-        hellos = {peer: _hello(peer, raw) for peer, raw in zip(peers, said, strict=True)}
+    def decide(reported: list[dict[str, Any]]) -> dict[str, Any]:
+        hellos = {peer: _hello(peer, raw) for peer, raw in zip(peers, reported, strict=True)}
         return judge(hellos) | ({"rounded": True} if any(one.model != mine.model for one in hellos.values()) else {})
 
     told = {each.name: getattr(mine, each.name) for each in fields(mine) if each.name != "held"}

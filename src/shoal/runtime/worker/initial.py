@@ -81,23 +81,23 @@ async def align(world: World, held: Held | None, *, first: Peer, trained: bool) 
     mine = {name: described.get(slices.whole(name), "") for name in tensors}
     mine = {name: text for name, text in mine.items() if _SKETCHED.fullmatch(text) and (trained or kind_of(text))}
 
-    def decide(said: list[dict[str, str]]) -> dict[str, Any]:
-        return _moves(dict(sorted(zip(members.peers, said, strict=True), key=lambda pair: pair[0] != first)))
+    def decide(reports: list[dict[str, str]]) -> dict[str, Any]:
+        return _moves(dict(sorted(zip(members.peers, reports, strict=True), key=lambda pair: pair[0] != first)))
 
     moves = await settle(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), mine, decide)
     work, taken = Work(VALUES, lane="update"), 0
-    for number, (name, (giver, text, takers)) in enumerate(moves.items()):
-        if world.me not in (giver, *takers):
+    for number, (name, (sender, text, receivers)) in enumerate(moves.items()):
+        if world.me not in (sender, *receivers):
             continue
         if name not in mine:
             raise BadMessage(members.peers[0], members.since, f"{HOLDS}: {name!r} is not held here")
         tag = Tag(VALUES, members.since, (members.epoch, number))
         raw = await world.run(partial(to_bytes, once(tensors[name])), work)
-        if world.me == giver:
-            for taker in takers:
-                await world.send(taker, tag, dense(raw))
+        if world.me == sender:
+            for receiver in receivers:
+                await world.send(receiver, tag, dense(raw))
             continue
-        raw = (await world.recv(tag, source=giver)).one(raw, finite=False)
+        raw = (await world.recv(tag, source=sender)).one(raw, finite=False)
         await world.run(partial(_write, held, tensors[name], raw), work)
         held.described[:] = [(each, text if each == name else before) for each, before in held.described]
         taken += 1
@@ -105,14 +105,14 @@ async def align(world: World, held: Held | None, *, first: Peer, trained: bool) 
         world.event("initial-values", tensors=taken)
 
 
-def _moves(said: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, str, list[Peer]]]:
+def _moves(reports: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, str, list[Peer]]]:
     """Tensor name → its first holder, that holder's description, and the holders that differ."""
     found: dict[str, tuple[Peer, str, list[Peer]]] = {}
-    for peer, holds in said.items():
+    for peer, holds in reports.items():
         for name, text in holds.items():
-            _, there, takers = found.setdefault(name, (peer, text, []))
+            _, there, receivers = found.setdefault(name, (peer, text, []))
             if text != there:
-                takers.append(peer)
+                receivers.append(peer)
     return {name: move for name, move in found.items() if move[2]}
 
 

@@ -11,7 +11,7 @@ from shoal.core.plan import BlockSpec, Plan
 from shoal.core.world import World
 from shoal.job import Job
 from shoal.memory import unspill
-from shoal.runtime.worker.local_experts import elsewhere, let_go
+from shoal.runtime.worker.local_experts import elsewhere, free_parameters
 from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.partition import partition
 from shoal.utils.placeholders import materialize
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def load_part(
-    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], keeping: OffloadManager
+    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], offload: OffloadManager
 ) -> tuple[LoadedJob, list[tuple[str, str]], Captured | None]:
     """Returns the job with only this device's tensors loaded and placed, a description of the whole model, and the
     operator graph if the stages need it.
@@ -32,18 +32,18 @@ def load_part(
     Raises:
         UserError: the model cannot be loaded, or the plan is of another one.
     """
-    if plan.experts is not None and any(keeping.home(spec) is not None for spec in specs):
+    if plan.experts is not None and any(offload.home(spec) is not None for spec in specs):
         raise job.error("memory.name", "distributed experts cannot be offloaded", hint='write "resident"')
     mine = plan.segments_of(world.me)
     cut = bool(mine[0].ops)
-    spills = (cut or plan.experts is not None) and not keeping.on_disk
-    loaded = loading.unloaded(job) if spills else loading.skeleton(job, within=keeping.building())
+    spills = (cut or plan.experts is not None) and not offload.on_disk
+    loaded = loading.unloaded(job) if spills else loading.skeleton(job, within=offload.building())
     described = loading.describe(loaded.model, loading.checkpoint_digest(job))
     loaded, captured = partition(job, plan, loaded, mine, specs, world.device) if cut else (loaded, None)
     for expert in elsewhere(plan, loaded.model, world.me):
-        let_go(expert)
+        free_parameters(expert)
     if spills:
-        unspill(loaded.model, keeping.place)
-    materialize(loaded.model, keeping.place)
-    keeping.arrange(loaded.model, specs)
+        unspill(loaded.model, offload.place)
+    materialize(loaded.model, offload.place)
+    offload.arrange(loaded.model, specs)
     return loaded, described, captured

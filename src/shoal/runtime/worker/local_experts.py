@@ -90,7 +90,7 @@ class LocalExperts:
         """Stop hosting these experts and free their parameters."""
         for name in [*names]:
             self.experts.pop(name, None)
-            let_go(self._module(name))
+            free_parameters(self._module(name))
 
     def _expert(self, name: Name, blocks: Sequence[Block]) -> Expert:
         assert self._plan.experts is not None
@@ -117,7 +117,7 @@ class LocalExperts:
         )
 
 
-def let_go(module: nn.Module | None) -> None:
+def free_parameters(module: nn.Module | None) -> None:
     """Free the parameters of a remote expert."""
     for each in () if module is None else module.modules():
         each._parameters.update(dict.fromkeys(each._parameters))

@@ -37,8 +37,8 @@ class AlternatingPhases:
     def begin(self, t: int, parts: Parts) -> None:
         """Before step `t`, enable gradients for the factor of its phase only."""
         now: Factor = "A" if t // self._steps % 2 else "B"
-        if parts.ingredients is not None:
-            for factor, parameters in factors(parts.ingredients.model).items():
+        if parts.loaded is not None:
+            for factor, parameters in factors(parts.loaded.model).items():
                 for parameter in parameters:
                     parameter.requires_grad_(factor == now)
 
@@ -46,10 +46,10 @@ class AlternatingPhases:
         """Average all buckets and rebuild the synchronisation algorithm, which the caller has shut down."""
         for block in parts.blocks:
             await self._mean(block, t)
-        anew = assemble(self._world, job, plan, before=parts)
-        anew.trainer.keep(parts.trainer.learned())
-        anew.trainer.drawn, anew.trainer.pace = parts.trainer.drawn, parts.trainer.pace
-        return anew
+        rebuilt = assemble(self._world, job, plan, before=parts)
+        rebuilt.trainer.keep(parts.trainer.learned())
+        rebuilt.trainer.drawn, rebuilt.trainer.pace = parts.trainer.drawn, parts.trainer.pace
+        return rebuilt
 
     async def _mean(self, block: Block, t: int) -> None:
         work = Work(MEET, touched_bytes=2.0 * block.nbytes, lane="update")
@@ -58,14 +58,14 @@ class AlternatingPhases:
         await self._world.run(partial(block.step, mean, 0.0), work)
 
 
-def rest_a(job: Job, parts: Parts, *, rests: bool) -> None:
+def freeze_a(job: Job, parts: Parts, *, rests: bool) -> None:
     """Freeze A during the local steps of an adaptive run. A then stays equal everywhere without averaging barriers."""
-    if parts.ingredients is not None and job.model.adapt.name != "none" and job.model.adapt.average == "alternate":
-        for parameter in factors(parts.ingredients.model)["A"]:
+    if parts.loaded is not None and job.model.adapt.name != "none" and job.model.adapt.average == "alternate":
+        for parameter in factors(parts.loaded.model)["A"]:
             parameter.requires_grad_(not rests)
 
 
-def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPhases | None:
+def phases_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPhases | None:
     """The job's LoRA phases; None without alternating LoRA, or if replicas are equal after every step.
 
     Raises:
@@ -74,7 +74,7 @@ def turns_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPha
     adapt, traits = job.model.adapt, parts.mixing.traits
     if adapt.name == "none" or adapt.average != "alternate" or traits.replicas_equal or not traits.agrees:
         return None
-    if world.open and is_adaptive(job):  # see `rest_a`
+    if world.open and is_adaptive(job):  # see `freeze_a`
         return None
     if plan.pipelined:
         hint = 'write "frozen-a", or mixing.name = "all-reduce"'

@@ -20,9 +20,9 @@ from shoal.data import Drawn, Leases
 
 NEW = ""
 """Lineage ID of a member that has not trained yet. All such members have the same model."""
-UNKNOWN = (0.1, 1e6)
+UNMEASURED_LINK = (0.1, 1e6)
 """Default (latency in s, bandwidth in B/s) for an unmeasured link."""
-Learnt = tuple[tuple[int, int, int], ...]
+SampleRanges = tuple[tuple[int, int, int], ...]
 """Samples that a worker has trained on, as (step, start, stop) ranges of positions in the data order."""
 
 
@@ -72,7 +72,7 @@ class MemberState:
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
     unmeasured: tuple[Peer, ...] = ()
     hello: Mapping[str, str] = field(default_factory=dict)
-    alone: Mapping[Peer, Learnt] = field(default_factory=dict)
+    alone: Mapping[Peer, SampleRanges] = field(default_factory=dict)
     again: int = 0
     twice: int = 0
 
@@ -83,14 +83,14 @@ class Transfer:
 
     Args:
         block: the bucket's index; None for the model's buffers.
-        givers: sender → weight, summing to 1. It may include `to`.
+        senders: sender → weight, summing to 1. It may include `to`.
         whole: include the local optimizer state, for a joiner; otherwise only the shared state.
         mixing: the algorithm whose traits define the shared state; None for the bucket's own.
     """
 
     to: Peer
     block: int | None
-    givers: Mapping[Peer, float]
+    senders: Mapping[Peer, float]
     whole: bool
     mixing: str | None = None
 
@@ -100,7 +100,7 @@ class RecoveryPlan:
     """How the members continue after a change.
 
     Args:
-        takes: the state transfers.
+        transfers: the state transfers.
         leases: the samples that remain.
         lines: the ancestry of the resulting state.
         trunk: its trunk; None if a new one begins with this change.
@@ -111,107 +111,114 @@ class RecoveryPlan:
         late: joiners, which wait for a complete state while the others may advance.
     """
 
-    takes: tuple[Transfer, ...]
+    transfers: tuple[Transfer, ...]
     leases: Leases
     lines: Mapping[str, int]
     trunk: str | None
-    alone: Mapping[Peer, Learnt]
+    alone: Mapping[Peer, SampleRanges]
     kept: Mapping[Peer, int]
     again: int
     twice: int
     late: tuple[Peer, ...]
 
 
-def course(said: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: bool = False) -> RecoveryPlan:
+def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: bool = False) -> RecoveryPlan:
     """The recovery plan that follows from all members' reports.
 
     Args:
         sizes: bytes of each bucket, to estimate transfer times.
         local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
     """
-    heads = heads_of(said)
+    heads = heads_of(reports)
     if not heads:
         return RecoveryPlan(
-            takes=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
+            transfers=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
         )
-    halves = {line: {p: one for p, one in said.items() if one.line == line} for line in heads}
+    partitions = {line: {p: one for p, one in reports.items() if one.line == line} for line in heads}
     if len(heads) == 1:
-        (half,) = halves.values()
-        head = next(iter(half.values()))
-        behind = {p: one for p, one in said.items() if one.trunk == head.trunk and one.line in head.lines}
-        unlike = (-1,) * len(sizes)  # counts of two synchronisations cannot be compared
-        half |= {p: one if one.local == head.local else replace(one, met=unlike) for p, one in behind.items()}
-    stays = local and keeps_local_steps(said)
-    averaged = {one.line for one in said.values() if one.line in heads and one.local and not stays}
-    left = {line: _left(line, half) for line, half in halves.items()}
-    weights = _weights(halves, {line: each.leases.seen for line, each in left.items()})
+        (partition,) = partitions.values()
+        head = next(iter(partition.values()))
+        behind = {p: one for p, one in reports.items() if one.trunk == head.trunk and one.line in head.lines}
+        incomparable = (-1,) * len(sizes)  # counts of two synchronisations cannot be compared
+        partition |= {
+            p: one if one.local == head.local else replace(one, met=incomparable) for p, one in behind.items()
+        }
+    stays = local and uses_local_steps(reports)
+    averaged = {one.line for one in reports.values() if one.line in heads and one.local and not stays}
+    left = {line: _progress(line, partition) for line, partition in partitions.items()}
+    weights = _merge_weights(partitions, {line: each.leases.seen for line, each in left.items()})
     leases = Leases()
     for each in left.values():
         leases |= each.leases
     return RecoveryPlan(
-        takes=tuple(_takes(said, halves, weights, sizes, averaged)),
+        transfers=tuple(_transfers(reports, partitions, weights, sizes, averaged)),
         leases=leases,
-        lines={name: start for half in halves.values() for one in half.values() for name, start in one.lines.items()},
-        trunk=next(iter(halves[heads[0]].values())).trunk if len(heads) == 1 else None,
+        lines={
+            name: start
+            for partition in partitions.values()
+            for one in partition.values()
+            for name, start in one.lines.items()
+        },
+        trunk=next(iter(partitions[heads[0]].values())).trunk if len(heads) == 1 else None,
         alone={peer: learnt for line in heads if line not in averaged for peer, learnt in left[line].alone.items()},
-        kept={peer: step for each in left.values() for peer, step in each.kept.items() if peer not in said},
-        again=max(one.again for one in said.values()) + sum(each.again for each in left.values()),
-        twice=max(one.twice for one in said.values()) + _twice(halves, left),
-        late=tuple(peer for peer, one in sorted(said.items()) if one.line == NEW),
+        kept={peer: step for each in left.values() for peer, step in each.kept.items() if peer not in reports},
+        again=max(one.again for one in reports.values()) + sum(each.again for each in left.values()),
+        twice=max(one.twice for one in reports.values()) + _count_duplicates(partitions, left),
+        late=tuple(peer for peer, one in sorted(reports.items()) if one.line == NEW),
     )
 
 
-def owed(halves: Iterable[Iterable[bool]]) -> bool:
+def owed(partitions: Iterable[Iterable[bool]]) -> bool:
     """Whether all members must repeat periodic work that a failure interrupted.
 
     Args:
         halves: per lineage and member, whether that member missed the work. One lineage that completed it is enough:
             when partitions merge, the larger one arrives uninterrupted and has already reported and saved.
     """
-    missing = [any(half) for half in halves]
+    missing = [any(partition) for partition in partitions]
     return bool(missing) and all(missing)
 
 
-def keeps_local_steps(said: Mapping[Peer, MemberState]) -> bool:
+def uses_local_steps(reports: Mapping[Peer, MemberState]) -> bool:
     """Whether all members with the newest state take local steps."""
-    heads = heads_of(said)
-    return bool(heads) and all(one.local for one in said.values() if one.line in heads)
+    heads = heads_of(reports)
+    return bool(heads) and all(one.local for one in reports.values() if one.line in heads)
 
 
-def heads_of(said: Mapping[Peer, MemberState]) -> list[str]:
+def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
     """The present lineages that have no present descendant."""
-    there = {one.line for one in said.values()} - {NEW}
-    behind = {line for one in said.values() for line in one.lines if line != one.line}
+    there = {one.line for one in reports.values()} - {NEW}
+    behind = {line for one in reports.values() for line in one.lines if line != one.line}
     return sorted(there - behind)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Left:
+class _Progress:
     """The sample accounting of one lineage. Fields are as in `RecoveryPlan`."""
 
     leases: Leases
-    alone: Mapping[Peer, Learnt]
+    alone: Mapping[Peer, SampleRanges]
     kept: Mapping[Peer, int]
     again: int
 
 
-def _left(line: str, half: Mapping[Peer, MemberState]) -> _Left:
-    here = {peer: one for peer, one in half.items() if one.line == line}
+def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _Progress:
+    here = {peer: one for peer, one in partition.items() if one.line == line}
     one = next(iter(here.values()))
-    drawn, upto = one.drawn, max(one.done for one in half.values())
+    drawn, upto = one.drawn, max(one.done for one in partition.values())
     assert drawn is not None
-    first = {peer: step for one in half.values() for peer, step in one.first.items()}
+    first = {peer: step for one in partition.values() for peer, step in one.first.items()}
     workers = {peer for _, shares in drawn.shares for peer in shares}
-    merged = {peer: max(one.merged.get(peer, 0) for one in half.values()) for peer in workers}
-    last = merged | {peer: max(merged[peer], one.done) for peer, one in half.items() if peer in workers}
+    merged = {peer: max(one.merged.get(peer, 0) for one in partition.values()) for peer in workers}
+    last = merged | {peer: max(merged[peer], one.done) for peer, one in partition.items() if peer in workers}
     rested = {peer: one.rested for peer, one in here.items()}
     steps = {peer: (first.get(peer, drawn.since), last[peer]) for peer in workers}
-    alone, kept = dict[Peer, Learnt](), dict[Peer, int]()
+    alone, kept = dict[Peer, SampleRanges](), dict[Peer, int]()
     for peer in sorted(workers):
         before = [each for each in one.alone.get(peer, ()) if each[0] >= merged[peer]]
-        if peer in half:
+        if peer in partition:
             begun = max(steps[peer][0], merged[peer])
-            alone[peer] = (*before, *_learnt(drawn, peer, range(begun, last[peer]), rested.get(peer, ())))
+            alone[peer] = (*before, *_trained_on(drawn, peer, range(begun, last[peer]), rested.get(peer, ())))
         else:
             kept[peer] = min([step for step, _, _ in before], default=max(merged[peer], steps[peer][0]))
     left = drawn.closed(upto, steps, rested)
@@ -220,10 +227,12 @@ def _left(line: str, half: Mapping[Peer, MemberState]) -> _Left:
     )
     size = sum(drawn.shares[0][1].values())
     again = drawn.leases.seen + (upto - drawn.since) * size - left.seen
-    return _Left(leases=left, alone={peer: learnt for peer, learnt in alone.items() if learnt}, kept=kept, again=again)
+    return _Progress(
+        leases=left, alone={peer: learnt for peer, learnt in alone.items() if learnt}, kept=kept, again=again
+    )
 
 
-def _learnt(
+def _trained_on(
     drawn: Drawn, peer: Peer, steps: Collection[int], rested: Collection[tuple[int, int]]
 ) -> Iterator[tuple[int, int, int]]:
     for t in steps:
@@ -231,72 +240,82 @@ def _learnt(
             yield from ((t, start, stop) for start, stop in drawn.spans(t, peer))
 
 
-def _twice(halves: Mapping[str, Mapping[Peer, MemberState]], left: Mapping[str, _Left]) -> int:
+def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], left: Mapping[str, _Progress]) -> int:
     """The number of samples that several lineages trained on after they diverged."""
-    lines = {line: next(iter(half.values())).lines for line, half in halves.items()}
-    starts = {name: start for half in halves.values() for one in half.values() for name, start in one.starts.items()}
-    first, *others = halves
+    lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
+    starts = {
+        name: start
+        for partition in partitions.values()
+        for one in partition.values()
+        for name, start in one.starts.items()
+    }
+    first, *others = partitions
     merged, done, twice = [first], left[first].leases, 0
     for line in others:
-        kin = max(merged, key=lambda other: len(lines[other].keys() & lines[line].keys()))
-        parted = [(a, next(name for name in lines[a] if name not in lines[b])) for a, b in ((line, kin), (kin, line))]
+        relative = max(merged, key=lambda other: len(lines[other].keys() & lines[line].keys()))
+        diverged = [
+            (a, next(name for name in lines[a] if name not in lines[b]))
+            for a, b in ((line, relative), (relative, line))
+        ]
         both = done & left[line].leases
-        if all(name in starts for _, name in parted):
-            shared = starts[parted[0][1]] & starts[parted[1][1]]
+        if all(name in starts for _, name in diverged):
+            shared = starts[diverged[0][1]] & starts[diverged[1][1]]
             twice += (both | shared).seen - shared.seen
         else:  # no remaining member saw the split, so use a lower bound
-            twice += max(0, both.seen - min(lines[half][name] for half, name in parted))
+            twice += max(0, both.seen - min(lines[partition][name] for partition, name in diverged))
         merged, done = [*merged, line], done | left[line].leases
     return twice
 
 
-def _weights(halves: Mapping[str, Mapping[Peer, MemberState]], seen: Mapping[str, int]) -> Mapping[str, float]:
+def _merge_weights(
+    partitions: Mapping[str, Mapping[Peer, MemberState]], seen: Mapping[str, int]
+) -> Mapping[str, float]:
     """Each lineage's weight in a merge: its share of the samples seen since the split."""
-    if len(halves) == 1:
-        return dict.fromkeys(halves, 1.0)
-    lines = {line: next(iter(half.values())).lines for line, half in halves.items()}
+    if len(partitions) == 1:
+        return dict.fromkeys(partitions, 1.0)
+    lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
     shared = set[str].intersection(*(set(each) for each in lines.values()))
-    parted = {line: min(start for name, start in each.items() if name not in shared) for line, each in lines.items()}
-    since = {line: max(0, seen[line] - parted[line]) for line in halves}
+    diverged = {line: min(start for name, start in each.items() if name not in shared) for line, each in lines.items()}
+    since = {line: max(0, seen[line] - diverged[line]) for line in partitions}
     total = sum(since.values())
-    return {line: count / total if total else 1 / len(halves) for line, count in since.items()}
+    return {line: count / total if total else 1 / len(partitions) for line, count in since.items()}
 
 
-def _takes(
-    said: Mapping[Peer, MemberState],
-    halves: Mapping[str, Mapping[Peer, MemberState]],
+def _transfers(
+    reports: Mapping[Peer, MemberState],
+    partitions: Mapping[str, Mapping[Peer, MemberState]],
     weights: Mapping[str, float],
     sizes: Sequence[int],
     averaged: Collection[str],
 ) -> Iterator[Transfer]:
     """Args: averaged: the lineages in which every member contributes its model."""
-    busy = dict.fromkeys(said, 0.0)  # seconds of transfers queued on each uplink
+    busy = dict.fromkeys(reports, 0.0)  # seconds of transfers queued on each uplink
 
     def nearest(to: Peer, holders: Sequence[Peer], size: int) -> Peer:
         """The holder whose copy would arrive first, given its queued transfers."""
         if to in holders:
             return to
-        ways = {peer: said[to].near.get(peer, UNKNOWN) for peer in holders}
-        giver = min(holders, key=lambda peer: (ways[peer][0] + busy[peer] + size / ways[peer][1], peer))
-        busy[giver] += size / ways[giver][1]
-        return giver
+        links = {peer: reports[to].near.get(peer, UNMEASURED_LINK) for peer in holders}
+        sender = min(holders, key=lambda peer: (links[peer][0] + busy[peer] + size / links[peer][1], peer))
+        busy[sender] += size / links[sender][1]
+        return sender
 
     counting = [line for line, weight in weights.items() if weight]
-    for to, one in sorted(said.items()):
+    for to, one in sorted(reports.items()):
         for k, size in enumerate(sizes):
-            furthest = {line: max(each.met[k] for each in halves[line].values()) for line in counting}
-            if one.line != NEW and len(halves) == 1 and furthest[counting[0]] < 0:
+            furthest = {line: max(each.met[k] for each in partitions[line].values()) for line in counting}
+            if one.line != NEW and len(partitions) == 1 and furthest[counting[0]] < 0:
                 continue  # each has parameters of its own
-            givers = dict[Peer, float]()
+            senders = dict[Peer, float]()
             for line, met in furthest.items():
                 if line in averaged:
-                    members = sorted(peer for peer, each in halves[line].items() if each.line == line)
-                    givers |= dict.fromkeys(members, weights[line] / len(members))
+                    members = sorted(peer for peer, each in partitions[line].items() if each.line == line)
+                    senders |= dict.fromkeys(members, weights[line] / len(members))
                     continue
-                holders = [peer for peer, each in sorted(halves[line].items()) if each.met[k] == met]
-                givers[nearest(to, holders, size)] = weights[line]
-            if [*givers] != [to]:
-                yield Transfer(to=to, block=k, givers=givers, whole=one.line == NEW)
+                holders = [peer for peer, each in sorted(partitions[line].items()) if each.met[k] == met]
+                senders[nearest(to, holders, size)] = weights[line]
+            if [*senders] != [to]:
+                yield Transfer(to=to, block=k, senders=senders, whole=one.line == NEW)
         if one.line == NEW:
             most = max(counting, key=lambda line: weights[line])
-            yield Transfer(to=to, block=None, givers={nearest(to, sorted(halves[most]), 0): 1.0}, whole=True)
+            yield Transfer(to=to, block=None, senders={nearest(to, sorted(partitions[most]), 0): 1.0}, whole=True)

@@ -69,7 +69,7 @@ class Membership(ABC):
     ) -> Saver | None:
         """The checkpoint writer of `epoch`; None without a folder, and in timing mode."""
         folder = self._run_options.folder
-        if folder is None or epoch.parts.ingredients is None:
+        if folder is None or epoch.parts.loaded is None:
             return None
         return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
 
@@ -77,8 +77,8 @@ class Membership(ABC):
         """Agrees on stops and checkpoints during `epoch`."""
         run_options = self._run_options
         if before is not None:
-            return before.anew(forget=self._world.open)
-        by_clock = run_options.folder is not None and epoch.parts.ingredients is not None and run_options.saves is None
+            return before.successor(forget=self._world.open)
+        by_clock = run_options.folder is not None and epoch.parts.loaded is not None and run_options.saves is None
         every = self._job.run.checkpoint_interval or math.inf if by_clock else math.inf
         return Stopping(
             epoch.world, self._stops_all, run_options.last_step, save_every=every, saves=run_options.saves or ()
@@ -114,10 +114,10 @@ class Fixed(Membership):
     """All workers begin together. A failure ends the run; whole-model workers may leave at planned steps."""
 
     async def prepare(self) -> None:
-        world, job, loaded = self._world, self._job, None
+        world, job, preloaded = self._world, self._job, None
         if world.numeric and (job.model.pretrained or job.model.weights):  # takes minutes; peers expect heartbeats
-            loaded = await world.run(partial(load, world, job, self._plan), Work("load", slow=True))
-        self._first = assemble(world, job, self._plan, loaded=loaded)
+            preloaded = await world.run(partial(load, world, job, self._plan), Work("load", slow=True))
+        self._first = assemble(world, job, self._plan, preloaded=preloaded)
 
     async def regroup(self) -> Members:
         before, members = self._plan.peers, await super().regroup()
@@ -132,7 +132,7 @@ class Fixed(Membership):
         if last is not None:
             return Epoch(world=world, plan=plan, parts=assemble(world, job, plan, before=last))
         parts, fields = self._first, {}
-        if parts.ingredients is not None:
+        if parts.loaded is not None:
             reader = self._reader(parts)
             found = await agree(world, hello(plan, parts, reader.offers() if reader else []))
             if found is not None and reader is not None:

@@ -24,7 +24,7 @@ from shoal.runtime.worker.stage import Inputs, Kept, Stage
 
 
 class ModuleStage(Stage):
-    """The model of `ingredients` holds only this device's parameters."""
+    """The model of `loaded` holds only this device's parameters."""
 
     def __init__(
         self,
@@ -33,14 +33,14 @@ class ModuleStage(Stage):
         place: int,
         blocks: Sequence[Block],
         *,
-        ingredients: LoadedJob,
+        loaded: LoadedJob,
         device: torch.device,
-        keeping: OffloadManager | None,
+        offload: OffloadManager | None,
     ) -> None:
-        super().__init__(plan, route, place, blocks, model=ingredients.model, device=device, keeping=keeping)
+        super().__init__(plan, route, place, blocks, model=loaded.model, device=device, offload=offload)
         assert self.segment.span is not None
         self._span, self._runner = self.segment.span, eager.Runner(self.segment.span)
-        self._own, self._loss = ingredients.model, ingredients.loss
+        self._own, self._loss = loaded.model, loaded.loss
         self.loss, self.weight, self.reads_batch = "loss", "weight", True
         if self.last:
             self.losses, self.targets = (self.loss,), self.weight

@@ -35,23 +35,23 @@ class OffloadManager:
         self._of = {segment.name: made[repr(segment.memory)] for segment in segments}
         self._of_block = {name: self._of[segment.name] for segment in reversed(segments) for name in segment.blocks}
         self._keepers = tuple(made.values())
-        self._below = [(keeper, keeper.place) for keeper in self._keepers if keeper.place is not None]
-        self._names: dict[Keeper, set[str]] = {keeper: set() for keeper, _ in self._below}
+        self._offloaded = [(keeper, keeper.place) for keeper in self._keepers if keeper.place is not None]
+        self._names: dict[Keeper, set[str]] = {keeper: set() for keeper, _ in self._offloaded}
 
     @property
     def on_disk(self) -> bool:
         """Whether `building` puts large parameters into files, where they stay."""
-        return bool(self._below) and self._device.type == "cpu"
+        return bool(self._offloaded) and self._device.type == "cpu"
 
     def building(self) -> AbstractContextManager[object]:
         """A context in which to build the model."""
-        return self._below[0][1].building() if self._below else nullcontext()
+        return self._offloaded[0][1].building() if self._offloaded else nullcontext()
 
     def place(self, tensor: Tensor) -> Tensor:
         """Move a newly read parameter to the device or offload it. `arrange` makes the final placement."""
-        if not self._below:
+        if not self._offloaded:
             return tensor.to(self._device)
-        return self._below[0][1].keep(tensor) if memory.is_large(tensor) else tensor
+        return self._offloaded[0][1].keep(tensor) if memory.is_large(tensor) else tensor
 
     def home(self, spec: BlockSpec) -> Home | None:
         """The storage of an offloaded bucket; None if it stays with its parameters."""
@@ -62,13 +62,13 @@ class OffloadManager:
 
     def arrange(self, model: nn.Module, specs: Sequence[BlockSpec]) -> None:
         """Move everything that is not offloaded to the device. Call it before the buckets are built."""
-        if not self._below:
+        if not self._offloaded:
             model.to(self._device)
             return
         for spec in specs:
             if (keeper := self._keeper(spec)) in self._names:
                 self._names[keeper].update(piece.name for piece in spec.slices)
-        there, (first, place) = set[str]().union(*self._names.values()), self._below[0]
+        there, (first, place) = set[str]().union(*self._names.values()), self._offloaded[0]
         for name, p in model.named_parameters():
             if not p.requires_grad and memory.is_large(p):
                 p.data = place.keep(p.data)
@@ -85,7 +85,7 @@ class OffloadManager:
     def present(self, model: nn.Module, kind: Hashable) -> Iterator[None]:
         """A context for computing with `model`, the trained one or a copy. See `Keeper.present`."""
         with ExitStack() as stack:
-            for keeper, _ in self._below:
+            for keeper, _ in self._offloaded:
                 stack.enter_context(keeper.present(model, kind))
             yield
 
@@ -96,7 +96,7 @@ class OffloadManager:
     def copies(self, model: nn.Module) -> dict[int, nn.Parameter]:
         """Copies of the offloaded parameters of `model`, by the `id` of the parameter."""
         found = {}
-        for keeper, place in self._below:
+        for keeper, place in self._offloaded:
             for name, p in model.named_parameters():
                 if name in self._names[keeper] and not is_given(p):  # those are shared
                     found[id(p)] = nn.Parameter(place.copy(p.detach()), p.requires_grad)

@@ -43,7 +43,7 @@ class Paths:
         """A key for the set of micro-batches that a device computes at `stage`."""
         return (stage,) if self.turns else ()
 
-    def judges(self, stage: int) -> list[Peer]:
+    def loss_devices(self, stage: int) -> list[Peer]:
         """The other devices that compute losses of this device's micro-batches at `stage`, sorted."""
         return sorted({each[self._part[-1]] for each in self._routes if each[stage] == self._me} - {self._me})
 

@@ -20,7 +20,7 @@ from shoal.core.streaming import Passes
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
-from shoal.runtime.worker.adaptive_codecs import Adapting
+from shoal.runtime.worker.adaptive_codecs import CodecAdapter
 from shoal.runtime.worker.compute import fetch, precision
 from shoal.runtime.worker.drop_compute import DropCompute
 from shoal.runtime.worker.module_stage import ModuleStage
@@ -42,9 +42,9 @@ class Pipeline:
 
     Args:
         blocks: the buckets of the local stages.
-        ingredients: None in timing mode; its model may hold only this device's part.
+        loaded: None in timing mode; its model may hold only this device's part.
         captured: None if the model is not partitioned or stages run its own modules, and in timing mode.
-        keeping: None in timing mode.
+        offload: None in timing mode.
         before: the previous epoch's pipeline, whose stages and their saved activations are reused.
     """
 
@@ -55,14 +55,14 @@ class Pipeline:
         plan: Plan,
         *,
         blocks: Sequence[Block],
-        ingredients: LoadedJob | None,
+        loaded: LoadedJob | None,
         captured: Captured | None,
-        keeping: OffloadManager | None = None,
+        offload: OffloadManager | None = None,
         before: Pipeline | None = None,
     ) -> None:
         captured = captured if before is None else before.captured
-        self.world, self.job, self.ingredients, self.captured = world, job, ingredients, captured
-        self.keeping = keeping
+        self.world, self.job, self.loaded, self.captured = world, job, loaded, captured
+        self.offload = offload
         self.route, self.routes = plan.route_of(world.me), plan.whole_routes
         self.any_shape = self.route.segments[0].span is not None or job.plan.layers is not None
         """Whether stages run modules, which take batches of any shape."""
@@ -74,7 +74,7 @@ class Pipeline:
         self.first_evaluated: tuple[int, Sequence[int], tuple[Number, Number] | None] | None = None
         """Step, samples and local result of the latest evaluation's first micro-batch, for the codec check."""
         self.queues = Queues(world, self.devices, job.plan.queue)
-        tokens = 1 if ingredients is None else ingredients.corpus.tokens_per_sample
+        tokens = 1 if loaded is None else loaded.corpus.tokens_per_sample
         self.norm = job.batch.size * tokens / (1 if plan.flows else len(plan.routes))
         self._draws = "flows" if plan.flows or plan.shared else self.route.name
         self.micro = plan.micro or job.batch.micro
@@ -88,7 +88,7 @@ class Pipeline:
         self.wire, self.adapting = Wire(world, there, here), None
         if job.compress.policy == "adaptive" and job.compress.every:
             samples, policy = min(plan.micro, self.route.share), link_codecs.policy(job)
-            self.adapting = Adapting(
+            self.adapting = CodecAdapter(
                 world, self.route, self.wire, samples=samples, policy=policy, every=job.compress.every
             )
         limit = job.batch.drop_after
@@ -97,20 +97,20 @@ class Pipeline:
         self.order = cache(self._order)
 
     def _make_stages(self, plan: Plan, blocks: Sequence[Block]) -> Iterator[Stage]:
-        by_name, ingredients = {block.spec.name: block for block in blocks}, self.ingredients
+        by_name, loaded = {block.spec.name: block for block in blocks}, self.loaded
         for place, route in plan.places_of(self.world.me).items():
             segment = route.segments[place]
             if not segment.ops:
-                yield Whole(plan, route, blocks, ingredients=ingredients, norm=self.norm, keeping=self.keeping)
+                yield Whole(plan, route, blocks, loaded=loaded, norm=self.norm, offload=self.offload)
                 continue
             own = [by_name[name] for name in segment.blocks]
-            if segment.span is not None and ingredients is not None:
+            if segment.span is not None and loaded is not None:
                 device = self.world.device
-                yield ModuleStage(plan, route, place, own, ingredients=ingredients, device=device, keeping=self.keeping)
+                yield ModuleStage(plan, route, place, own, loaded=loaded, device=device, offload=self.offload)
             else:
-                model, device = None if ingredients is None else ingredients.model, self.world.device
-                loaded = {"captured": self.captured, "model": model, "device": device, "keeping": self.keeping}
-                yield Stage(plan, route, place, own, **loaded)
+                model, device = None if loaded is None else loaded.model, self.world.device
+                kwargs = {"captured": self.captured, "model": model, "device": device, "offload": self.offload}
+                yield Stage(plan, route, place, own, **kwargs)
 
     def _order(self, microbatches: int) -> Sequence[Action]:
         """This device's actions in a step with this many micro-batches."""
@@ -161,9 +161,9 @@ class Pipeline:
         """Call it inside a computation."""
         batch: Sequence[Tensor] = ()
         if stage.reads_batch:
-            assert self.ingredients is not None
+            assert self.loaded is not None
             began = self.world.now()
-            batch = fetch(self.ingredients, self.job, self.world.device, samples, train=train)
+            batch = fetch(self.loaded, self.job, self.world.device, samples, train=train)
             self.fetching_s += self.world.now() - began
             if self.captured is not None and not self.any_shape:
                 self.captured.check_batch(batch)
@@ -194,7 +194,7 @@ class Sending:
     receiver detect the failure themselves.
     """
 
-    def __init__(self, world: World, adapting: Adapting | None) -> None:
+    def __init__(self, world: World, adapting: CodecAdapter | None) -> None:
         self._world, self._adapting = world, adapting
         self._tasks: list[Task[None]] = []
 

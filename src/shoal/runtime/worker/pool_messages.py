@@ -60,12 +60,14 @@ class Loaded:
     problem: str = ""
 
 
-def interrupted(said: Mapping[Peer, Status], state: State | None) -> Ways | None:
+def interrupted(reports: Mapping[Peer, Status], state: State | None) -> Ways | None:
     """The paths of a step that the pools can complete, because all survivors are in it and still hold their work."""
     if state is None:
         return None
     at = (state.version, state.step, False)
-    live = {peer for peer, one in said.items() if any((held.version, held.step, held.saved) == at for held in one.held)}
-    ways = next((one.ways for peer, one in said.items() if peer in live and one.ways is not None), None)
-    survivors = {peer for pool in (ways.pools if ways else ()) for peer in pool} & said.keys()
+    live = {
+        peer for peer, one in reports.items() if any((held.version, held.step, held.saved) == at for held in one.held)
+    }
+    ways = next((one.ways for peer, one in reports.items() if peer in live and one.ways is not None), None)
+    survivors = {peer for pool in (ways.pools if ways else ()) for peer in pool} & reports.keys()
     return ways if survivors <= live and state.version.is_whole(live) else None

@@ -38,7 +38,7 @@ from shoal.runtime.worker.checkpointing import Saver, manifest_meta
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.flow_trainer import FlowTrainer
 from shoal.runtime.worker.group import finish_step
-from shoal.runtime.worker.handshake import agree, brief, refuse_unlike
+from shoal.runtime.worker.handshake import agree, brief, refuse_mismatch
 from shoal.runtime.worker.holdings import Holdings
 from shoal.runtime.worker.links import LinkMeter
 from shoal.runtime.worker.log_exchange import receive_logs
@@ -178,7 +178,7 @@ class Pool(Membership):
                 history.done = await finish_step(self._world, parts, history.done)
         self._keep_live()
         if "has finished" in error.why and not self._holdings.held():
-            raise UserError("the run is over: its members have finished", hint="join another one") from error
+            raise UserError("the run is over: its members have finished", hint="join another run") from error
 
     def _keep_live(self) -> None:
         """Training has stopped at a step's boundary."""
@@ -192,21 +192,21 @@ class Pool(Membership):
         world, history = self._world, self._history
         while world.me in (members := await world.regroup(world.members.since)).peers:
             self._offset = members.since - history.done
-            said = await self._meet()
-            state = resharding.newest({peer: status.held for peer, status in said.items()})
-            self._confirmed = max(status.confirmed for status in said.values())
-            order = await self._order(said, state)
-            entered = await self._reshard(said, state, order) if order.plan else order.why
+            reports = await self._meet()
+            state = resharding.newest({peer: status.held for peer, status in reports.items()})
+            self._confirmed = max(status.confirmed for status in reports.values())
+            order = await self._order(reports, state)
+            entered = await self._reshard(reports, state, order) if order.plan else order.why
             if isinstance(entered, Epoch):
                 return entered
             if entered is not None:
                 if state is not None:
-                    cluster = cluster_of({peer: status.machine for peer, status in said.items()})
+                    cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
                     if (saved := await self._holdings.save_live(state, cluster)) is not None:
                         self._replicated(state.step, saved)
                     history.done = state.step
-                finished = history.done >= self._job.run.steps and entered != ""  # nobody waits only to evaluate
-                if finished or all(status.leaving for status in said.values()):
+                finished = history.done >= self._job.run.steps and entered != ""  # do not wait only to evaluate
+                if finished or all(status.leaving for status in reports.values()):
                     return None
                 self._wait(entered)
             if await self._stand_by():
@@ -240,43 +240,43 @@ class Pool(Membership):
     def _tag(self, what: str) -> Tag:
         return Tag(f"pool-{what}", part=(self._world.members.epoch,))
 
-    async def _order(self, said: Mapping[Peer, Status], state: State | None) -> Order:
+    async def _order(self, reports: Mapping[Peer, Status], state: State | None) -> Order:
         world, step = self._world, 0 if state is None else state.step
-        if any(status.leaving for status in said.values()):
+        if any(status.leaving for status in reports.values()):
             return Order()
         if step < self._confirmed:
             return Order(why=f"no member has all of the checkpoint of step {self._confirmed}")
         holders = () if state is None else state.holders
-        planner = max(said, key=lambda peer: (said[peer].knows_plan, peer in holders, said[peer].epoch))
+        planner = max(reports, key=lambda peer: (reports[peer].knows_plan, peer in holders, reports[peer].epoch))
         if world.me != planner:
             told = read(await world.recv(self._tag("order"), source=planner, within=TRANSFER_S), {})
             return validated(planner, self._tag("order"), Order, told)
-        order = await world.run(partial(self._choose, said, self._job.run.steps - step), Work("plan", slow=True))
+        order = await world.run(partial(self._choose, reports, self._job.run.steps - step), Work("plan", slow=True))
         for peer in world.peers:
             if peer != world.me:
                 await world.send(peer, self._tag("order"), letter(asdict(order)))
         return order
 
-    def _choose(self, said: Mapping[Peer, Status], steps: int) -> Order:
+    def _choose(self, reports: Mapping[Peer, Status], steps: int) -> Order:
         def missing(peer: Peer, parameters: Collection[str]) -> float:
-            sizes = zip(self._names, said[peer].missing, strict=False)
+            sizes = zip(self._names, reports[peer].missing, strict=False)
             return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
 
-        machines, move_s = {p: status.machine for p, status in said.items()}, max(s.move_s for s in said.values())
+        machines, move_s = {p: status.machine for p, status in reports.items()}, max(s.move_s for s in reports.values())
         found = self._chooser.choose(machines, self._placement, steps=steps, move_s=move_s, missing=missing)
         if self._job.model.pretrained:
             gc.collect()  # the planner's skeleton of the model
         upcoming = found.upcoming and {p: tuple(parameters_of(found.upcoming, p)) for p in found.upcoming.peers}
         return Order(plan="" if found.plan is None else found.plan.to_json(), why=found.why, upcoming=upcoming)
 
-    async def _reshard(self, said: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
+    async def _reshard(self, reports: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
         """Carry out `order`. Returns this worker's epoch, None for a spare, or the reason why training cannot start."""
         world, history = self._world, self._history
         plan = checked(world.members.leader, self._tag("order"), partial(Plan.from_json, order.plan))
         if not {*plan.peers} <= {*world.peers}:
             raise BadMessage(world.members.leader, history.done, "plan: it is for other members")
         self._run_options.check_plan(plan)
-        placement = Placement(plan, cluster_of({peer: status.machine for peer, status in said.items()}))
+        placement = Placement(plan, cluster_of({peer: status.machine for peer, status in reports.items()}))
         step, active = 0 if state is None else state.step, among(world, plan.peers)
         current = await self._holdings.set_aside(plan, state)
         mine = self._holdings.shards(state)
@@ -284,9 +284,9 @@ class Pool(Membership):
         serving = [world.spawn(resharding.serve(world, peer, mine), "serve") for peer in others]
         loaded = Loaded()
         if world.me in plan.peers:
-            ways = interrupted(said, state) if plan.flows else None
+            ways = interrupted(reports, state) if plan.flows else None
             loaded = await self._load(
-                active, plan, None if current else state, mine, said[world.me].machine, step, ways
+                active, plan, None if current else state, mine, reports[world.me].machine, step, ways
             )
             await resharding.release(world, () if state is None else state.holders)
         for task in serving:
@@ -295,19 +295,19 @@ class Pool(Membership):
         if any(one.problem for one in ready.values()):
             return next(one.problem for one in ready.values() if one.problem)
         example = min(plan.peers, key=lambda peer: state is None or peer not in state.holders)
-        refuse_unlike(loaded.hello or {}, ready[example].hello or {}, example)
+        refuse_mismatch(loaded.hello or {}, ready[example].hello or {}, example)
         if state is None and self._holdings.parts is not None:
             await agree(active, hello(plan, self._holdings.parts, []))
         about = (world.members, order.plan, step, state and state.version.name)
         contents = {peer: ready[peer].contents for peer in plan.peers}
         equal = self._synchronous and not plan.splits
         version = Version.of(hashlib.sha256(repr(about).encode()).hexdigest()[:12], contents, equal=equal)
-        self._number = 1 + max(status.epoch for status in said.values())
+        self._number = 1 + max(status.epoch for status in reports.values())
         await self._begin(placement, version, step, order)
         if self._holdings.parts is None:
             return None
         self._version = version
-        owes = state is not None and not state.saved and any(said[peer].seen_to < step for peer in state.holders)
+        owes = state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
         history.seen_to = step - owes
         counts = {"again": 0, "twice": 0}
         return Epoch(
@@ -337,7 +337,7 @@ class Pool(Membership):
         began = world.now()
         if self._holdings.parts is None:
             loaded = await world.run(partial(_load_part, active, job, plan, collect=bool(job.model.pretrained)), LOAD)
-        before, parts = self._holdings.parts, assemble(active, job, plan, before=self._holdings.parts, loaded=loaded)
+        before, parts = self._holdings.parts, assemble(active, job, plan, before=self._holdings.parts, preloaded=loaded)
         if before is not None and isinstance(before.trainer, FlowTrainer) and ways is None:
             await world.run(lambda: [block.drop() for block in parts.blocks], Work("mend", lane="update"))
         if isinstance(parts.trainer, FlowTrainer):
@@ -348,8 +348,8 @@ class Pool(Membership):
             links = machine.links
             nearest = [world.me, *sorted(links, key=lambda peer: (-links[peer].bandwidth_bytes_per_s, peer))]
             await resharding.take(world, parts, state, resharding.sources(state, nearest), mine)
-        assert parts.ingredients is not None
-        self._holdings.meta = manifest_meta(job, parts.corpus, parts.ingredients.frozen)
+        assert parts.loaded is not None
+        self._holdings.meta = manifest_meta(job, parts.corpus, parts.loaded.frozen)
         self._move_s = self._move_s if loaded is None else world.now() - began
         compared = {what: it for what, it in brief(hello(plan, parts, [])).items() if what != "weights"}
         run = job.run.model_dump(include={"steps", "seed", "log_every", "eval_every", "checkpoint_every", "sample"})

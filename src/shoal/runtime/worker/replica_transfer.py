@@ -14,41 +14,41 @@ from shoal.runtime.worker.member_state import MemberState, RecoveryPlan, Transfe
 from shoal.runtime.worker.setup import Parts
 
 STATE = "state"
-BEHIND = -1
+BACKGROUND = -1
 """Priority of transfers that training does not wait for."""
 STATE_VECTORS = 3
 """Size of a bucket's state in timing mode, as a multiple of its parameters."""
 
 
-async def give(world: World, parts: Parts, found: RecoveryPlan) -> dict[Peer, list[Task[None]]]:
+async def give(world: World, parts: Parts, recovery: RecoveryPlan) -> dict[Peer, list[Task[None]]]:
     """Snapshot the state that other members need from this one, and send it in the background."""
     copies, sends = dict[tuple[int | None, bool], Payload](), dict[Peer, list[Task[None]]]()
-    for move in found.takes:
-        if world.me not in move.givers or move.to == world.me:
+    for move in recovery.transfers:
+        if world.me not in move.senders or move.to == world.me:
             continue
         what = move.block, move.whole
         if what not in copies:
             work = Work("copy", touched_bytes=_touched(parts, [move]), lane="serve")
             size = only_bytes(0 if move.block is None else STATE_VECTORS * parts.blocks[move.block].nbytes)
             copies[what] = await world.run(partial(_told, parts, move), work, timing=size)
-        priority = BEHIND if move.whole else 0  # a joiner can wait; training cannot
+        priority = BACKGROUND if move.whole else 0  # a joiner can wait; training cannot
         send = world.send(move.to, _tag(world, move), copies[what], priority=priority)
         sends.setdefault(move.to, []).append(world.spawn(send, STATE))
     return sends
 
 
-async def take(world: World, parts: Parts, found: RecoveryPlan, said: Mapping[Peer, MemberState]) -> None:
+async def take(world: World, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState]) -> None:
     """Receive this member's transfers, and install them together once all have arrived."""
-    mine = [move for move in found.takes if move.to == world.me]
+    mine = [move for move in recovery.transfers if move.to == world.me]
     messages: list[list[Message | None]] = []
     for move in mine:
         receive = partial(world.recv, _tag(world, move), within=TRANSFER_S)
-        messages.append([None if giver == move.to else await receive(source=giver) for giver in move.givers])
+        messages.append([None if sender == move.to else await receive(source=sender) for sender in move.senders])
     if mine:
         work = Work("take", touched_bytes=_touched(parts, mine), lane="update")
-        await world.run(partial(_install, parts, mine, messages, said), work)
+        await world.run(partial(_install, parts, mine, messages, reports), work)
     for move in () if world.numeric else mine:
-        _count(parts, move, said)
+        _count(parts, move, reports)
 
 
 def _tag(world: World, move: Transfer) -> Tag:
@@ -58,8 +58,8 @@ def _tag(world: World, move: Transfer) -> Tag:
 
 def _told(parts: Parts, move: Transfer) -> Payload:
     if move.block is None:
-        assert parts.ingredients is not None
-        return transfer.pack(transfer.buffers(parts.ingredients.model))
+        assert parts.loaded is not None
+        return transfer.pack(transfer.buffers(parts.loaded.model))
     return transfer.pack(_state(parts, move))
 
 
@@ -72,38 +72,38 @@ def _state(parts: Parts, move: Transfer) -> transfer.State:
 
 def _install(
     parts: Parts,
-    takes: Sequence[Transfer],
+    transfers: Sequence[Transfer],
     messages: Sequence[Sequence[Message | None]],
-    said: Mapping[Peer, MemberState],
+    reports: Mapping[Peer, MemberState],
 ) -> None:
     """Apply the received transfers.
 
     Raises:
         BadMessage: a received state does not match this model.
     """
-    for move, came in zip(takes, messages, strict=True):
+    for move, came in zip(transfers, messages, strict=True):
         states = [_state(parts, move) if message is None else transfer.unpack(message) for message in came]
         try:
-            state = transfer.mean([*zip(move.givers.values(), states, strict=True)])
+            state = transfer.mean([*zip(move.senders.values(), states, strict=True)])
             if move.block is None:
-                assert parts.ingredients is not None
-                transfer.take_buffers(parts.ingredients.model, state)
+                assert parts.loaded is not None
+                transfer.take_buffers(parts.loaded.model, state)
                 continue
             block = parts.blocks[move.block]
-            transfer.take(block, state, _traits(parts, block, move).common, goes_on=move.to in move.givers)
-            _count(parts, move, said)
+            transfer.take(block, state, _traits(parts, block, move).common, goes_on=move.to in move.senders)
+            _count(parts, move, reports)
         except (UserError, ValueError) as error:
-            raise BadMessage(next(iter(move.givers)), said[move.to].done, f"{STATE}: {error}") from error
+            raise BadMessage(next(iter(move.senders)), reports[move.to].done, f"{STATE}: {error}") from error
 
 
-def _count(parts: Parts, move: Transfer, said: Mapping[Peer, MemberState]) -> None:
+def _count(parts: Parts, move: Transfer, reports: Mapping[Peer, MemberState]) -> None:
     if move.block is not None:
-        parts.blocks[move.block].met = max(0, *(said[giver].met[move.block] for giver in move.givers))
+        parts.blocks[move.block].met = max(0, *(reports[sender].met[move.block] for sender in move.senders))
 
 
 def _traits(parts: Parts, block: Block, move: Transfer) -> Traits:
     return mixing_of(parts.mixing, block).traits if move.mixing is None else traits_of(move.mixing, None)
 
 
-def _touched(parts: Parts, takes: Sequence[Transfer]) -> float:
-    return sum(parts.blocks[move.block].update_bytes for move in takes if move.block is not None)
+def _touched(parts: Parts, transfers: Sequence[Transfer]) -> float:
+    return sum(parts.blocks[move.block].update_bytes for move in transfers if move.block is not None)

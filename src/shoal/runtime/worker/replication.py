@@ -323,7 +323,7 @@ class ReplicatingSaver(Saver):
         self._began = self._world.now()
         await super().save(step, counted=counted)
 
-    async def _make_whole(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
         self._on_begin(step, self._began)
         meta = manifest_meta(self._job, self._corpus, self._frozen)
         return await self._replicator.replicate(step, mine | {"meta": meta})

@@ -109,8 +109,8 @@ def sources(state: State, nearest_first: Sequence[Peer]) -> dict[Peer, Peer]:
 
 def live(parts: Parts) -> Shard:
     """This worker's shard, as views of the trained tensors."""
-    assert parts.ingredients is not None
-    tensors, scalars = snapshot.capture(parts.ingredients.model, parts.trainer.blocks)
+    assert parts.loaded is not None
+    tensors, scalars = snapshot.capture(parts.loaded.model, parts.trainer.blocks)
     return {**tensors, **scalars}
 
 
@@ -138,12 +138,12 @@ async def take(
         source: see `sources`.
         mine: the shards of `state` that this worker has.
     """
-    assert parts.ingredients is not None
+    assert parts.loaded is not None
     blocks, work = parts.trainer.blocks, Work("take", lane="update", slow=True)
     here = [mine[shard] for shard, peer in source.items() if peer == world.me]
     local = {name for shard in here for name in contents(shard)}
     for block in [*blocks, None]:
-        keys = snapshot.outside(parts.ingredients.model, blocks) if block is None else map(slice_key, block.spec.slices)
+        keys = snapshot.outside(parts.loaded.model, blocks) if block is None else map(slice_key, block.spec.slices)
         names = list(keys)
         complete = not names or (state.version.equal and local.issuperset(names))
         remote = {} if complete else {shard: peer for shard, peer in source.items() if peer != world.me}
@@ -185,12 +185,12 @@ def _install(
     parts: Parts, block: Block | None, names: Sequence[str], here: Iterable[Shard], came: Iterable[transfer.State]
 ) -> None:
     """Without a `block`, `names` are buffers and frozen parameters; those that no shard has stay as they are."""
-    assert parts.ingredients is not None
+    assert parts.loaded is not None
     pieces = [*(_selected(shard, names) for shard in here), *came]
     if block is None:
         there = {slices.whole(name) for piece in pieces for name in contents(piece)}
         values = merge.combined(pieces, [name for name in names if slices.whole(name) in there])
-        transfer.take_buffers(parts.ingredients.model, values)
+        transfer.take_buffers(parts.loaded.model, values)
         return
     fields: dict[str, dict[str, transfer.Value]] = {name: {} for name in names}
     for key, value in merge.combined(pieces, names).items():

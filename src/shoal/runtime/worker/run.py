@@ -39,17 +39,17 @@ class Run:
         """From loading the model to the last checkpoint."""
         await self._membership.prepare()
         try:
-            return await (self._survive() if self._world.open else self._take_part())
+            return await (self._run_elastic() if self._world.open else self._run_epochs())
         finally:
             if self._stopping is not None:
                 self._stopping.cancel()
 
-    async def _survive(self) -> Outcome:
-        """`_take_part`, again after each failure of another member."""
+    async def _run_elastic(self) -> Outcome:
+        """`_run_epochs`, again after each failure of another member."""
         world, history = self._world, self._history
         while world.me in (await self._membership.regroup()).peers:
             try:
-                return await world.attempt(self._take_part())
+                return await world.attempt(self._run_epochs())
             except PeerError as error:
                 if self._outcome is not None:
                     return self._outcome
@@ -73,7 +73,7 @@ class Run:
         with suppress(PeerLost):
             await self._world.attempt(lose())
 
-    async def _take_part(self) -> Outcome:
+    async def _run_epochs(self) -> Outcome:
         """Train until the run ends or is stopped, or this worker leaves."""
         while await self._enter():
             if await self._train():
@@ -141,15 +141,15 @@ class Run:
         world.event("members", **fields, **epoch.fields)
 
     def _start_fields(self, epoch: Epoch) -> dict[str, Any]:
-        job, plan, ingredients = self._job, epoch.plan, epoch.parts.ingredients
-        tokens = plan.tokens_per_sample if ingredients is None else ingredients.corpus.tokens_per_sample
+        job, plan, loaded = self._job, epoch.plan, epoch.parts.loaded
+        tokens = plan.tokens_per_sample if loaded is None else loaded.corpus.tokens_per_sample
         return {
             "peers": list(plan.peers),
             "steps": job.run.steps,
             "first_step": self._history.done,
             "parameters": sum(piece.numel for spec in plan.blocks for piece in spec.slices),
             "tokens_per_step": job.batch.size * tokens,
-            "baselines": {} if ingredients is None else dict(ingredients.corpus.baselines()),
+            "baselines": {} if loaded is None else dict(loaded.corpus.baselines()),
         }
 
     async def _left(self) -> Outcome:

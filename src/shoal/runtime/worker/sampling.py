@@ -62,8 +62,8 @@ async def alone(pipeline: Pipeline, model: nn.Module, prompt: Prompt, *, keep: b
     world, generator = pipeline.world, pipeline.world.rng(SAMPLE)
 
     def token(window: Sequence[int]) -> int:
-        keeping = pipeline.keeping if keep else None
-        with torch.no_grad(), nullcontext() if keeping is None else keeping.present(model, SAMPLE):
+        offload = pipeline.offload if keep else None
+        with torch.no_grad(), nullcontext() if offload is None else offload.present(model, SAMPLE):
             device = world.device if keep else next(model.parameters()).device
             return draw(_last_logits(model, window, device), prompt.temperature, None, generator)
 
@@ -104,10 +104,10 @@ async def through_stages(pipeline: Pipeline, model: nn.Module, prompt: Prompt, s
 
 def _window(pipeline: Pipeline, prompt: Prompt, written: Sequence[int]) -> list[int]:
     """The context for the next token; empty when the sample is complete."""
-    assert pipeline.ingredients is not None
+    assert pipeline.loaded is not None
     if len(written) >= pipeline.job.run.sample or (written and written[-1] in prompt.stop):
         return []
-    return [*prompt.ids, *written][-pipeline.ingredients.corpus.tokens_per_sample :]
+    return [*prompt.ids, *written][-pipeline.loaded.corpus.tokens_per_sample :]
 
 
 def _last_logits(model: nn.Module, window: Sequence[int], device: torch.device) -> Tensor:

@@ -38,18 +38,18 @@ class Parts:
     """The components of a worker.
 
     Args:
-        ingredients: the model, loss and data; None in timing mode. A partitioned model holds only this device's part.
-        keeping: None in timing mode.
+        loaded: the model, loss and data; None in timing mode. A partitioned model holds only this device's part.
+        offload: None in timing mode.
         described: the whole model's `shoal.core.loading.describe`, for the handshake.
         corpus: the digest of the data.
         gate: clips and checks gradients; records refused contributions and whether a step counts.
         trainer: runs a step.
         replicas: the peers that hold the same part of the model, including this one.
-        residents: the experts hosted here, if experts are distributed.
+        local_experts: the experts hosted here, if experts are distributed.
     """
 
-    ingredients: LoadedJob | None
-    keeping: OffloadManager | None
+    loaded: LoadedJob | None
+    offload: OffloadManager | None
     described: list[tuple[str, str]]
     corpus: str
     blocks: list[Block]
@@ -57,25 +57,27 @@ class Parts:
     mixing: Mixing
     trainer: Trainer
     replicas: tuple[Peer, ...]
-    residents: LocalExperts | None = None
+    local_experts: LocalExperts | None = None
 
 
 class Loaded(NamedTuple):
     """This worker's part of the model, as in `Parts`. `captured` is the operator graph, if its stages run one."""
 
-    keeping: OffloadManager | None
-    ingredients: LoadedJob | None
+    offload: OffloadManager | None
+    loaded: LoadedJob | None
     described: list[tuple[str, str]]
     captured: Captured | None
     blocks: list[Block]
 
 
-def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None, loaded: Loaded | None = None) -> Parts:
+def assemble(
+    world: World, job: Job, plan: Plan, *, before: Parts | None = None, preloaded: Loaded | None = None
+) -> Parts:
     """Build this peer's part of the plan.
 
     Args:
         before: parts whose model, buckets and stages are reused with the world's current peers.
-        loaded: the result of `load`.
+        preloaded: the result of `load`.
 
     Raises:
         UserError: the plan is of other peers or another model, or a strategy cannot be used.
@@ -83,17 +85,19 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
     _check_peers(world, plan)
     route = plan.route_of(world.me)
     if before is None:
-        keeping, ingredients, described, captured, blocks = loaded or load(world, job, plan)
+        offload, loaded, described, captured, blocks = preloaded or load(world, job, plan)
     else:
-        ingredients, described, blocks = before.ingredients, before.described, before.blocks
-        keeping, captured = before.keeping, before.trainer.pipeline.captured
+        loaded, described, blocks = before.loaded, before.described, before.blocks
+        offload, captured = before.offload, before.trainer.pipeline.captured
         groups, specs = _owners(world, plan, plan.blocks), {spec.name: spec for spec in plan.blocks}
         for block in blocks:
             block.owners = groups[specs[block.spec.name].owners]
-    residents = None if before is None else before.residents
-    if plan.experts is not None and residents is None:
-        model = None if ingredients is None else ingredients.model
-        residents = LocalExperts(plan, [b for b in blocks if plan.expert_of(b.spec)], model, partial(_optimizer, job))
+    local_experts = None if before is None else before.local_experts
+    if plan.experts is not None and local_experts is None:
+        model = None if loaded is None else loaded.model
+        local_experts = LocalExperts(
+            plan, [b for b in blocks if plan.expert_of(b.spec)], model, partial(_optimizer, job)
+        )
         blocks = [block for block in blocks if plan.expert_of(block.spec) is None]
     pooled = plan.flows or plan.shared
     replicas = _replicas(plan, world.me) if route.segments[0].ops else world.peers
@@ -112,26 +116,26 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None,
         job,
         plan,
         blocks=blocks,
-        ingredients=ingredients,
+        loaded=loaded,
         captured=captured,
-        keeping=keeping,
+        offload=offload,
         before=before.trainer.pipeline if before and plan.flows else None,
     )
     rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps)
-    of_experts = None if residents is None else partial(ExpertTrainer, residents=residents)
+    of_experts = None if local_experts is None else partial(ExpertTrainer, local_experts=local_experts)
     kind = FlowTrainer if plan.flows else of_experts or Trainer
     trainer = kind(world, plan, pipeline, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
     return Parts(
-        ingredients=ingredients,
-        keeping=keeping,
+        loaded=loaded,
+        offload=offload,
         described=described,
-        corpus=before.corpus if before else "" if ingredients is None else ingredients.corpus.digest(),
+        corpus=before.corpus if before else "" if loaded is None else loaded.corpus.digest(),
         blocks=blocks,
         gate=gate,
         mixing=mixing,
         trainer=trainer,
         replicas=replicas,
-        residents=residents,
+        local_experts=local_experts,
     )
 
 
@@ -150,11 +154,9 @@ def load(world: World, job: Job, plan: Plan) -> Loaded:
         specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
     if not world.numeric:
         return Loaded(None, None, [], None, _shapes(world, plan, specs))
-    keeping = OffloadManager(world, job, mine)
-    ingredients, described, captured = load_part(world, job, plan, specs, keeping)
-    return Loaded(
-        keeping, ingredients, described, captured, _blocks(world, job, plan, specs, ingredients.model, keeping)
-    )
+    offload = OffloadManager(world, job, mine)
+    loaded, described, captured = load_part(world, job, plan, specs, offload)
+    return Loaded(offload, loaded, described, captured, _blocks(world, job, plan, specs, loaded.model, offload))
 
 
 def _owners(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:
@@ -170,7 +172,7 @@ def _shapes(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> list[Block]
 
 
 def _blocks(
-    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], model: nn.Module, keeping: OffloadManager
+    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], model: nn.Module, offload: OffloadManager
 ) -> list[Block]:
     return make_blocks(
         model,
@@ -178,7 +180,7 @@ def _blocks(
         _owners(world, plan, specs),
         partial(_optimizer, job),
         update_bytes_per_element=plan.costs.update_bytes_per_element,
-        home=keeping.home,
+        home=offload.home,
     )
 
 
@@ -204,14 +206,14 @@ def _ops_of(plan: Plan, device: Peer) -> frozenset[str]:
 
 def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
     """What this peer is about to train, for the others to compare."""
-    assert parts.ingredients is not None
+    assert parts.loaded is not None
     return Hello(
         plan=plan.digest(),
         corpus=parts.corpus,
         engine=engine(),
         checkpoints=tuple(checkpoints),
         model=tuple(parts.described),
-        held=Held(parts.ingredients.model, parts.blocks, parts.described),
+        held=Held(parts.loaded.model, parts.blocks, parts.described),
     )
 
 

@@ -74,18 +74,18 @@ class Notices:
                 await world.sleep(POLL_S)
             await self.end(clock, None, over=False)
             return Notice(last=True)
-        said = await self._hear(poll)
+        notice = await self._receive(poll)
         try:
-            kind, numbers = said.get("kind"), [said.get(key) for key in ("save", "step", "clock")]
+            kind, numbers = notice.get("kind"), [notice.get(key) for key in ("save", "step", "clock")]
             save, step, end = (None if number is None else int(number) for number in numbers)
-            report = Report(kind=kind, fields=dict(said["fields"])) if kind in self.FORWARDED else None
+            report = Report(kind=kind, fields=dict(notice["fields"])) if kind in self.FORWARDED else None
         except (LookupError, TypeError, ValueError) as error:
             raise BadMessage(self._leader, 0, f"{NOTICE}: not readable") from error
-        if end is not None and not said.get("over"):
+        if end is not None and not notice.get("over"):
             await world.regroup(end)
-        return Notice(report=report, save=save, step=step, last=end is not None, over=bool(said.get("over")))
+        return Notice(report=report, save=save, step=step, last=end is not None, over=bool(notice.get("over")))
 
-    async def _hear(self, poll: Callable[[], None]) -> dict[str, Any]:
+    async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
         """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""
         tag, deadline = self._next(), self._world.now() + NOTICE_S
         while True:

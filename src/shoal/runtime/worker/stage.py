@@ -54,7 +54,7 @@ class Stage:
     Args:
         place: the index of `segment` in `route`.
         blocks: the buckets of the segment's parameters.
-        captured, model, keeping: None in timing mode. The model may hold only this device's part.
+        captured, model, offload: None in timing mode. The model may hold only this device's part.
     """
 
     fused = False
@@ -70,10 +70,10 @@ class Stage:
         captured: Captured | None = None,
         model: nn.Module | None = None,
         device: torch.device | None = None,
-        keeping: OffloadManager | None = None,
+        offload: OffloadManager | None = None,
     ) -> None:
         self.route, self.place, segment = route, place, route.segments[place]
-        self._model, self._device, self._keeping = model, device, keeping
+        self._model, self._device, self._offload = model, device, offload
         self.segment = replace(segment, work=plan.work(segment))
         once, always = ([edge for edge in route.edges if edge.per_step == how] for how in (True, False))
         self.takes = tuple(edge for edge in always if place in edge.targets)
@@ -94,7 +94,7 @@ class Stage:
         self.loss, self.weight = ("", "") if captured is None else (captured.graph.loss, captured.graph.weight)
         self.losses: tuple[str, ...] = ()  # from which backward passes start
         self.targets = ""  # the operator that counts targets; empty without a loss
-        self._judged: Program | None = None  # for evaluation, without auxiliary heads
+        self._eval_program: Program | None = None  # for evaluation, without auxiliary heads
         self._program = None if captured is None or device is None else self._compile(captured, device)
         self.reads_batch = self._program is not None and bool(self._program.batch)
 
@@ -113,7 +113,7 @@ class Stage:
         outputs += [*self.losses, self.targets] if self.losses else []
         if ends:  # auxiliary heads are used only in training
             wanted = [edge.value for edge in self.gives] + ([graph.loss, graph.weight] if self.last else [])
-            self._judged = captured.program(captured.behind(wanted, self.segment.ops), wanted, device=device)
+            self._eval_program = captured.program(captured.behind(wanted, self.segment.ops), wanted, device=device)
         return captured.program(self.segment.ops, outputs, device=device)
 
     def cost(self, kind: str, samples: int) -> tuple[float, float]:
@@ -180,7 +180,7 @@ class Stage:
                 later.pop(0).add()
 
     def variable_gradients(self) -> dict[str, Tensor]:
-        """The step's gradients of the variables of other devices; forgets the variables."""
+        """Return the step's gradients of the borrowed parameters, and release those parameters."""
         found = {e.value: _gradient(self._variables[e.value]) for e in self.borrows if e.gradient}
         self._variables.clear()
         return found
@@ -193,7 +193,7 @@ class Stage:
 
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         """A forward pass outside training, with the parameters and buffers of `model`."""
-        program = self._judged or self._program
+        program = self._eval_program or self._program
         assert program is not None
         how = Pass(samples=inputs.samples, seed=inputs.seed, training=False)
         parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
@@ -213,15 +213,15 @@ class Stage:
         model = self._model if model is None else model
         return (
             nullcontext()
-            if self._keeping is None or model is None
-            else self._keeping.present(model, (kind, self.place))
+            if self._offload is None or model is None
+            else self._offload.present(model, (kind, self.place))
         )
 
     def _saving(self, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
         """A context that offloads saved activations, except `lasting`, parameters and buffers."""
-        if self._keeping is None or self._model is None:
+        if self._offload is None or self._model is None:
             return nullcontext()
-        return self._keeping.saving(self.segment, (*lasting, *self._model.parameters(), *self._model.buffers()))
+        return self._offload.saving(self.segment, (*lasting, *self._model.parameters(), *self._model.buffers()))
 
     def _own_statistics(self) -> Mapping[str, Tensor]:
         """Buffers for a recomputation: what a pass writes is a copy."""
@@ -244,15 +244,15 @@ class Whole(Stage):
         route: Route,
         blocks: Sequence[Block],
         *,
-        ingredients: LoadedJob | None,
+        loaded: LoadedJob | None,
         norm: float,
-        keeping: OffloadManager | None,
+        offload: OffloadManager | None,
     ) -> None:
-        super().__init__(plan, route, 0, blocks, keeping=keeping)
-        self._model = None if ingredients is None else ingredients.model
+        super().__init__(plan, route, 0, blocks, offload=offload)
+        self._model = None if loaded is None else loaded.model
         self.loss, self.weight, self.reads_batch = "loss", "weight", True
         self.losses, self.targets = (self.loss,), self.weight
-        self._ingredients, self._norm = ingredients, norm
+        self._loaded, self._norm = loaded, norm
         self._total: Tensor | None = None
 
     def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
@@ -266,11 +266,11 @@ class Whole(Stage):
         return forward + flops, read + touched
 
     def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
-        assert self._ingredients is not None
-        model = self._ingredients.model
+        assert self._loaded is not None
+        model = self._loaded.model
         again = recomputing(model) if self.segment.recompute else nullcontext()
         with again, self._present("F"), self._saving(inputs.batch):
-            self._total, weight = self._ingredients.loss(model, tuple(inputs.batch))
+            self._total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: self._total.detach(), self.weight: weight}
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
@@ -281,9 +281,9 @@ class Whole(Stage):
         return {}
 
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
-        assert self._ingredients is not None
+        assert self._loaded is not None
         with self._present("evaluate", model), torch.no_grad():
-            total, weight = self._ingredients.loss(model, tuple(inputs.batch))
+            total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: total, self.weight: weight}
 
 

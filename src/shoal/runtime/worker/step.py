@@ -25,7 +25,7 @@ from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Work, dense
 from shoal.runtime.worker.pipeline import Pipeline, Sending
 from shoal.runtime.worker.stage import Stage
-from shoal.runtime.worker.tied_parameters import Variables
+from shoal.runtime.worker.tied_parameters import TiedParameters
 from shoal.runtime.worker.wire import Mask
 from shoal.utils.gpu import Number, total
 
@@ -67,14 +67,16 @@ class Step:
         self.masks: dict[tuple[str, int, Peer], Mask | None] = {}  # of what went to or came from a peer
         self.local: dict[tuple[str, int], dict[int, Tensor]] = {}  # gradients from local stages, by reader
         self.send = Sending(pipeline.world, pipeline.adapting)
-        self.variables = Variables(pipeline, t, self.send)
+        self.variables = TiedParameters(pipeline, t, self.send)
         self.clock = [self.world.now()]
         self.losses: list[Number] = []  # per micro-batch; read lazily, to avoid a device synchronisation
         self.weights: list[Number] = []
         self.targets: dict[int, Number] = {}  # target counts of the losses that are computed here
         self.judged = pipeline.paths.judged(len(micros))
-        self.untold = {whose: len(theirs) for whose, theirs in self.judged.items()}  # losses that are still to come
-        self.told: dict[Key, float] = {}  # by lot, the targets of losses that others compute
+        self.pending_losses = {
+            whose: len(theirs) for whose, theirs in self.judged.items()
+        }  # losses that are still to come
+        self.remote_targets: dict[Key, float] = {}  # by lot, the targets of losses that others compute
         self.left_out = 1.0  # assigned samples / computed samples
 
     @property
@@ -90,7 +92,7 @@ class Step:
         last = {action.stage: n for n, action in enumerate(self.order)}
         for n, action in enumerate(self.order):
             stage, m = self.p.stages[action.stage], action.microbatch
-            self._leave_out(m)
+            self._drop_if_late(m)
             if not self.micros[m] and n != last[stage.place]:
                 continue
             ends = n == last[stage.place] and not stage.awaits
@@ -111,7 +113,7 @@ class Step:
                 await self._compute(stage, partial(self.variables.add, stage, messages), work, None, ends=True)
         await self.send.done()
 
-    def _leave_out(self, m: int) -> None:
+    def _drop_if_late(self, m: int) -> None:
         """Drop micro-batch `m` and later ones if the threshold has passed. They count as zero gradients."""
         drop = self.p.drop
         if drop is None or not m or not self.micros[m] or not drop.drops(self.clock[0]):
@@ -121,16 +123,16 @@ class Step:
         self.micros[m:] = [()] * (len(self.micros) - m)
 
     async def _compute(
-        self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, heard: bool = False
+        self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, from_hooks: bool = False
     ) -> T:
         """Run a computation. The one that `ends` a stage's work seals its buckets and starts their updates.
 
         Args:
-            heard: every parameter gets exactly one gradient in it, so buckets can be sealed from gradient hooks.
+            from_hooks: every parameter gets exactly one gradient in it, so buckets can be sealed from gradient hooks.
         """
         if not ends:
             return await self.world.run(compute, work, timing=timing)
-        await self._hear_weight(stage)
+        await self._receive_weight(stage)
         made = [timing]
 
         def run(mark: Callable[[Hashable], None]) -> None:
@@ -138,14 +140,14 @@ class Step:
                 block.seal(self._share(stage))
                 mark(block.key)
 
-            if heard:
+            if from_hooks:
                 stage.watch.arm(seal)
             made[0] = compute()
-            if not heard:
+            if not from_hooks:
                 stage.watch.arm(seal)
             stage.watch.flush()
 
-        marks = stage.marks if heard else dict.fromkeys(stage.marks, 1.0)
+        marks = stage.marks if from_hooks else dict.fromkeys(stage.marks, 1.0)
         async for key in self.world.reach(run, replace(work, marks=marks)):
             self.ready(key)
         return made[0]
@@ -170,13 +172,13 @@ class Step:
             for to in self.p.receivers(edge, m):
                 self.send(to, Tag(VALUE, self.t, (m, edge.value)), bodies[edge.value, to])
         if stage.place == self.p.part[-1]:
-            self._tell_weight(m)
+            self._send_weight(m)
 
     def _compute_forward(
         self, stage: Stage, m: int, values: Mapping[str, Message | Tensor | None]
     ) -> tuple[dict[str, Tensor], dict[tuple[str, Peer], Payload]]:
         samples, p = self.micros[m], self.p
-        ready = {e.value: self._opened(e, m, values[e.value]) for e in stage.takes}
+        ready = {e.value: self._decoded(e, m, values[e.value]) for e in stage.takes}
         made = p.forward(stage, self.t, m, samples, ready, split=self.split)
         if stage.last:
             self.losses.append(Number(made[stage.loss]))
@@ -191,7 +193,7 @@ class Step:
                 self.masks[edge.value, m, to] = mask
         return made, bodies
 
-    def _opened(self, edge: Edge, m: int, value: Message | Tensor | None) -> Tensor:
+    def _decoded(self, edge: Edge, m: int, value: Message | Tensor | None) -> Tensor:
         """Decode a received activation once, for its first reader."""
         key = (edge.value, m)
         if isinstance(value, Message):
@@ -246,7 +248,7 @@ class Step:
                 if e.gradient and self._at(e.source, m) != self.me
             },
             ends=ends,
-            heard=True,
+            from_hooks=True,
         )
         for edge in stage.takes:
             if edge.value in bodies:
@@ -305,28 +307,30 @@ class Step:
 
     # -------------------------------------------------------------------------------------------------- weight
 
-    def _tell_weight(self, m: int) -> None:
+    def _send_weight(self, m: int) -> None:
         """The loss of `m` is known: send the target count to each peer whose last micro-batch this was.
 
         Waiting for other peers' losses too could deadlock, since those may depend on this peer's backward passes.
         """
         for (to, lot), theirs in self.judged.items():
             if m in theirs:
-                self.untold[to, lot] -= 1
-                if not self.untold[to, lot]:
+                self.pending_losses[to, lot] -= 1
+                if not self.pending_losses[to, lot]:
                     weight = total([number for k, number in self.targets.items() if k in theirs])
                     self.send(to, Tag(WEIGHT, self.t, lot), dense(torch.tensor([weight], dtype=torch.float64)))
 
-    async def _hear_weight(self, stage: Stage) -> None:
-        lot, judges = self.p.paths.lot(stage.place), self.p.paths.judges(stage.place)
-        if lot not in self.told and self.world.numeric:
+    async def _receive_weight(self, stage: Stage) -> None:
+        lot, judges = self.p.paths.lot(stage.place), self.p.paths.loss_devices(stage.place)
+        if lot not in self.remote_targets and self.world.numeric:
             messages = [await self.world.recv(Tag(WEIGHT, self.t, lot), source=judge) for judge in judges]
-            self.told[lot] = sum(float(message.one(torch.zeros(1, dtype=torch.float64))) for message in messages)
+            self.remote_targets[lot] = sum(
+                float(message.one(torch.zeros(1, dtype=torch.float64))) for message in messages
+            )
 
     def _share(self, stage: Stage) -> float:
         """The weight of the samples that `stage` computed here, relative to an equal part of the step."""
         own = total([number for m, number in self.targets.items() if self._at(stage.place, m) == self.me])
-        return (own + self.told[self.p.paths.lot(stage.place)]) / self.p.norm * self.left_out
+        return (own + self.remote_targets[self.p.paths.lot(stage.place)]) / self.p.norm * self.left_out
 
     def _rng(self, *key: object) -> Generator:
         parts: Key = ("codec", self.me, self.t, *(str(part) for part in key))

@@ -98,7 +98,7 @@ class Stopping:
                         await self._world.send(peer, Tag(WHEN), _number(OVER, OVER))
         self._others = ()
 
-    def anew(self, *, forget: bool = False) -> Stopping:
+    def successor(self, *, forget: bool = False) -> Stopping:
         """A successor for the world's current peers, once this instance has finished.
 
         Args:

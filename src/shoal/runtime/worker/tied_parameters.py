@@ -19,7 +19,7 @@ WHOLE_STEP = -1
 """Used in tags in place of a micro-batch number."""
 
 
-class Variables:
+class TiedParameters:
     """The exchange of tied parameters and their gradients in step `t`."""
 
     def __init__(self, pipeline: Pipeline, t: int, send: Sending) -> None:

@@ -111,7 +111,7 @@ class Trainer:
             return Tally()
         t, updates = todo, list[Task[None]]()
         if self._world.numeric:
-            self._close(t)
+            self._prepare_step(t)
 
         def ready(key: Hashable) -> None:
             updates.append(self._world.spawn(self._mixing.update(self._blocks[key], t), "update"))  # type: ignore[index]
@@ -164,11 +164,11 @@ class Trainer:
 
     async def probe(self, sizes: Sequence[int]) -> None:
         """Between steps, compute micro-batches of these sizes, time the last one, and discard the gradients."""
-        loaded, pipeline = self.pipeline.ingredients, self.pipeline
+        loaded, pipeline = self.pipeline.loaded, self.pipeline
         model = None if loaded is None else loaded.model
         buffers = [] if model is None else [(b, b.detach().clone()) for b in model.buffers()]
         if self._world.numeric:
-            self._close(0)
+            self._prepare_step(0)
         step = Step(pipeline, 0, [range(size) for size in sizes], lambda key: None)
         await step.go()
         for block in self._blocks.values():
@@ -178,7 +178,7 @@ class Trainer:
         self._computed, self._seconds = sizes[-1], step.clock[-1] - step.clock[-2]
         self.pace.note(self._computed, self._seconds, only=True)
 
-    def _close(self, t: int) -> None:
+    def _prepare_step(self, t: int) -> None:
         """Prepare the stages for a step, and set the learning rates of step `t`."""
         me, shares, island = self.pipeline.route.name, self._shares.now, self._plan.island
         weighed = self._world.open and self._mixing.traits.weighs  # fixed-membership runs keep their results
@@ -202,7 +202,7 @@ class Trainer:
 
     def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
         """The part of the global batch of step `t` for the named pipeline replica; by default this worker's."""
-        name, loaded = route or self.pipeline.route.name, self.pipeline.ingredients
+        name, loaded = route or self.pipeline.route.name, self.pipeline.loaded
         if loaded is None:
             return range(self._shares.now[name])
         return samples_at(loaded.corpus.train, self.pipeline.job.run.seed, self.drawn.spans(t, name))

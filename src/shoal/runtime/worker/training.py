@@ -19,7 +19,7 @@ from shoal.runtime.worker.codec_check import check_codecs, lossy_activation_code
 from shoal.runtime.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.gathering import gather, parts_of, small
-from shoal.runtime.worker.lora_phases import turns_of
+from shoal.runtime.worker.lora_phases import phases_of
 from shoal.runtime.worker.membership import Membership
 from shoal.runtime.worker.meter import Meter, Tally
 from shoal.runtime.worker.reporting import Report
@@ -46,14 +46,14 @@ class Training:
         self._job, self._epoch, self._membership = job, epoch, membership
         self._run_options, self._history = run_options, history
         self._world, self._plan, self.parts = epoch.world, epoch.plan, epoch.parts
-        self._speaks = self._world.open or self._world.me == self._world.members.leader
+        self._reports_to_user = self._world.open or self._world.me == self._world.members.leader
         """Whether this worker reports to a user. In an elastic run every member does."""
         self._meter = Meter(self._world, everyone=self._world.open)
         self._mean: MeanModel | None = None
-        self._apart = (0.0, 0.0)
-        self._begun = {} if self.parts.ingredients is None else sizes_of(self.parts.ingredients.model)
-        self._turns = turns_of(self._world, job, self._plan, self.parts)
-        self.saver = membership.saver(epoch, self._whole, self._unsaved)
+        self._distance = (0.0, 0.0)
+        self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
+        self._phases = phases_of(self._world, job, self._plan, self.parts)
+        self.saver = membership.saver(epoch, self._on_saved, self._on_save_failed)
         self.stopping = membership.stopping(epoch, before)
 
     @property
@@ -62,7 +62,7 @@ class Training:
         return self._world.peers
 
     def tell(self, report: Report) -> None:
-        if self._speaks:
+        if self._reports_to_user:
             self._run_options.tell(report)
             self._membership.reported(report)
 
@@ -77,7 +77,7 @@ class Training:
         if done == self._history.first:
             self._history.reported_at = self._world.now()  # start-up is excluded from the throughput
         if epoch.owes:
-            await self._between(done)
+            await self._after_step(done)
         if epoch.owes_checkpoint:
             await self._save(done)
 
@@ -88,7 +88,7 @@ class Training:
         self._membership.stepping(t)
         await (self.parts.trainer.leave_out(t) if t < self._epoch.begins else self._step(t))
         self._history.done += 1
-        await self._between(t + 1)
+        await self._after_step(t + 1)
 
     async def pause(self, *, save: bool = False) -> None:
         """Drain all communication before the members change."""
@@ -106,13 +106,13 @@ class Training:
         await self.parts.mixing.leave()
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
-        elif self.parts.ingredients is not None:
+        elif self.parts.loaded is not None:
             await self._evaluate(done)
         if done > self._history.first or self._epoch.saves_last:
             await self._save(done)
         await self._flush()
         if self.saver is not None and self.saver.problem:
-            await self._try_again(self.saver, done)
+            await self._retry_save(self.saver, done)
         if not stopped:
             await self._show_sample(done)
 
@@ -124,7 +124,7 @@ class Training:
     @property
     def unsaved(self) -> bool:
         """Whether a checkpoint was interrupted."""
-        return self.saver is not None and self.saver.broken_off
+        return self.saver is not None and self.saver.interrupted
 
     @property
     def holds_all(self) -> bool:
@@ -133,14 +133,14 @@ class Training:
     async def save_alone(self) -> None:
         """Write a checkpoint that is complete without the others."""
         if self.saver is not None:
-            self.saver.be_alone()
+            self.saver.go_solo()
             await self._save(self._history.done)
             await self.saver.flush()
 
     async def _check_codecs(self, t: int) -> None:
         """Check lossy codecs before the first step. In an elastic run only step 0 is first for all members."""
         first = 0 if self._world.open else self._history.first
-        if t == first and self.parts.ingredients and lossy_activation_codecs(self._plan):
+        if t == first and self.parts.loaded and lossy_activation_codecs(self._plan):
             fresh = self._mean is not None and self._history.evaluated == t
             mean = self._mean if self._mean is not None and fresh else await self._mean_model(t)
             await check_codecs(self.parts.trainer.pipeline, self._plan, mean.copy, t, meter=self._meter, tell=self.tell)
@@ -149,31 +149,33 @@ class Training:
         """Do step `t` and count it, after a checkpoint if it is time for one."""
         if self.stopping.saves_before(t):
             await self._save(t, counted=False)
-        if self._turns is not None:
-            if self._turns.ends(t):
+        if self._phases is not None:
+            if self._phases.ends(t):
                 await self.pause()
-                self.parts = await self._turns.meet(t, self._job, self._plan, self.parts)
-                self.saver = self._membership.saver(replace(self._epoch, parts=self.parts), self._whole, self._unsaved)
-            self._turns.begin(t, self.parts)
+                self.parts = await self._phases.meet(t, self._job, self._plan, self.parts)
+                self.saver = self._membership.saver(
+                    replace(self._epoch, parts=self.parts), self._on_saved, self._on_save_failed
+                )
+            self._phases.begin(t, self.parts)
         tally = await self.parts.trainer.step(t)
         self._world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
         self._history.since.add(tally.loss, tally.weight)
 
-    async def _between(self, done: int) -> None:
+    async def _after_step(self, done: int) -> None:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
-        run, ingredients = self._job.run, self.parts.ingredients
-        self._name_refused(done)
+        run, loaded = self._job.run, self.parts.loaded
+        self._warn_refused(done)
         if done % run.log_every == 0 or done == run.steps:
             self._report(done)
-            if ingredients is not None:
-                self._look_for_thawed(done, ingredients.model)
-        if ingredients is not None and run.eval_every and done % run.eval_every == 0:
+            if loaded is not None:
+                self._warn_unfrozen(done, loaded.model)
+        if loaded is not None and run.eval_every and done % run.eval_every == 0:
             await self._evaluate(done)
-        if ingredients is not None and run.checkpoint_every and done % run.checkpoint_every == 0:
+        if loaded is not None and run.checkpoint_every and done % run.checkpoint_every == 0:
             await self._save(done)
         self._history.seen_to = done
 
-    async def _try_again(self, saver: Saver, done: int) -> None:
+    async def _retry_save(self, saver: Saver, done: int) -> None:
         """Retry the final checkpoint; the failed attempt has freed disk space."""
         await saver.save(done)
         await saver.flush()
@@ -182,7 +184,7 @@ class Training:
             where = str(folder and folder.checkpoints)
             raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=where, hint=hint)
 
-    def _name_refused(self, done: int) -> None:
+    def _warn_refused(self, done: int) -> None:
         """Warn once about each peer whose contributions this worker has excluded from a mean."""
         for peer, why in self.parts.gate.refused.items():
             if peer not in self._history.named:
@@ -191,7 +193,7 @@ class Training:
                 fields = {"step": done, "source": peer, "by": self._world.me, "text": text}
                 self._run_options.tell(Report(kind="refused", fields=fields))
 
-    def _look_for_thawed(self, done: int, model: nn.Module) -> None:
+    def _warn_unfrozen(self, done: int, model: nn.Module) -> None:
         """Warn once about parameters that were unfrozen during the run. They are in no bucket, so are not trained."""
         trained = {piece.name for block in self.parts.trainer.blocks for piece in block.spec.slices}
         wanted = {name for name, p in model.named_parameters() if p.requires_grad and name not in trained}
@@ -238,12 +240,12 @@ class Training:
 
     async def _evaluate(self, done: int) -> None:
         """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
-        ingredients = self.parts.ingredients
-        if self._history.evaluated == done or ingredients is None or len(ingredients.corpus.held_out) == 0:
+        loaded = self.parts.loaded
+        if self._history.evaluated == done or loaded is None or len(loaded.corpus.held_out) == 0:
             return
         self._history.evaluated = done
         mean = await self._mean_model(done)
-        apart, unlike = self._apart, mean.unlike
+        apart, unlike = self._distance, mean.unlike
         agrees = self.parts.mixing.traits.agrees
         loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=not agrees)
 
@@ -256,15 +258,15 @@ class Training:
                 "loss": self._history.eval_loss,
                 "consensus": consensus_distance(distances, len(self._plan.routes)) if agrees else None,
                 "drift": drift(distances, norms) if agrees else None,
-                "baselines": dict(ingredients.corpus.baselines()),
+                "baselines": dict(loaded.corpus.baselines()),
             }
             self.tell(Report(kind="eval", fields=fields))
             if fields["drift"] is not None:
-                self._alarm(done, fields["drift"], unlike)
+                self._warn_drift(done, fields["drift"], unlike)
 
         self._meter.gather("eval", done, [loss, weight, *apart], then)
 
-    def _alarm(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
+    def _warn_drift(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
         """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""
         text = drifted(share, unlike, alarm=self._job.run.drift_alarm)
         if text is not None:
@@ -272,24 +274,24 @@ class Training:
             self.tell(Report(kind="drifting", fields={"step": done, "drift": share, "text": text}))
 
     async def _mean_model(self, done: int) -> MeanModel:
-        assert self.parts.ingredients is not None
+        assert self.parts.loaded is not None
         if self.parts.mixing.traits.lags:
             await self.parts.mixing.settle()
         if self._mean is None:
-            traits, keeping = self.parts.mixing.traits, self.parts.keeping
+            traits, offload = self.parts.mixing.traits, self.parts.offload
             self._mean = MeanModel(
                 self._world,
-                self.parts.ingredients.model,
+                self.parts.loaded.model,
                 self.parts.blocks,
-                there=None if keeping is None else keeping.copies(self.parts.ingredients.model),
+                there=None if offload is None else offload.copies(self.parts.loaded.model),
                 in_place=traits.replicas_equal and not traits.asynchronous,
-                begun=self._begun,
+                begun=self._initial_sizes,
                 average_parameters=traits.agrees and not traits.replicas_equal,
                 average_buffers=traits.agrees,
                 replicas=self.parts.replicas,
                 idle=[peer for peer in self.parts.replicas if self._plan.route_of(peer).share == 0],
             )
-        self._apart = await self._mean.refresh(done)
+        self._distance = await self._mean.refresh(done)
         return self._mean
 
     async def _save(self, done: int, *, counted: bool = True) -> None:
@@ -299,20 +301,20 @@ class Training:
             await self.saver.save(done, counted=counted)
         self.stopping.saved()
 
-    def _whole(self, step: int, path: Path) -> None:
+    def _on_saved(self, step: int, path: Path) -> None:
         self._history.checkpoint = str(path)
         self.tell(Report(kind="checkpoint", fields={"step": step, "path": str(path)}))
 
-    def _unsaved(self, step: int, why: str) -> None:
+    def _on_save_failed(self, step: int, why: str) -> None:
         self._world.event("unsaved", step=step, why=why)
         self.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {why}; training goes on"}))
 
     async def _show_sample(self, done: int) -> None:
         """Generate text with the mean model, through the leader's pipeline or gathered at the leader."""
-        ingredients, mean, world, plan = self.parts.ingredients, self._mean, self._world, self._plan
-        if not self._job.run.sample or ingredients is None or mean is None or ingredients.corpus.vocab is None:
+        loaded, mean, world, plan = self.parts.loaded, self._mean, self._world, self._plan
+        if not self._job.run.sample or loaded is None or mean is None or loaded.corpus.vocab is None:
             return
-        leader, pipeline, corpus = world.peers[0], self.parts.trainer.pipeline, ingredients.corpus
+        leader, pipeline, corpus = world.peers[0], self.parts.trainer.pipeline, loaded.corpus
         devices, written = parts_of(plan, leader), None
         prompt = sampling.prompt_of(corpus, pretrained=self._job.model.pretrained is not None)
         if world.me not in devices:
@@ -333,9 +335,9 @@ class Training:
     async def digest(self, done: int) -> str:
         """Hash the model. This runs off the event loop, since a large model would delay heartbeats, and on the update
         lane, so that no update interleaves."""
-        if self.parts.ingredients is None:
+        if self.parts.loaded is None:
             return ""
-        model = self.parts.ingredients.model
+        model = self.parts.loaded.model
         legacy = self._job.model.kernels == "legacy"  # the recorded digests of earlier versions cover frozen weights
         tensors = [*(p for p in model.parameters() if legacy or not is_given(p)), *model.buffers()]
         digest = await self._world.run(partial(loading.digest_of, tensors), Work("digest", lane="update", slow=True))

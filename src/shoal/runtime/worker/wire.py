@@ -117,7 +117,7 @@ class Wire:
             got = body.tensors[0] if len(body.tensors) == 1 else None
             if got is None or shape not in (None, tuple(got.shape)) or not _same_kind(got, dtype):
                 expected = edge.dtype if shape is None else f"{shape} {edge.dtype}"
-                raise self._bad(message, edge, f"got {_said(got)}, expected {expected}")
+                raise self._bad(message, edge, f"got {_describe(got)}, expected {expected}")
             return got.to(device), None
         packet = Packet(tuple(part.to(device) for part in body.tensors))
         try:
@@ -167,5 +167,5 @@ def _same_kind(got: Tensor, expected: torch.dtype) -> bool:
     return got.dtype == expected or (got.is_floating_point() and expected.is_floating_point)
 
 
-def _said(got: Tensor | None) -> str:
+def _describe(got: Tensor | None) -> str:
     return "no single tensor" if got is None else f"{tuple(got.shape)} {got.dtype}"

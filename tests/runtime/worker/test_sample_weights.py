@@ -42,11 +42,11 @@ def recorded(job: Job, cluster: Cluster, plan: Plan, jitter: Jitter) -> dict[str
 
     async def program(world: World) -> list[tuple[list[int], Parameters]]:
         parts, out = assemble(world, job, plan), list[tuple[list[int], Parameters]]()
-        assert parts.ingredients is not None
+        assert parts.loaded is not None
         for t in range(STEPS + 1):
             learned = getattr(parts.trainer, "learned", dict)()
             shares = learned.get("shares", {r.name: r.share for r in plan.routes})
-            out.append((list(shares.values()), _copy(parts.ingredients.model)))
+            out.append((list(shares.values()), _copy(parts.loaded.model)))
             if t < STEPS:
                 await parts.trainer.step(t)
         await parts.mixing.leave()

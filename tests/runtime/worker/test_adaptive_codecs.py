@@ -52,8 +52,8 @@ def run(job: Job, plan: Plan, cluster: Cluster, steps: int = 8, wrap: Any = None
         for t in range(steps):
             await parts.trainer.step(t)
         await parts.mixing.settle()
-        assert parts.ingredients is not None
-        return [p.detach().clone() for p in parts.ingredients.model.parameters()]
+        assert parts.loaded is not None
+        return [p.detach().clone() for p in parts.loaded.model.parameters()]
 
     simulation = Simulation(cluster, seed=job.run.seed, threads=1)
     found = simulation.run(program, peers=plan.peers)
