@@ -65,14 +65,17 @@ class Around(OneWay):
         ),
         (["mixing={name='hop', topology='ring'}"], r"mixing.topology: it changes from step to step.*got 'ring'"),
         (["mixing={name='oldsgd'}"], r"mixing.topology: oldsgd needs a topology"),
-        (["mixing={name='parameter-server', servers=3}"], r"mixing.servers: 3 devices would leave nobody to compute"),
+        (
+            ["mixing={name='parameter-server', servers=3}"],
+            r"mixing.servers: none of the 3 devices would be left to compute",
+        ),
         (
             ["mixing={name='gossip', topology='runtime.worker.test_choices:Around'}"],
             r"unless mixing.name is stochastic-grad",
         ),
         (
             ["mixing={name='stochastic-gradient-push', topology='runtime.worker.test_choices:OneWay'}"],
-            r"nothing of 'worker-0' ever comes to 'worker-2'; link them that way, too",
+            r"there is no path from 'worker-0' to 'worker-2'; add a link in that direction",
         ),
     ],
 )
@@ -98,7 +101,7 @@ def test_accepted(make_job: MakeJob, mixing: str) -> None:
 def test_a_stage_cannot_rest(make_job: MakeJob) -> None:
     for name, more in (("oscars", ""), ("parameter-server", ""), ("hop", ", topology='complete'")):
         job = make_job(f"mixing={{name='{name}'{more}}}", "plan={name='even'}", "model.args.dropout=0.0")
-        with pytest.raises(UserError, match=r"mixing.name: in it devices rest.*got '" + name):
+        with pytest.raises(UserError, match=r"mixing.name: it lets workers skip steps, which the stages.*got '" + name):
             plan(job, clusters.local(2))
 
 

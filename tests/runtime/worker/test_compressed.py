@@ -89,9 +89,9 @@ def test_codecs_save_what_they_promise(make_job: MakeJob) -> None:
     ("mixing", "why"),
     [
         ('name="choco", codec="int8"', "choco needs a topology"),
-        ('name="ecd", topology="ring", codec="top-k/0.01"', r"mixing.codec.*grows from step to step"),
-        ('name="choco", topology="ring", codec="random-k/0.01"', r"mixing.codec.*shrinks the error"),
-        ('name="all-reduce", codec="random-k/0.1"', r"mixing.codec.*grow without end"),
+        ('name="ecd", topology="ring", codec="top-k/0.01"', r"mixing.codec.*grows with every step"),
+        ('name="choco", topology="ring", codec="random-k/0.01"', r"mixing.codec.*does not shrink the error"),
+        ('name="all-reduce", codec="random-k/0.1"', r"mixing.codec.*error feedback would diverge"),
         ('name="gossip", topology="ring", codec="top-k/0.1"', r"mixing.codec.*the parameters themselves"),
         ('name="dcd", topology="ring", codec="top-q"', r"mixing.codec.*no codec 'top-q'"),
     ],
@@ -103,14 +103,14 @@ def test_choices_that_do_not_fit_are_refused(make_job: MakeJob, mixing: str, why
 
 @pytest.mark.parametrize("table", ['{name="int8"}', '{policy="adaptive"}'])
 def test_a_codec_between_stages_that_do_not_exist_is_refused(make_job: MakeJob, table: str) -> None:
-    with pytest.raises(UserError, match=r"nothing travels between stages.*mixing\.codec"):
+    with pytest.raises(UserError, match=r"a data-parallel plan sends no activations.*mixing\.codec"):
         run(make_job(f"compress={table}"))
 
 
 @pytest.mark.parametrize("mixing", ["one-bit-adam", "zero-one-adam"])
 @pytest.mark.parametrize(
     ("optimizer", "why"),
-    [('{name="sgd"}', "an Adam of its own.*adamw"), ('{name="adamw", amsgrad=true}', "knows no such option")],
+    [('{name="sgd"}', "implements AdamW itself.*adamw"), ('{name="adamw", amsgrad=true}', "has no such option")],
 )
 def test_an_optimizer_beside_one_that_is_its_own_is_refused(
     make_job: MakeJob, mixing: str, optimizer: str, why: str

@@ -225,7 +225,7 @@ def test_the_formulas_fit_a_monte_carlo_run_and_the_paper() -> None:
 def test_where_nothing_can_be_left_out_it_is_refused(make_job: MakeJob) -> None:
     with pytest.raises(UserError, match=r"batch.drop_after: no worker has more than one micro-batch"):
         run(make_job('batch={size=6, micro=2, drop_after="1 s"}'), 3)
-    with pytest.raises(UserError, match=r"batch.drop_after: under oscars workers rest"):
+    with pytest.raises(UserError, match=r"batch.drop_after: oscars lets workers skip steps"):
         run(make_job('batch.drop_after="auto"', 'mixing={name="oscars"}'), 3)
     job = make_job('batch.drop_after="1 s"', 'plan={name="even"}', "model.args.dropout=0.0")
     with pytest.raises(UserError, match=r"batch.drop_after: in a pipeline other stages wait"):

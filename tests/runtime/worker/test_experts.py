@@ -103,9 +103,9 @@ def test_who_freezes_holds_up_nobody(job_file: Path, seed: int) -> None:
 @pytest.mark.parametrize(
     ("settings", "why"),
     [
-        (("model.args={layers=1, width=16, heads=2}",), "the model has no experts to share out"),
-        ((MIXTURE, "batch.drop_after='1 s'"), "micro-batches are under way at the same time"),
-        ((MIXTURE, "memory.name=offload"), "must be on the device"),
+        (("model.args={layers=1, width=16, heads=2}",), "the model has no experts to distribute"),
+        ((MIXTURE, "batch.drop_after='1 s'"), "several micro-batches are in flight at once"),
+        ((MIXTURE, "memory.name=offload"), "they cannot be offloaded"),
     ],
 )
 def test_what_cannot_be_is_refused(job_file: Path, settings: tuple[str, ...], why: str) -> None:

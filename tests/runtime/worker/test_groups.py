@@ -101,10 +101,13 @@ def test_groups_have_options_of_their_own_and_survive_a_dump(make_job: Callable[
     [
         ("{parameters='embd.*', name='none'}", r"group\[0\].parameters: no trainable parameter has such a name"),
         ("{parameters='*', name='none'}", "mixing.name: its groups leave no parameter to it"),
-        ("{parameters='embed.*', name='oscars'}", r"group\[0\].name: in it workers rest"),
+        ("{parameters='embed.*', name='oscars'}", r"group\[0\].name: it lets workers skip steps"),
         ("{parameters='embed.*', name='gossip'}", r"group\[0\].topology: gossip needs a topology"),
         ("{parameters='embed.*', name='local-sgd', periode=3}", r"group\[0\].periode: unknown key"),
-        ("{parameters='embed.*', name='none'}, {parameters='embed.w*', name='none'}", "earlier groups have all"),
+        (
+            "{parameters='embed.*', name='none'}, {parameters='embed.w*', name='none'}",
+            "earlier groups already match all",
+        ),
     ],
 )
 def test_groups_that_cannot_be_are_refused(make_job: Callable[..., Job], group: str, said: str) -> None:

@@ -86,7 +86,7 @@ def test_a_skip_connection_past_the_cut_needs_the_operator_graph(job_file: Path)
 
 
 def test_a_graph_that_would_train_another_model_is_refused_with_the_cause(job_file: Path) -> None:
-    with pytest.raises(UserError, match=r"backward pass of its own \(Reversed\)") as refused:
+    with pytest.raises(UserError, match=r"custom backward pass \(Reversed\)") as refused:
         plan_of(stack(job_file, "own backward", 'plan.execution="graph"'), 2)
     assert refused.value.key == "plan.execution"
 
@@ -100,7 +100,7 @@ def test_a_model_with_few_cuts_is_cut_only_there(job_file: Path) -> None:
 
 
 def test_a_micro_batch_of_one_sample_is_refused_for_batch_norm(job_file: Path) -> None:
-    with pytest.raises(UserError, match=r"leave one alone.*more than 1 value") as refused:
+    with pytest.raises(UserError, match=r"leave a single sample.*more than 1 value") as refused:
         plan_of(stack(job_file, "batch norm", "batch={size=9, micro=4}"), 2)
     assert refused.value.key == "batch.micro"
 

@@ -127,9 +127,9 @@ def test_a_run_that_was_cut_in_two_goes_on_with_its_shares(make_job: MakeJob, tm
 
 
 def test_what_cannot_work_is_refused(make_job: MakeJob) -> None:
-    with pytest.raises(UserError, match=r"adapt_every.*what is left out would count as speed"):
+    with pytest.raises(UserError, match=r"adapt_every.*skipped micro-batches would make a slow worker look fast"):
         make_job('batch={size=8, micro=1, adapt_every=2, drop_after="1 s"}')
-    with pytest.raises(UserError, match=r"batch.adapt_every: under oscars workers rest"):
+    with pytest.raises(UserError, match=r"batch.adapt_every: oscars lets workers skip steps"):
         seconds_of(make_job("batch.adapt_every=2", 'mixing={name="oscars"}'))
     job = make_job("batch.adapt_every=2", 'plan={name="even"}', "model.args.dropout=0.0")
     with pytest.raises(UserError, match=r"batch.adapt_every: the stages of a pipeline"):
