@@ -89,10 +89,11 @@ def test_the_example_of_other_machines_can_be_uncommented(shoal: Shoal, tmp_path
 def test_init_does_not_overwrite_unless_forced(shoal: Shoal, tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text("mine")
     ran = shoal("init", tmp_path)
-    assert ran.status == 2 and "job.toml" in ran.err and "--force" in ran.err
+    assert ran.status == 2 and "job.toml exists already" in ran.err and "--force" in ran.err
     assert (tmp_path / "job.toml").read_text() == "mine" and not (tmp_path / "cluster.toml").exists()
     assert shoal("init", tmp_path, "--force").status == 0
     assert (tmp_path / "job.toml").read_text() == job.template()
+    assert "cluster.toml exist already" in shoal("init", tmp_path).err
 
 
 def test_init_where_nothing_can_be_written(shoal: Shoal, tmp_path: Path) -> None:

@@ -7,7 +7,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from shoal.cli.elastic import _MembershipNotifier
+from shoal.cli.members import invitation_text
 from shoal.cli.running import Shown
 from shoal.runtime.launch.credentials import Network, View
 from shoal.transport.peering.address import Address
@@ -34,3 +37,10 @@ def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_p
     first, second = map(Invitation.find, printed)
     assert "reachable at 100.0.0.7" in printed[1] and second.admits == first.admits
     assert Address.read(second.contacts[0].address).places == ("100.0.0.7:50000", "192.168.1.5:4433")
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"), [(60, "1 minute"), (90, "1.5 minutes"), (3600, "1 hour"), (60 * 86400, "1440 hours")]
+)
+def test_an_invitation_says_how_long_it_is_valid(seconds: float, text: str) -> None:
+    assert f" for {text};" in invitation_text(RunCredentials.new().invite(expires=0, contacts=[]), seconds)

@@ -272,7 +272,7 @@ def test_the_best_blocks_are_found_and_written_down(shoal: Shoal, job: str, tmp_
     (tmp_path / "slow.toml").write_text(slow)
     asked = (job, "--cluster", tmp_path / "slow.toml", "--set", "mixing.bucket=auto")
     ran = shoal("plan", *asked)
-    assert re.search(r"blocks: \d+, of .* with the usual size a step takes .* so they save \d", ran.out), ran.out
+    assert re.search(r"buckets: \d+, of .* with the default size a step takes .* so they save \d", ran.out), ran.out
     assert shoal("simulate", *asked, "--timing", "--steps", "2", "--runs", tmp_path / "runs").status == 0
     kept = load(tmp_path / "runs/small-virtual/1/job.toml").mixing.bucket
     plan = Plan.from_json((tmp_path / "runs/small-virtual/1/plan.json").read_text())

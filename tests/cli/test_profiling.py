@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 from collections.abc import Callable
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
+import miniature
 from cli.conftest import Ran
+from shoal.errors import UserError
+from shoal.job import Job
 from shoal.planners._profile import read
 
 Shoal = Callable[..., Ran]
@@ -75,3 +80,28 @@ def test_places_where_no_profile_can_be_written(shoal: Shoal, tiny_job: Path, ou
 def test_the_help_has_examples(shoal: Shoal) -> None:
     ran = shoal("profile", "--help")
     assert ran.status == 0 and "shoal plan job.toml --measure --device cuda:1" in ran.out
+
+
+def test_measuring_takes_the_cluster_and_recipe_options_of_plan(
+    shoal: Shoal, tiny_job: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def describe(job: Job, **_: object) -> NoReturn:
+        raise UserError(f"micro {job.batch.micro}, threads {job.run.threads}")
+
+    monkeypatch.setattr(importlib.import_module("shoal.analysis.probe.profile"), "profile", describe)
+    monkeypatch.setattr("shoal.runtime.launch.prepare.threads_each", lambda slots: 12 // len(slots))
+    measure = ("plan", "--measure", "--device", "cpu")
+    cluster = miniature.write_cluster(tmp_path, "50 Mbps", count=4)
+    assert "micro 1, threads 1" in shoal(*measure, tiny_job, "--cluster", cluster, "--recipe", "omnilearn").err
+    assert "gone.toml" in shoal(*measure, tiny_job, "--cluster", "gone.toml").err
+
+    Path("tune.toml").write_text('model.pretrained = "model"')
+    assert "threads 4" in shoal(*measure, "tune.toml", "--workers", 3).err
+    assert "threads 12" in shoal(*measure, "tune.toml", "--cluster", cluster).err  # one worker per host
+
+
+@pytest.mark.parametrize("flag", ["--layers", "--compare"])
+def test_other_modes_of_plan_apply_a_recipe(shoal: Shoal, tmp_path: Path, flag: str) -> None:
+    (tmp_path / "job.toml").write_text('batch.drop_after = "2 s"')
+    ran = shoal("plan", tmp_path / "job.toml", flag, "--recipe", "omnilearn")
+    assert ran.status == 2 and "write adapt_every or drop_after, not both" in ran.err

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+import miniature
+
 Shoal = Callable[..., Any]
 
 FILES = ["checkpoints", "cluster.toml", "events", "job.toml", "metrics.jsonl", "plan.json", "spans"]
@@ -21,17 +23,17 @@ def loss(model, batch):
 """
 GOLDEN = """\
 run in runs/tiny-virtual/1: all-reduce, 1 thread per worker
-2 workers, # parameters, 6 steps of 64 tokens
-step 2/6  loss #  # tokens/s  sent # kB  received # kB  # left
+2 workers, # trainable parameters, 6 steps of 64 input tokens
+step 2/6  loss #  # labelled tokens/s  sent # kB  received # kB
 step 3/6  checkpoint runs/tiny-virtual/1/checkpoints/step-00000003
-step 4/6  loss #  # tokens/s  sent # kB  received # kB  # left
-step 6/6  loss #  # tokens/s  sent # kB  received # kB  # left
+step 4/6  loss #  # labelled tokens/s  sent # kB  received # kB  # left
+step 6/6  loss #  # labelled tokens/s  sent # kB  received # kB  # left
 step 6/6  checkpoint runs/tiny-virtual/1/checkpoints/step-00000006
 step 6/6  held-out loss #  (unigram #, bigram #)
 done        6 of 6 steps in # of virtual time, 2 workers
 loss        held-out #, training # nats per token
-            not yet below the corpus's unigram # and bigram #: it knows less than how often each token occurs
-speed       # tokens/s, # kB sent, # kB received
+            not yet below the corpus's baselines: unigram #, bigram #
+speed       # input tokens/s including start-up, # kB sent, # kB received
 checkpoint  runs/tiny-virtual/1/checkpoints/step-00000006
 timeline    runs/tiny-virtual/1/timeline.json (open it at ui.perfetto.dev)
 metrics     runs/tiny-virtual/1/metrics.jsonl
@@ -49,7 +51,7 @@ def _masked(text: str) -> str:
     """`text` without the sample, and # for every number that a machine or a clock decides."""
     text = re.sub(r"^ +\|.*\n", "", text, flags=re.MULTILINE)
     text = re.sub(r"(?<=in )[\d.]+ s|[\d.]+ s(?= left)", "#", text)
-    return re.sub(r"\d+\.\d+k?|\d+,\d+(?= parameters)|\b\d+k?(?= tokens/s| kB)", "#", text)
+    return re.sub(r"\d+\.\d+k?|\d+,\d+(?= trainable parameters)|\b\d+k?(?= \w+ tokens/s| kB)", "#", text)
 
 
 def test_simulate_shows_progress_and_a_summary_and_leaves_its_files(shoal: Shoal, tiny_job: Path) -> None:
@@ -185,3 +187,27 @@ def test_resume_begins_where_nothing_is_stored_and_says_so(shoal: Shoal, tiny_jo
 def test_what_is_not_there_is_named(shoal: Shoal, tiny_job: Path, arguments: tuple[str, ...]) -> None:
     ran = shoal(*arguments)
     assert ran.status == 2 and ran.err.count("\n") == 1 and "nope" in ran.err
+
+
+def test_one_step_of_one_worker_is_singular(shoal: Shoal, tiny_job: Path) -> None:
+    assert shoal("simulate", tiny_job, "--steps", 1, "--workers", 1).status == 0
+    assert shoal("replay", "runs/tiny-virtual/1").out.startswith("replayed 1 step of 1 worker: ")
+    assert " parameters after 1 step, of worker-0" in shoal("export", "runs/tiny-virtual").out
+
+
+@pytest.mark.system
+def test_export_says_when_it_writes_only_an_adapter(shoal: Shoal, tmp_path: Path) -> None:
+    job, run = miniature.write_job(tmp_path), tmp_path / "runs"
+    assert shoal("simulate", job, "--steps", 1, "--runs", run).status == 0
+    (run,) = run.iterdir()
+    assert ": the adapter for a model of " in shoal("export", run).out
+    merged = shoal("export", run, "--merge", "--out", tmp_path / "merged").out
+    assert "parameters after 1 step" in merged and "the adapter" not in merged
+
+
+@pytest.mark.system
+def test_a_resumed_pretrained_model_is_not_compared_with_unigrams(shoal: Shoal, tmp_path: Path) -> None:
+    simulate = ("simulate", miniature.write_job(tmp_path), "--runs", tmp_path / "runs")
+    assert shoal(*simulate, "--steps", 1).status == 0
+    ran = shoal(*simulate, "--resume")
+    assert ran.status == 0 and "held-out loss" in ran.out and "unigram" not in ran.out

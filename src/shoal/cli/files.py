@@ -42,7 +42,8 @@ def init(
     texts = {folder / "job.toml": job.template(), folder / "cluster.toml": cluster.template(here)}
     there = [str(path) for path in texts if path.exists()]
     if there and not force:
-        raise UserError(f"{' and '.join(there)} exist already", hint="name another folder, or overwrite with --force")
+        problem = f"{' and '.join(there)} {'exist' if there[1:] else 'exists'} already"
+        raise UserError(problem, hint="name another folder, or overwrite with --force")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for path, text in texts.items():

@@ -15,6 +15,7 @@ from shoal.cli.commands import Group
 from shoal.cli.completion import complete_lab, complete_toml
 from shoal.cli.options import AsJson, ClusterArgument, read
 from shoal.errors import UserError
+from shoal.utils.text import plural
 
 if TYPE_CHECKING:
     from shoal.simulation.lab import Lab
@@ -98,7 +99,7 @@ def up(
     if as_json:
         typer.echo(json.dumps(made.status()))
         return
-    typer.echo(f"lab {made.name!r} is up: {len(made.hosts)} hosts")
+    typer.echo(f"lab {made.name!r} is up: {plural(len(made.hosts), 'host')}")
     for host, (v4, v6) in made.addresses.items():
         typer.echo(f"  {host:<16} {v4:<12} {v6}")
     for note in made.notes:
@@ -225,7 +226,7 @@ def play(
     if any(change.do == "join" for change in changes) and not joining:
         hint = f"add it: shoal lab play {script} -- COMMAND"
         raise UserError("its join events need a command", file=str(script), hint=hint)
-    typer.echo(f"{len(changes)} changes, the last in {changes[-1].at:g} s")
+    typer.echo(f"{plural(len(changes), 'change')}, the last in {changes[-1].at:g} s")
     found.play(changes, joining=joining or ())
 
 
@@ -265,8 +266,9 @@ def _show(found: Lab) -> None:
     told = found.status()
     typer.echo(f"lab {found.name!r}: up for {told['seconds']:.0f} s, {found.priority} priority")
     for host in told["hosts"]:
+        processes = "1 process" if host["processes"] == 1 else f"{host['processes']} processes"
         moved = f"{show_bytes(host['sent_bytes'])} sent, {show_bytes(host['received_bytes'])} received"
-        typer.echo(f"  {host['name']:<16} {host['processes']} processes, {moved}")
+        typer.echo(f"  {host['name']:<16} {processes}, {moved}")
     for way in told["ways"]:
         figures = f"{show_bandwidth(way['bandwidth_bytes_per_s'])}, {show_seconds(way['latency_s'])}"
         if way["jitter_s"]:

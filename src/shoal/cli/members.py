@@ -9,7 +9,7 @@ from typing import Any
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import Seen, View
 from shoal.transport.peering.invitation import Invitation
-from shoal.utils.text import aligned, count, size
+from shoal.utils.text import aligned, count, plural, size
 
 
 def peer_lines(views: Sequence[View]) -> list[str]:
@@ -63,8 +63,9 @@ def invitation_json(invitation: Invitation) -> dict[str, Any]:
 
 def invitation_text(invitation: Invitation, seconds: float) -> str:
     """The invitation with its validity and the command that revokes it."""
-    hours = seconds / 3600
-    within = f"{hours:.3g} hours" if hours >= 1 else f"{seconds / 60:.3g} minutes"
+    unit, length = ("hour", 3600) if seconds >= 3600 else ("minute", 60)
+    amount = f"{round(seconds / length, 2):g}"
+    within = f"{amount} {unit}{'s' * (amount != '1')}"
     name = invitation.admits.name
     until = f"others can join with this command for {within}; revoke it with `shoal invite --revoke {name}`"
     return f"{until}\n\n  shoal join {invitation}\n"
@@ -78,5 +79,5 @@ def public_address_text(invitation: Invitation, way: str) -> str:
 def more_members_text(invitation: Invitation) -> str:
     """The updated invitation, once other members can admit new ones."""
     others = len(invitation.contacts) - 1
-    leads = f"this invitation also lists {others} other{'s' * (others > 1)}, so it works after this machine leaves"
+    leads = f"this invitation also lists {plural(others, 'other member')}, so it works after this machine leaves"
     return f"{leads}\n\n  shoal join {invitation}\n"

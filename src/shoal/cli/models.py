@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.options import AsJson, JobFile, Overrides, check_target
+from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides, check_target
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
+from shoal.utils.text import plural
 
 if TYPE_CHECKING:
     import torch
@@ -47,6 +48,7 @@ def add_to(app: typer.Typer) -> None:
 def graph(
     job: JobFile,
     overrides: Overrides = None,
+    recipe: Recipe = None,
     ops: Annotated[bool, typer.Option("--ops", help="List operators instead of layers.")] = False,
     dot: Annotated[Path | None, typer.Option("--dot", help="Write the layer graph to this Graphviz file.")] = None,
     as_json: AsJson = False,
@@ -60,7 +62,7 @@ def graph(
     from shoal.core import loading
     from shoal.utils.files import write_whole
 
-    loaded = jobs.load(job, overrides or [])
+    loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
     found = loading.look(loaded, partial(loading.capture, loaded)).graph
     if dot is not None:
         write_whole(dot, as_dot(found))
@@ -81,6 +83,9 @@ def profile(
     ] = None,
     repeats: Annotated[int, typer.Option("--repeats", min=1, help="Timings per layer; the median is used.")] = 7,
     overrides: Overrides = None,
+    recipe: Recipe = None,
+    cluster: ClusterFile = None,
+    workers: Workers = None,
     as_json: AsJson = False,
 ) -> None:
     """Time the forward and backward pass of every layer of the job's model on one device of this machine.
@@ -96,10 +101,11 @@ def profile(
     from shoal.runtime.launch.prepare import cluster_of, with_threads
     from shoal.runtime.launch.slots import on_this_machine
 
-    loaded = jobs.load(job, overrides or [])
-    if loaded.model.pretrained is not None:  # its timings are used unscaled, so measure with a worker's threads
-        cluster = cluster_of(loaded)
-        together = max(Counter(device.host for device in cluster.devices).values())
+    loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
+    pretrained = loaded.model.pretrained is not None
+    devices = cluster_of(loaded, cluster, workers).devices if pretrained or cluster or workers else ()
+    if pretrained:  # its timings are used unscaled, so measure with a worker's threads
+        together = max(Counter(device.host for device in devices).values())
         loaded = with_threads(loaded, on_this_machine(together))
     target = out or job.parent / NAME
     check_target(target)
@@ -118,7 +124,8 @@ def profile(
         layers = [{**timing.model_dump(mode="json"), "efficiency": timing.efficiency} for timing in timings]
         typer.echo(json.dumps({"out": str(target), "layers": layers}))
         return
-    typer.echo("\n".join([*_table(timings), "", f"wrote {target} ({count} entries)", *_next(loaded, job, target)]))
+    written = f"wrote {target} ({plural(count, 'timing')})"
+    typer.echo("\n".join([*_table(timings), "", written, *_next(loaded, job, target)]))
 
 
 def named_device(said: str | None) -> torch.device:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.completion import complete_toml
-from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Workers
+from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides
 from shoal.cli.waiting import settled, waiting
 from shoal.errors import UserError
 
@@ -118,6 +118,7 @@ def predict(
         typer.Option("--planner", metavar="NAME", help="Compare planners instead; repeatable, and auto means all."),
     ] = None,
     overrides: Overrides = None,
+    recipe: Recipe = None,
     workers: Workers = None,
     as_json: AsJson = False,
 ) -> None:
@@ -143,7 +144,7 @@ def predict(
         lighter=None if codecs else LIGHTER,
         rows=rows,
     )
-    asked, there = load(job, overrides or [], cluster_file or cluster, workers)
+    asked, there = load(job, all_overrides(job, overrides, recipe=recipe), cluster_file or cluster, workers)
     least = objective.value if objective else asked.plan.objective
     if planners or asked.plan.name != "data-parallel":
         if mixings or topologies or codecs or chart or rows or everything:

@@ -14,6 +14,7 @@ import typer
 from shoal.cli.completion import complete_toml
 from shoal.cli.options import check_target, read
 from shoal.errors import UserError
+from shoal.utils.text import plural
 
 if TYPE_CHECKING:
     from shoal.analysis.probe import Change, Progress, Settings, Survey
@@ -130,7 +131,7 @@ def _check(
     names = clusters.load(cluster) if cluster and (leads or cluster.exists()) else None
     if names and here and here.size != len(names.peers):
         raise UserError(
-            f"{here.size} processes were started for a cluster of {len(names.peers)} devices",
+            f"must equal the cluster's {plural(len(names.peers), 'device')}",
             key="WORLD_SIZE",
             value=here.size,
             hint=f"start {len(names.peers)}, or leave out --cluster",

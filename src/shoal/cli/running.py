@@ -35,6 +35,7 @@ from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change
 from shoal.utils import registry
+from shoal.utils.text import plural
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,7 +54,8 @@ class Watching:
 
     def __init__(self, prepared: Prepared, shown: Shown) -> None:
         self._prepared, self._shown = prepared, shown
-        self._progress = Progress()
+        model = prepared.job.model
+        self._progress = Progress(pretrained=bool(model.pretrained or model.weights))
         self._metrics = Metrics(prepared.folder, tensorboard=prepared.job.run.tensorboard, resume=prepared.resume)
         self._display = display(self._progress, as_json=shown.as_json)
         self._heartbeat = Heartbeat(lambda: self._progress.activity, self._display.note)
@@ -162,9 +164,8 @@ def in_lab(
             if report.kind == "start" and script:
                 lab.play(script)
 
-        watching.note(
-            f"lab {lab.name!r}: {len(lab.hosts)} hosts; inspect with shoal lab status, change with shoal lab set"
-        )
+        hosts = plural(len(lab.hosts), "host")
+        watching.note(f"lab {lab.name!r}: {hosts}; inspect with shoal lab status, change with shoal lab set")
         coordinator = Coordinator(host=first, port=labs.MEETING_PORT, attempt=secrets.token_hex(8))
         ending = launch_workers(prepared, tell, server, command=command, coordinator=coordinator)
     return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
@@ -257,13 +258,13 @@ def _opening_line(prepared: Prepared) -> str:
     """The opening line of a run: its folder, algorithm, threads, precision and GPUs."""
     mix, threads = prepared.job.mixing, prepared.job.run.threads or 1
     mixing = mix.name if mix.topology is None else f"{mix.name} on {registry.split(mix.topology)[0]}"
-    said = f"run in {prepared.folder.root}: {mixing}, {threads} thread{'s' * (threads > 1)} per worker"
+    said = f"run in {prepared.folder.root}: {mixing}, {plural(threads, 'thread')} per worker"
     if prepared.job.model.pretrained is not None:
         said += f", {prepared.job.run.precision}"
     workers = sum(device.kind == "cuda" for device in prepared.cluster.devices)
     if not prepared.gpus:
         return said
-    gpus = f"{prepared.gpus} GPU{'s' * (prepared.gpus > 1)}"
+    gpus = plural(prepared.gpus, "GPU")
     return f"{said}, {workers} workers share {gpus}" if workers > prepared.gpus else f"{said}, {gpus}"
 
 

@@ -13,6 +13,7 @@ import typer
 from shoal.cli.options import AsJson, Run, RunOrRuns
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
+from shoal.utils.text import plural
 
 if TYPE_CHECKING:
     from shoal.runtime.worker import RunFolder
@@ -81,7 +82,7 @@ def replay(
     with StopSignals(patience=1) as signals, shown:
         found = run_again(recording, tell=progress, should_stop=lambda: signals.asked)
     ending = _ending(prepared.folder, recording)
-    compared = f"{found.steps} steps of {found.workers} workers"
+    compared = f"{plural(found.steps, 'step')} of {plural(found.workers, 'worker')}"
     if as_json:
         difference = None if found.difference is None else str(found.difference)
         line: dict[str, Any] = {"equal": found.equal, "steps": found.steps, "workers": found.workers}
@@ -152,7 +153,10 @@ def export(
         typer.echo(json.dumps(data))
         return
     of = f"of {', '.join(done.peers)}" if len(done.peers) < 2 else f"the mean of {len(done.peers)} workers"
-    typer.echo(f"wrote {done.path}: {done.parameters:,} parameters after {done.step} steps, {of}")
+    what = plural(done.parameters, "parameter")
+    if model.adapt.name != "none" and layout == "huggingface" and not merge:
+        what = f"the adapter for a model of {what}"
+    typer.echo(f"wrote {done.path}: {what} after {plural(done.step, 'step')}, {of}")
 
 
 def compare(

@@ -29,7 +29,7 @@ def test_a_healthy_machine_has_nothing_to_mend(machine: Machine) -> None:
         (replace(GPU, nccl=False), "collectives", "warn", "no NCCL"),
         (replace(MACHINE, allowed=2, threads=2), "processors", "note", "2 of 8"),
         (replace(MACHINE, quota=1.5), "processors", "note", "1.5 of 8"),
-        (replace(MACHINE, quota=1.5), "threads", "note", "8 threads, more than the 1.5"),
+        (replace(MACHINE, quota=1.5), "threads", "note", "8 threads, more than the processors granted (1.5)"),
         (replace(MACHINE, quota=0.0), "processors", "note", "0 of 8"),
         (replace(MACHINE, memory_bytes=5e8), "memory", "warn", "500 MB"),
     ],

@@ -34,7 +34,7 @@ def test_only_the_devices_of_this_machine_count_where_it_is_in_the_file() -> Non
 
 def test_otherwise_all_of_them_do() -> None:
     found = judged(made("cpu", 8), host="trondheim")
-    assert [(f.state, "1 devices of kind cuda" in f.text) for f in found] == [("ok", False), ("warn", True)]
+    assert [(f.state, "1 device of kind cuda" in f.text) for f in found] == [("ok", False), ("warn", True)]
 
 
 @pytest.mark.parametrize(
@@ -42,6 +42,7 @@ def test_otherwise_all_of_them_do() -> None:
     [
         (made("cpu", 12), MACHINE, "note", "12 worker threads on 8 processors"),
         (made("cpu", 2), replace(MACHINE, quota=1.5), "note", "2 worker threads on 1.5 processors"),
+        (made("cpu", 1), replace(MACHINE, quota=0.5), "note", "1 worker thread on 0.5 processors"),
         (made("cpu", 2, "20 GiB"), MACHINE, "warn", "this machine 32 GB"),
         (made("cuda", 2), GPU, "warn", "2 devices of kind cuda, and this machine has 1"),
         (made("cuda", 1), MACHINE, "warn", "this machine has 0"),

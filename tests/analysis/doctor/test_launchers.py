@@ -40,3 +40,8 @@ def test_variables(environment: dict[str, str], state: str, text: str) -> None:
     """Half of them set means that workers train alone without noticing."""
     found = by_check(check_launcher(environment))["launcher"]
     assert (found.state, text in found.text) == (state, True), found
+
+
+def test_the_hint_of_an_invalid_variable_is_printed_once() -> None:
+    (found,) = check_launcher({**WHERE, "RANK": "2", "WORLD_SIZE": "2"})
+    assert found.mend and found.line().count(found.mend) == 1

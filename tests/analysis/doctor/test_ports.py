@@ -30,10 +30,10 @@ def judged(environment: dict[str, str], states: dict[int, PortState] | None = No
     [
         ({"SHOAL_PORT_RANGE": "40000"}, {}, 1, "fail", "not a range"),
         ({"SHOAL_PORT_RANGE": "40010-40000"}, {}, 1, "fail", "not a range"),
-        ({"SHOAL_PORT_RANGE": "40000-40050"}, {}, 3, "ok", "51 ports"),
+        ({"SHOAL_PORT_RANGE": "40000-40050"}, {}, 3, "ok", "51 free ports"),
         ({"SHOAL_PORT_RANGE": "40000-40001"}, {}, 3, "fail", "2 of the 3 ports"),
         ({"SHOAL_PORT_RANGE": "40000-40001", "LOCAL_WORLD_SIZE": "3"}, {}, 1, "fail", "2 of the 3 ports"),
-        ({"SHOAL_PORT_RANGE": "40000-40003"}, {40001: "taken"}, 3, "ok", "3 ports"),
+        ({"SHOAL_PORT_RANGE": "40000-40003"}, {40001: "taken"}, 3, "ok", "3 free ports"),
         ({"SHOAL_PORT_RANGE": "40000-40002"}, {40001: "taken"}, 3, "fail", "40001 is held by process 40001 (test)"),
         ({"SHOAL_PORT_RANGE": "80-81"}, {80: "forbidden", 81: "forbidden"}, 1, "fail", "below 1024"),
         ({"RANK": "0", "MASTER_PORT": "4000"}, {4000: "taken"}, 1, "fail", "held by process 4000"),

@@ -137,7 +137,7 @@ def _processors(machine: Machine) -> Iterator[Finding]:
     else:
         yield ok("processors", f"{machine.processors}")
     if machine.threads > machine.granted:
-        text = f"torch uses {machine.threads} threads, more than the {machine.granted:g} processors granted"
+        text = f"torch uses {machine.threads} threads, more than the processors granted ({machine.granted:g})"
         yield note("threads", text, "set run.threads; for other programs OMP_NUM_THREADS")
     else:
         yield ok("threads", f"torch uses {machine.threads} by default")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from shoal.errors import UserError
+
 State = Literal["ok", "note", "warn", "fail"]
 
 
@@ -42,3 +44,8 @@ def warn(check: str, text: str, hint: str) -> Finding:
 
 def fail(check: str, text: str, hint: str) -> Finding:
     return Finding(check=check, state="fail", text=text, mend=hint)
+
+
+def from_error(check: str, error: UserError, hint: str = "") -> Finding:
+    """`error` as a failed check, with `hint` as the fix unless the error has its own."""
+    return fail(check, str(error).removesuffix(f"; {error.hint}"), error.hint or hint)

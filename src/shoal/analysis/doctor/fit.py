@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from shoal.analysis.doctor.devices import Machine
 from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
 from shoal.cluster import Cluster, Device
+from shoal.utils.text import plural
 from shoal.utils.units import show_bytes
 
 
@@ -35,7 +36,7 @@ def check_job(
         have = [memory for found, _, memory in machine.gpus if found == kind]
         if kind != "cpu" and count > len(have):
             hint = "start the workers where the devices are (torchrun), or try --world lab or shoal simulate"
-            yield warn("job", f"{count} devices of kind {kind}, and this machine has {len(have)}", hint)
+            yield warn("job", f"{plural(count, 'device')} of kind {kind}, and this machine has {len(have)}", hint)
         elif kind != "cpu":
             yield from _device_memory(kind, [d for d in mine if d.kind == kind], min(have))
     yield from _processors(counts.get("cpu", 0) * (threads or 1), machine)
@@ -50,8 +51,8 @@ def workers_here(cluster: Cluster, host: str) -> tuple[Sequence[Device], bool]:
 
 def _started(cluster: Cluster, world_size: str) -> Iterator[Finding]:
     if world_size.isdigit() and int(world_size) != len(cluster.peers):
-        text = f"WORLD_SIZE is {world_size}, but the cluster has {len(cluster.peers)} devices"
-        yield fail("job", text, f"start {len(cluster.peers)} workers, or name another cluster")
+        text = f"WORLD_SIZE is {world_size}, but the cluster has {plural(len(cluster.peers), 'device')}"
+        yield fail("job", text, f"start {plural(len(cluster.peers), 'worker')}, or name another cluster")
 
 
 def _device_memory(kind: str, devices: Sequence[Device], have: float) -> Iterator[Finding]:
@@ -65,7 +66,8 @@ def _device_memory(kind: str, devices: Sequence[Device], have: float) -> Iterato
 def _processors(wanted: int, machine: Machine) -> Iterator[Finding]:
     if wanted > machine.granted:
         hint = "expect them to slow one another down; fewer workers, or run.threads = 1"
-        yield note("job", f"{wanted} worker threads on {machine.granted:g} processors", hint)
+        processors = f"{machine.granted:g} processor{'s' * (machine.granted != 1)}"
+        yield note("job", f"{plural(wanted, 'worker thread')} on {processors}", hint)
 
 
 def _memory(wanted: float, machine: Machine, is_mine: bool) -> Iterator[Finding]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
+from shoal.analysis.doctor.finding import Finding, fail, from_error, note, ok, warn
 from shoal.errors import UserError
 from shoal.runtime.launch.ranks import place
 from shoal.runtime.worlds.rendezvous import from_environment
@@ -36,7 +36,7 @@ def _whole(environment: Mapping[str, str]) -> Finding:
     try:
         here, meeting = place(environment), from_environment(environment)
     except UserError as error:
-        return fail("launcher", str(error), error.hint)
+        return from_error("launcher", error)
     assert here is not None
     return ok("launcher", f"rank {here.rank} of {here.size}, rendezvous at {meeting}")
 

@@ -13,7 +13,7 @@ from shoal import __version__
 from shoal.analysis.doctor.dial_back import open_callback_port
 from shoal.analysis.doctor.dialling import Connection, Resolve, dial
 from shoal.analysis.doctor.endpoint import Endpoint
-from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
+from shoal.analysis.doctor.finding import Finding, fail, from_error, note, ok, warn
 from shoal.analysis.doctor.protocol import (
     PROTOCOL,
     PathError,
@@ -150,7 +150,7 @@ class _Test:
                 told = text_field(await receive_line(self._reader, limits.answer + 3 * limits.connect), "dialled")
                 came = await door.opened(limits.answer) if told == "ok" else False
         except UserError as error:
-            return fail("reverse path", str(error), error.hint or "choose another address or port range")
+            return from_error("reverse path", error, "choose another address or port range")
         if came:
             return ok("reverse path", f"it reaches this machine at {door.at}, too")
         return warn(

@@ -11,6 +11,7 @@ from typing import Literal
 from shoal.analysis.doctor.finding import Finding, fail, ok, warn
 from shoal.errors import UserError
 from shoal.runtime.worlds import process_addresses
+from shoal.utils.text import plural
 
 PortState = Literal["free", "taken", "forbidden"]
 Look = Callable[[int], PortState]
@@ -63,17 +64,17 @@ def port_state(port: int) -> PortState:
 
 def _judge(allowed: range, needed: int, look: Look, owner: Owner) -> Finding:
     said = f"SHOAL_PORT_RANGE {allowed.start}-{allowed.stop - 1}"
-    workers = f"{needed} worker{'s' if needed > 1 else ''} on this machine"
+    workers = f"{plural(needed, 'worker')} on this machine"
     if len(allowed) < needed:
         return fail("ports", f"{said} has {len(allowed)} of the {needed} ports that {workers} need", "allow more")
     states = {port: look(port) for port in allowed[:_MAX_PORTS_CHECKED]}
     free = sum(state == "free" for state in states.values())
     if free >= needed:
-        return ok("ports", f"{free} ports of {said} are free, for {workers}")
+        return ok("ports", f"{said} has {plural(free, 'free port')} for {workers}")
     if "forbidden" in states.values():
         return fail("ports", f"{said}: this user may not listen below 1024", 'write e.g. "40000-40050"')
     port = next(port for port, state in states.items() if state == "taken")
-    text = f"{said}: {free} are free, {workers} need {needed}; {port} is held by {owner(port)}"
+    text = f"{said} has only {plural(free, 'free port')} for {workers}; {port} is held by {owner(port)}"
     return fail("ports", text, "allow more ports, or stop the other run if there is one")
 
 
