@@ -14,7 +14,8 @@ from shoal.runtime.launch.heap import MEMBER_BYTES
 
 SIZES = {"cpu": 512, "cuda": 4096}
 """Side of the square matrices whose product is timed."""
-REPEATS = 12
+MEASURE_S = 0.5
+"""For which the product is repeated. A shorter time could fall entirely into a burst of other work on the machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,8 +47,9 @@ def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) 
     size, seconds = SIZES.get(device.type, SIZES["cuda"]), math.inf
     torch.set_num_threads(threads)
     matrix = torch.ones(size, size, device=device)
-    for _ in range(REPEATS):
-        began = time.perf_counter()
+    float((matrix @ matrix)[0, 0])  # initialises the libraries
+    until = time.perf_counter() + MEASURE_S
+    while (began := time.perf_counter()) < until or seconds == math.inf:
         float((matrix @ matrix)[0, 0])  # waits for a GPU
         seconds = min(seconds, time.perf_counter() - began)
     flops = 1.25 ** round(math.log(2 * size**3 / seconds, 1.25))
