@@ -59,7 +59,7 @@ class UserError(ShoalError):
 
 
 FINISHED = "has finished"
-"""The beginning of `PeerError.why` for a peer whose program has returned normally."""
+"""Part of `PeerError.why` for a peer whose program has returned normally."""
 
 
 class PeerError(ShoalError):

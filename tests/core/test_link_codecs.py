@@ -80,7 +80,7 @@ def test_the_default_is_for_pretrained_pipelines_without_a_named_codec(job: Path
     assert planned(job, "1 Mbps", scratch, "compress.name=auto").codecs[AHEAD] == "rotated/8"
     assert planned(job, "1 Mbps", "plan.name=data-parallel").codecs == {}
     assert planned(job, "1 Mbps", "compress.gradients=int8").codecs == {BACK: "int8/256"}
-    with pytest.raises(UserError, match=r"compress\.bits: an option of which codec"):
+    with pytest.raises(UserError, match=r"compress\.bits: .auto. takes no options"):
         load(job, ["compress.bits=4"])
 
 

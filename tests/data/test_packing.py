@@ -128,5 +128,5 @@ def test_records_leave_nothing_to_mask(pack: bool, tmp_path: Path) -> None:
     job = Job.model_validate(
         {"folder": str(tmp_path), "data": data, "model": {"loss": "shoal.models.losses:masked_token"}}
     )
-    with pytest.raises(UserError, match=r"model.loss: masked tokens are of windows full of text"):
+    with pytest.raises(UserError, match=r"model.loss: the masked-token loss needs windows full of text"):
         loading.load(job)

@@ -18,5 +18,5 @@ def test_momentum_that_drives_processes_apart_is_refused_by_the_loops_own_name_f
         if not refused:
             chosen.check_topology(peers, dict.fromkeys(peers, 0))
             continue
-        with pytest.raises(UserError, match=r"options.outer_momentum: with so much momentum .* write less"):
+        with pytest.raises(UserError, match=r"options.outer_momentum: with this much momentum .* lower it"):
             chosen.check_topology(peers, dict.fromkeys(peers, 0))

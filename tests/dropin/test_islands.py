@@ -84,7 +84,7 @@ def test_resuming_gives_the_same_bits(loops: Loops, kind: str) -> None:
         ("one dimension", "already wrapped in DistributedDataParallel"),
         ("sharded, no mesh", "already sharded by fully_shard"),
         ("other ranks", "DistributedDataParallel spans ranks"),
-        ("gradients", "this mixing averages gradients"),
+        ("gradients", "this algorithm averages gradients"),
         ("asynchronous", "at different times"),
         ("partly sharded", "is not sharded, others are"),
         ("mean model", "mean_state_dict()"),

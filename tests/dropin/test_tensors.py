@@ -38,8 +38,8 @@ def test_buffers_that_differ_are_counted_and_named(loops: Loops, mixing: str) ->
 @pytest.mark.parametrize(
     ("case", "words"),
     [
-        ("tied", "'head.weight' lies in the memory of parameter 'layer.weight'"),
-        ("viewed", "'rows' lies in the memory of parameter 'layer.weight'"),
+        ("tied", "'head.weight' shares memory with parameter 'layer.weight'"),
+        ("viewed", "'rows' shares memory with parameter 'layer.weight'"),
         ("nested", "'ragged' is nested"),
         ("grown apart", "buffer 'history' of "),
     ],

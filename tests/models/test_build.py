@@ -114,7 +114,7 @@ def test_context_fills_what_the_factory_asks_for(folder: Path) -> None:
         ("my_model:number", {}, r"model.factory: number in my_model cannot be called"),
         ("my_model:not_a_model", {}, r"model.factory: the factory returned a int.*return a torch.nn.Module"),
         ("needs_more:f", {}, r"needs_more cannot be imported.*install 'package_that_nobody_has'"),
-        ("typo:f", {}, r"model.factory: typo cannot be imported: SyntaxError.*mend the module"),
+        ("typo:f", {}, r"model.factory: typo cannot be imported: SyntaxError.*fix the module"),
         ("my_model:Tiny", {"widht": 5}, r"model.args.widht: Tiny takes no 'widht'; did you mean 'width'"),
         ("my_model:Tiny", {}, r"model.args: Tiny needs width; write model.args.width"),
         ("my_model:refuses", {"width": 2}, r"model.args: refuses refused .*width must be odd \(.*my_model.py:18\)"),

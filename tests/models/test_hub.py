@@ -127,7 +127,7 @@ def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.Mo
     hub._resolved.clear()
     server.shutdown()
     server.server_close()
-    with pytest.warns(Notice, match="using the cached one"):
+    with pytest.warns(Notice, match="using the cached copy"):
         assert hub.snapshot("owner/model", None, "weights", key="key") == folder
     hub._resolved.clear()
     monkeypatch.setattr(library.constants, "HF_HUB_OFFLINE", True)

@@ -167,7 +167,7 @@ def test_weights_and_folder_in_a_job_file(tmp_path: Path) -> None:
     found = loading.load(load(file)).model.state_dict()["embed.weight"]
     assert torch.equal(found, safetensors.torch.load_file(tmp_path / "w.safetensors")["embed.weight"])
     file.write_text('[model]\nweights = "a"\npretrained = "b"\n')
-    with pytest.raises(UserError, match="the folder has weights already"):
+    with pytest.raises(UserError, match="a pretrained model has its own weights"):
         load(file)
 
 

@@ -97,7 +97,7 @@ def test_what_workers_refuse_is_not_planned(tmp_path: Path) -> None:
     ]
     (ring,), (engine,) = (plan.routes[0].segments for plan in plans)
     assert (ring.memory["name"], engine.memory["name"]) == ("window", "offload")
-    with pytest.raises(UserError, match=r'an engine sums on GPUs.*write "ring"'):
+    with pytest.raises(UserError, match=r'the collective engine reduces on GPUs.*write "ring"'):
         planning.plan(*posed(tmp_path, "1 GB", 'run.collective="engine"', 'memory.name="window"'))
 
 

@@ -40,5 +40,7 @@ def test_a_heavy_stage_gets_the_fast_devices() -> None:
 
 
 def test_too_many_stages() -> None:
-    with pytest.raises(UserError, match="2 layers between those of the data nodes, and 6 devices are too few for this many"):
+    with pytest.raises(
+        UserError, match="2 layers between those of the data nodes, and 6 devices are too few for this many"
+    ):
         planned([1.0] * 4, [1.0] * 6, stages=3)

@@ -43,7 +43,9 @@ def test_an_old_path_loads_nothing_else() -> None:
 
 def test_the_source_uses_no_old_path() -> None:
     tops = "|".join(old for old in MOVED if "." not in old)
-    old = re.compile(rf"^\s*(?:(?:from|import) shoal\.(?:{tops})\b|from shoal import [\w, ]*\b(?:{tops})\b)", re.MULTILINE)
+    old = re.compile(
+        rf"^\s*(?:(?:from|import) shoal\.(?:{tops})\b|from shoal import [\w, ]*\b(?:{tops})\b)", re.MULTILINE
+    )
     assert [file for file in SOURCE.rglob("*.py") if old.search(file.read_text(encoding="utf-8"))] == []
 
 

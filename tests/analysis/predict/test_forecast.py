@@ -53,7 +53,7 @@ def test_every_mixing_on_every_topology_is_forecast(tmp_path: Path, on: clusters
     known = {
         name: why for name, why in found.refused.items() if "dmsgd" in name or "zero-one" in name or "graph" in name
     }
-    assert "its own momentum" in known["dmsgd on ring"] and "an Adam of its own" not in known["zero-one-adam"]
+    assert "its own momentum" in known["dmsgd on ring"] and "implements AdamW itself" not in known["zero-one-adam"]
     assert "options of its own" in known["gossip on graph"]
 
 

@@ -142,4 +142,4 @@ def test_ranks_are_shown_beside_one_another(tmp_path: Path, shoal: Callable[...,
     assert told.status == 0, told.err
     assert "1 is busy longest" in told.out and "the others wait for it" in told.out
     refused = shoal("explain", tmp_path, "--what-if", "link a-b 2x")
-    assert refused.status == 2 and "only runs of Shoal can be run again" in refused.err
+    assert refused.status == 2 and "only Shoal's own runs can be simulated" in refused.err

@@ -164,5 +164,5 @@ def test_operators_of_no_device_of_the_cluster_are_refused(folder: Path) -> None
     job = jobs.load(folder / "job.toml", ["plan.name=even", "plan.profile=other.json"])
     other = plain("linear").model_copy(update={"dtype": "bfloat16"})
     (folder / "other.json").write_text(Profile.of(operators=[other]).as_text())
-    with pytest.raises(UserError, match=r"operators were measured on cpu in bfloat16 alone; run `shoal probe"):
+    with pytest.raises(UserError, match=r"operators were measured only on cpu in bfloat16; run `shoal probe"):
         planning.plan(job, cluster([1e9]))

@@ -131,7 +131,7 @@ def test_a_resumed_run_keeps_the_defaults_it_saved_with(job: Path, tmp_path: Pat
 def test_a_run_that_is_going_on_is_not_resumed_beside_itself(job: Path, tmp_path: Path) -> None:
     going = prepare(job, runs=tmp_path / "runs").folder
     before = going.job.read_bytes()
-    with going.claimed(), pytest.raises(UserError, match=r"runs/tiny/1: this run is going on already; wait"):
+    with going.claimed(), pytest.raises(UserError, match=r"runs/tiny/1: this run is already in progress; wait"):
         prepare(job, runs=tmp_path / "runs", resume=True, overrides=["run.steps=7"])
     assert going.job.read_bytes() == before
     assert prepare(job, runs=tmp_path / "runs", resume=True).folder == going

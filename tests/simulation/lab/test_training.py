@@ -119,9 +119,9 @@ def test_a_script_kills_a_host_and_the_others_name_it(
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        (["--script", "x.toml"], "nothing happens to real machines by a file"),
+        (["--script", "x.toml"], "faults need a lab or a simulation"),
         (["--world", "lab", "--script", "x.toml"], "no such file"),
-        (["--lab", "far"], "only a lab can be up already"),
+        (["--lab", "far"], "only used when training in a lab"),
         (["--world", "lab", "--lab", "far"], "no lab is up"),
     ],
 )

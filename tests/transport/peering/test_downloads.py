@@ -30,7 +30,7 @@ def test_a_parcel_is_named_by_its_content(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("change", [{"size": 1}, {"pieces": ""}, {"pieces": base64.b64encode(bytes(33)).decode()}])
 def test_hashes_that_do_not_fit_the_size_are_refused(change: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match="bytes of hashes for a parcel of"):
+    with pytest.raises(ValueError, match="bytes of hashes for a file of"):
         PARCEL.model_copy(update=change).hashes  # noqa: B018
 
 

@@ -29,7 +29,7 @@ from shoal.core import loading
 from shoal.core.decisions import letter, read
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Tag, Work, World
-from shoal.errors import BadMessage, PeerError, PeerLost, UserError
+from shoal.errors import FINISHED, BadMessage, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.worker import replication, resharding
@@ -177,7 +177,7 @@ class Pool(Membership):
             else:
                 history.done = await finish_step(self._world, parts, history.done)
         self._keep_live()
-        if "has finished" in error.why and not self._holdings.held():
+        if FINISHED in error.why and not self._holdings.held():
             raise UserError("the run is over: its members have finished", hint="join another run") from error
 
     def _keep_live(self) -> None:
