@@ -192,6 +192,8 @@ class Pool(Membership):
         world, history = self._world, self._history
         while world.me in (members := await world.regroup(world.members.since)).peers:
             self._offset = members.since - history.done
+            if self._waiting_since is not None:
+                self._tell("waiting", text=f"measuring links and planning for {', '.join(members.peers)}")
             reports = await self._meet()
             state = resharding.newest({peer: status.held for peer, status in reports.items()})
             self._confirmed = max(status.confirmed for status in reports.values())
