@@ -17,7 +17,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.memory import Part
 from shoal.planners import planning
-from shoal.planners._fit import Hold, cheapest
+from shoal.planners._fit import DeviceDemand, cheapest
 from shoal.simulation.jobs import judge
 
 SMALL = ("model.args={layers=4, width=128, heads=4}", "data.sequence=64", "batch={size=8, micro=4}",
@@ -30,10 +30,10 @@ def device(memory: float, **more: float) -> Device:
     )
 
 
-def hold(*, held: float) -> Hold:
+def hold(*, held: float) -> DeviceDemand:
     """Four layers of 4 bytes of parameters, 16 of state and 10 saved; a second there and two back."""
     part = Part(parameters=4.0, gradients=4.0, state=16.0, saved=10.0, forward_s=1.0, backward_s=2.0)
-    return Hold(parts=((part,) * 4,), held=held, arriving=0.0, flying=1, updated=0.0)
+    return DeviceDemand(parts=((part,) * 4,), held=held, arriving=0.0, flying=1, updated=0.0)
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from dataclasses import asdict, replace
 from shoal.core.graph import Layer, OpGraph
 from shoal.core.plan import Edge, Route, Segment
 from shoal.planners._estimate import Estimator
-from shoal.planners._fit import Stay
+from shoal.planners._fit import OffloadChoice
 from shoal.planners._protocol import Draft, Problem, Stage
 
 
-def routes_of(problem: Problem, draft: Draft, stays: Mapping[str, Stay] | None = None) -> tuple[Route, ...]:
+def routes_of(problem: Problem, draft: Draft, stays: Mapping[str, OffloadChoice] | None = None) -> tuple[Route, ...]:
     """The routes of `draft`, named ``route-0`` …, with segments ``stage-0`` … in topological order.
 
     `draft` must pass `check`. A route that holds the uncut model is named after its device.
@@ -81,7 +81,7 @@ def _told(layer: Layer, stage: Stage) -> str:
     return layer.name if stage.team is None else layer.whole or layer.name
 
 
-def _kept(segment: Segment, stays: Mapping[str, Stay]) -> Segment:
+def _kept(segment: Segment, stays: Mapping[str, OffloadChoice]) -> Segment:
     """`segment` with its device's offloading and checkpointing settings."""
     stay = stays.get(segment.device)
     return segment if stay is None else replace(segment, memory=stay.memory, recompute=stay.recompute)

@@ -25,7 +25,7 @@ class Case(BaseModel):
     measured: bool = False
 
     @model_validator(mode="after")
-    def _somebody_found_a_plan(self) -> Self:
+    def _has_a_time(self) -> Self:
         if not any(self.slower.values()):
             raise ValueError("no planner has a time")
         return self

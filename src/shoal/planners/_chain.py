@@ -12,7 +12,7 @@ from shoal.core.graph import Op, OpGraph
 from shoal.core.graph.opgraph import ITEM_BYTES, Cost, Passes
 from shoal.core.plan import Work
 from shoal.planners._protocol import Problem
-from shoal.planners._stage_memory import Bytes, Kept
+from shoal.planners._stage_memory import Bytes, StageBytes
 
 FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
 
@@ -23,7 +23,7 @@ Take = Callable[[np.ndarray], Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Traveller:
+class CrossingTensor:
     """A tensor of ``per_sample × samples + fixed`` bytes that is read outside the layer that produces it.
 
     Args:
@@ -169,29 +169,29 @@ class Chain:
     def _state(self, take: Take) -> Any:
         return take(self.trainable) * self.problem.state_bytes_per_element + take(self.other_bytes)
 
-    def kept(self, layers: Sequence[int]) -> Kept[float]:
+    def kept(self, layers: Sequence[int]) -> StageBytes[float]:
         """The memory of a stage of these layers."""
         take, at = self.over(layers), list(layers)
 
-        def of(held: _Activations) -> Kept[float]:
+        def of(held: _Activations) -> StageBytes[float]:
             peak = float(np.max(running(held.saved[at])[:-1] + held.peak[at]))
             return self._kept(take, held, float(held.largest[at].max()), peak)
 
         return replace(of(self.plain), by_block=self.checkpointed and of(self.checkpointed))
 
-    def kept_by_runs(self) -> Kept[np.ndarray]:
+    def kept_by_runs(self) -> StageBytes[np.ndarray]:
         """The memory of every layer range: row i, column j is layers [i, j)."""
 
-        def of(held: _Activations) -> Kept[np.ndarray]:
+        def of(held: _Activations) -> StageBytes[np.ndarray]:
             saved = held.saved_sums
             return self._kept(runs, held, _largest(held.largest), _largest(saved[:-1] + held.peak) - saved[:, None])
 
         return replace(of(self.plain), by_block=self.checkpointed and of(self.checkpointed))
 
-    def _kept(self, take: Take, held: _Activations, largest: Bytes, peak: Bytes) -> Kept[Bytes]:
+    def _kept(self, take: Take, held: _Activations, largest: Bytes, peak: Bytes) -> StageBytes[Bytes]:
         sums = (held.saved_sums, held.fixed_sums, self.sums["deferred_bytes"])
         saved, fixed, deferred, peak = map(self.padded, (*map(take, sums), peak))
-        return Kept(self._state(take), largest, saved, fixed, deferred, peak, self.problem.overhead.loading_bytes)
+        return StageBytes(self._state(take), largest, saved, fixed, deferred, peak, self.problem.overhead.loading_bytes)
 
     def padded(self, activations: Any) -> Any:
         """Bytes of activations with the allocator's slack."""
@@ -251,7 +251,7 @@ def trainable_bytes(op: Op) -> float:
     return op.parameter_bytes * op.trainable_numel / op.parameter_numel if op.parameter_numel else 0.0
 
 
-def _travellers(graph: OpGraph) -> tuple[Traveller, ...]:
+def _travellers(graph: OpGraph) -> tuple[CrossingTensor, ...]:
     found = []
     for op in graph.ops:
         maker = graph.layer_of.get(op.name)
@@ -261,7 +261,7 @@ def _travellers(graph: OpGraph) -> tuple[Traveller, ...]:
         if readers:
             value, size = op.value, ITEM_BYTES.get(op.value.dtype, 4)
             found.append(
-                Traveller(
+                CrossingTensor(
                     value=op.name,
                     maker=maker,
                     readers=tuple(readers),

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from shoal.cluster import Cluster
 from shoal.core.graph import OpGraph
 from shoal.errors import UserError
-from shoal.planners._fit import Stay
+from shoal.planners._fit import OffloadChoice
 from shoal.planners._memory import Memory, Shortage
 from shoal.planners._protocol import Draft, Stage
 from shoal.utils import schema
@@ -55,7 +55,7 @@ def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory:
     check_memory(Memory(cluster), memory)
 
 
-def check_memory(limits: Memory, memory: Mapping[str, float], stays: Mapping[str, Stay] | None = None) -> None:
+def check_memory(limits: Memory, memory: Mapping[str, float], stays: Mapping[str, OffloadChoice] | None = None) -> None:
     """Check the memory limits of devices, hosts and offload tiers. `memory` and `stays` are as in `Score`.
 
     Raises:

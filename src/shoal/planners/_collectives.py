@@ -8,15 +8,15 @@ from itertools import permutations
 
 from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
-from shoal.planners._links import LinkCost, Wires, busy_seconds
+from shoal.planners._links import LinkCost, LinkCosts, busy_seconds
 
 
-def ring_links(wires: Wires, ring: Sequence[str]) -> list[LinkCost]:
+def ring_links(wires: LinkCosts, ring: Sequence[str]) -> list[LinkCost]:
     """The link from each device of `ring` to the next."""
     return [*map(wires.way, ring, (*ring[1:], ring[0]))] if len(ring) > 1 else []
 
 
-def per_byte_s(wires: Wires, ring: Sequence[str]) -> float:
+def per_byte_s(wires: LinkCosts, ring: Sequence[str]) -> float:
     """Seconds per byte of a ring all-reduce, without latency."""
     share = 2.0 - 2.0 / len(ring)
     return max(busy_seconds((link, share) for link in ring_links(wires, sorted(ring))).values(), default=0.0)

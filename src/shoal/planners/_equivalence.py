@@ -6,7 +6,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from functools import cache
 from itertools import permutations
 
-from shoal.planners._links import Wires
+from shoal.planners._links import LinkCosts
 from shoal.planners._memory import Memory
 from shoal.planners._protocol import Problem
 
@@ -14,7 +14,7 @@ from shoal.planners._protocol import Problem
 class Alike:
     """Maps devices and tensor-parallel groups to a representative of their equivalence class."""
 
-    def __init__(self, problem: Problem, wires: Wires) -> None:
+    def __init__(self, problem: Problem, wires: LinkCosts) -> None:
         self.wires = wires
         self.device = _first_of_kind(problem)
         self.team, self.names = cache(self._team), cache(self._names)

@@ -24,8 +24,8 @@ from shoal.core.plan import Work
 from shoal.planners._chain import Chain
 from shoal.planners._equivalence import Alike
 from shoal.planners._exchange import exchange
-from shoal.planners._fit import Stay
-from shoal.planners._links import Wires
+from shoal.planners._fit import OffloadChoice
+from shoal.planners._links import LinkCosts
 from shoal.planners._makespan import Loads, Timing, cross, makespan
 from shoal.planners._memory import Memory
 from shoal.planners._parts import Part, Parts
@@ -64,7 +64,7 @@ class Estimator:
     def __init__(self, problem: Problem) -> None:
         self.problem = problem
         self.chain = Chain(problem)
-        self.wires = Wires(problem.cluster)
+        self.wires = LinkCosts(problem.cluster)
         self.alike = Alike(problem, self.wires)
         self.memory, self.teams = Memory(problem.cluster, problem.overhead), Teams(self.chain, self.wires)
         self.parts = Parts(self.teams, self.alike, self.memory)
@@ -134,7 +134,7 @@ class Estimator:
         memory = self._memory(stages, parts, traffic, micro, share, recompute=self.problem.recompute)
         for device, nbytes in self._helping(parts, traffic, micro, share).items():
             memory[device] = memory.get(device, 0.0) + nbytes
-        arriving, stays, once_s = self._arriving(stages, parts), dict[str, Stay](), 0.0
+        arriving, stays, once_s = self._arriving(stages, parts), dict[str, OffloadChoice](), 0.0
         if self.problem.memory != "resident":
             stays = self._stays(stages, parts, traffic, micro, share, memory, arriving)
             parts = _slowed(stages, parts, stays, micro)
@@ -261,7 +261,7 @@ class Estimator:
         share: int,
         memory: Loads,
         arriving: Loads,
-    ) -> dict[str, Stay]:
+    ) -> dict[str, OffloadChoice]:
         """The offloading choice of each device outside a tensor-parallel group."""
         problem, count = self.problem, math.ceil(share / micro)
         together = {name for stage in stages if stage.others for name in stage.devices}
@@ -293,7 +293,9 @@ class Estimator:
         return arriving
 
 
-def _slowed(stages: Sequence[Stage], parts: Sequence[Part], stays: Mapping[str, Stay], micro: int) -> list[Part]:
+def _slowed(
+    stages: Sequence[Stage], parts: Sequence[Part], stays: Mapping[str, OffloadChoice], micro: int
+) -> list[Part]:
     """`parts` with the time that their passes wait for offloaded tensors."""
     seconds = {device: zip(stay.forward, stay.backward, strict=True) for device, stay in stays.items()}
     found = []

@@ -13,7 +13,7 @@ from shoal.planners._chain import runs
 from shoal.planners._estimate import Estimator
 from shoal.planners._partition import StageCosts, narrowest, partition
 from shoal.planners._protocol import Link
-from shoal.planners._stage_memory import Kept, Occupancy, most, occupancy
+from shoal.planners._stage_memory import Occupancy, StageBytes, most, occupancy
 from shoal.planners._state import Group
 from shoal.planners._tensor_parallel import Team
 from shoal.schedule._stages import chain
@@ -159,7 +159,7 @@ class Fences:
         keeps: Occupancy,
         share: int,
         micro: int,
-        kept: Kept[np.ndarray] | None = None,
+        kept: StageBytes[np.ndarray] | None = None,
         handed: Sequence[np.ndarray] = (),
     ) -> np.ndarray:
         inputs, borders, copies = handed or self._handed(micro)

@@ -25,7 +25,7 @@ FILLED = 0.9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stay:
+class OffloadChoice:
     """A device's offloading choice and its cost.
 
     Args:
@@ -49,7 +49,7 @@ class Stay:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Hold:
+class DeviceDemand:
     """The requirements of a device's stages without offloading.
 
     Args:
@@ -73,11 +73,11 @@ class Hold:
 def cheapest(
     device: Device,
     room: float,
-    holds: Sequence[Hold],
+    holds: Sequence[DeviceDemand],
     count: float,
     chosen: Chosen = AUTO,
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False,
-) -> Stay:
+) -> OffloadChoice:
     """The fastest choice that fits `device`, or else the one with the smallest shortage.
 
     Args:
@@ -96,14 +96,14 @@ def cheapest(
                 return stay  # nothing is faster
             found.append(stay)
 
-    def rank(stay: Stay) -> tuple[float, float, float]:
+    def rank(stay: OffloadChoice) -> tuple[float, float, float]:
         seconds = count * (sum(stay.forward) + sum(stay.backward)) + stay.first_s + stay.update_s
         return max(0.0, stay.held - room), max(0.0, stay.beneath - device.below_bytes), seconds
 
     return min(found, key=rank)
 
 
-def _choices(device: Device, room: float, hold: Hold) -> Iterator[Chosen]:
+def _choices(device: Device, room: float, hold: DeviceDemand) -> Iterator[Chosen]:
     """Each strategy, configured to use the device's spare memory if there is any."""
     known = registry.names("memory")
     yield "resident"
@@ -122,7 +122,7 @@ def _choices(device: Device, room: float, hold: Hold) -> Iterator[Chosen]:
             yield least | {key: int(_with(spare, least, key, hold))}
 
 
-def _with(spare: float, least: Mapping[str, Any], key: str, hold: Hold) -> float:
+def _with(spare: float, least: Mapping[str, Any], key: str, hold: DeviceDemand) -> float:
     """The budget for parameters or activations (`key`) if they get all spare memory."""
     if least["name"] == "offload" or key == "activations":
         return spare
@@ -130,7 +130,7 @@ def _with(spare: float, least: Mapping[str, Any], key: str, hold: Hold) -> float
     return min(2.0 * max(sizes) + spare, sum(sizes))
 
 
-def _stay(device: Device, hold: Hold, chosen: Chosen) -> Stay:
+def _stay(device: Device, hold: DeviceDemand, chosen: Chosen) -> OffloadChoice:
     parts, there = [part for stage in hold.parts for part in stage], below(device)
     made = memory.make(chosen)
     least, all_ = (memory.cost(each, parts, flying=hold.flying) for each in (chosen, "resident"))
@@ -138,7 +138,7 @@ def _stay(device: Device, hold: Hold, chosen: Chosen) -> Stay:
     slower = 1.0 / there.update - 1.0 / device.memory_bandwidth_bytes_per_s
     # `parts` count the activations of all stages at once, which may be more than the schedule ever holds
     saving = min(all_.device_bytes, hold.held - hold.arriving - hold.pinned) - least.device_bytes
-    return Stay(
+    return OffloadChoice(
         memory=chosen,
         recompute=hold.recompute,
         held=hold.held - made.updates_below * hold.arriving - (0.0 if least == all_ else saving),

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 from shoal.cluster import Cluster
 from shoal.planners._estimate import Estimator
-from shoal.planners._links import Wires
+from shoal.planners._links import LinkCosts
 from shoal.planners._order import island_path, shortest_path
 from shoal.planners._state import Team
 
@@ -20,7 +20,7 @@ Kind = tuple[int, float, float]
 
 
 @dataclass(frozen=True, slots=True)
-class Box:
+class GpuGroup:
     """Identical devices on one host. `island` is the position of its island on the path through the cluster."""
 
     devices: tuple[str, ...]
@@ -32,7 +32,7 @@ class Box:
         return [self.devices[n : n + size] for n in range(0, len(self.devices), size)]
 
 
-def boxes(estimator: Estimator) -> list[Box]:
+def boxes(estimator: Estimator) -> list[GpuGroup]:
     """All groups, on a path that minimises the time to transfer a sample's activations between neighbours."""
     cluster, wires, nbytes = estimator.problem.cluster, estimator.wires, float(estimator.chain.cut_bytes(1)[0].max())
     alike: dict[str, dict[tuple[float, float], list[str]]] = {}
@@ -42,7 +42,7 @@ def boxes(estimator: Estimator) -> list[Box]:
     for island, hosts in enumerate(_path(cluster, wires, nbytes)):
         for host in hosts:
             for sort, devices in sorted(alike[host].items(), reverse=True):
-                found.append(Box(tuple(devices), (len(devices), *sort), island))
+                found.append(GpuGroup(tuple(devices), (len(devices), *sort), island))
     return found
 
 
@@ -59,7 +59,7 @@ def machines(estimator: Estimator, most: int, *, apart: bool = False) -> list[tu
     return found
 
 
-def _path(cluster: Cluster, wires: Wires, nbytes: float) -> list[list[str]]:
+def _path(cluster: Cluster, wires: LinkCosts, nbytes: float) -> list[list[str]]:
     """Hosts, island by island."""
     first: dict[str, str] = {}
     for device in cluster.devices:

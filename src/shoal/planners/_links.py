@@ -38,7 +38,7 @@ def busy_seconds(transfers: Iterable[tuple[LinkCost, float]]) -> dict[str, float
     return loads
 
 
-class Wires:
+class LinkCosts:
     """The links of `cluster`, computed on demand and cached."""
 
     def __init__(self, cluster: Cluster) -> None:

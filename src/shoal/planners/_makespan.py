@@ -26,11 +26,11 @@ from functools import cached_property
 from typing import NamedTuple
 
 from shoal.planners._stage_memory import ALL_AT_A_TIME
-from shoal.planners._tensor_parallel import Handed
+from shoal.planners._tensor_parallel import GroupTransfer
 from shoal.planners._traffic import Hop, Traffic
 
 Loads = dict[str, float]
-Crossing = Hop | Handed
+Crossing = Hop | GroupTransfer
 After = Sequence[Sequence[tuple[int, float, float]]]
 """See `Traffic.after`."""
 

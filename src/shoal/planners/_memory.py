@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from shoal.cluster import Cluster
-from shoal.planners._fit import Stay
+from shoal.planners._fit import OffloadChoice
 from shoal.planners._overhead import Overhead
 
 
@@ -72,7 +72,9 @@ class Memory:
         share = self._host[own.host] / len(self._gpus[own.host])
         return max(1.0, min(own.below_bytes, share - self._overhead.beside_gpu))
 
-    def shortages(self, memory: Mapping[str, float], stays: Mapping[str, Stay] | None = None) -> list[Shortage]:
+    def shortages(
+        self, memory: Mapping[str, float], stays: Mapping[str, OffloadChoice] | None = None
+    ) -> list[Shortage]:
         """Every limit that is exceeded.
 
         Args:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 from shoal.cluster.islands import find_islands
-from shoal.planners._links import Wires
+from shoal.planners._links import LinkCosts
 
 EXACT = 9
 """Up to this many nodes the shortest path is exact, O(2^n n^2); beyond it a nearest-neighbour heuristic is used."""
@@ -14,7 +14,7 @@ EXACT = 9
 Distance = Callable[[int, int], float]
 
 
-def island_path(devices: Sequence[str], wires: Wires, nbytes: float) -> list[list[str]]:
+def island_path(devices: Sequence[str], wires: LinkCosts, nbytes: float) -> list[list[str]]:
     """The islands of `devices`, and the devices within each, in shortest-path order.
 
     The distance between two devices is the time to send `nbytes` in both directions.

@@ -12,11 +12,11 @@ from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT
 from shoal.core.streaming import parts_of
 from shoal.memory import Part as Piece
 from shoal.planners._equivalence import Alike
-from shoal.planners._fit import AUTO, Hold, Stay, cheapest
+from shoal.planners._fit import AUTO, DeviceDemand, OffloadChoice, cheapest
 from shoal.planners._memory import Memory
 from shoal.planners._protocol import Stage
-from shoal.planners._stage_memory import Kept
-from shoal.planners._tensor_parallel import Handed, Member, Teams
+from shoal.planners._stage_memory import StageBytes
+from shoal.planners._tensor_parallel import GroupTransfer, Member, Teams
 from shoal.planners._traffic import Traffic, traffic_of
 from shoal.schedule import Action, Stages
 from shoal.utils import registry
@@ -36,9 +36,9 @@ class Part:
     forward_s: float
     backward_s: float
     weight_s: float
-    kept: Kept[float]
+    kept: StageBytes[float]
     members: tuple[Member, ...] = ()
-    inside: tuple[tuple[Handed, ...], tuple[Handed, ...]] = ((), ())
+    inside: tuple[tuple[GroupTransfer, ...], tuple[GroupTransfer, ...]] = ((), ())
 
 
 class Parts:
@@ -98,7 +98,7 @@ class Parts:
         flying: int,
         arriving: float,
         copies: float,
-    ) -> Stay:
+    ) -> OffloadChoice:
         """The offloading choice of a device that computes the stages `own` without tensor parallelism.
 
         Args:
@@ -108,7 +108,7 @@ class Parts:
         """
         problem, name = self.problem, own[0].device
         holds = [
-            Hold(
+            DeviceDemand(
                 parts=tuple(self._pieces(stage, micro, recompute=recompute) for stage in own),
                 held=nbytes + arriving,
                 arriving=arriving,
@@ -178,7 +178,7 @@ def _orders(schedule: str, *stages: Any, count: int) -> Mapping[str, Sequence[Ac
 def _renamed(part: Part, new: Mapping[str, str]) -> Part:
     """`part` with the device and link names of an equivalent group."""
 
-    def named(handed: Handed) -> Handed:
+    def named(handed: GroupTransfer) -> GroupTransfer:
         crosses = tuple((new[name], capacity) for name, capacity in handed.way.crosses)
         return handed._replace(source=new[handed.source], way=replace(handed.way, crosses=crosses))
 

@@ -13,7 +13,7 @@ from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.plan import Experts, Page
 from shoal.planners._cases import Case
-from shoal.planners._fit import Stay
+from shoal.planners._fit import OffloadChoice
 from shoal.planners._overhead import Overhead
 from shoal.utils.registry import Chosen
 
@@ -176,7 +176,7 @@ class Score:
     sent_bytes: Mapping[str, float]
     memory: Mapping[str, float]
     overfull: tuple[str, ...] = ()
-    stays: Mapping[str, Stay] = field(default_factory=dict)
+    stays: Mapping[str, OffloadChoice] = field(default_factory=dict)
 
 
 class Planner(Protocol):

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import accumulate
 
-from shoal.planners._fit import Stay
+from shoal.planners._fit import OffloadChoice
 from shoal.planners._makespan import Loads
 from shoal.planners._parts import Parts
 from shoal.planners._protocol import Draft, Score, Stage
@@ -73,7 +73,7 @@ class _Step:
         summing = self.problem.overhead.summing_bytes * sum(map(self.parts.elements, pooled))
         return summing + sum(max(each.copies[at] for route, each in routes if route[at] == device) for at in own)
 
-    def _stay(self, device: str, held: Mapping[bool, float]) -> Stay:
+    def _stay(self, device: str, held: Mapping[bool, float]) -> OffloadChoice:
         own, order = self.own[device], self.orders[device]
         count = sum(action.kind == "F" for action in order) / len(own)
         change = {"F": 1, "B": -1, "I": -1, "W": 0}
@@ -88,7 +88,7 @@ class _Step:
             copies=self._copies(device),
         )
 
-    def _seconds(self, device: str, stay: Stay | None) -> dict[tuple[str, int], float]:
+    def _seconds(self, device: str, stay: OffloadChoice | None) -> dict[tuple[str, int], float]:
         """(Kind of action, stage) → seconds per sample."""
         found = {}
         for k, (at, stage) in enumerate(self.own[device].items()):

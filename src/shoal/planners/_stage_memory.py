@@ -23,7 +23,7 @@ Bytes = TypeVar("Bytes", float, np.ndarray)
 
 
 @dataclass(frozen=True, slots=True)
-class Kept(Generic[Bytes]):
+class StageBytes(Generic[Bytes]):
     """The memory of one stage, or of every layer range at once, in bytes.
 
     Args:
@@ -42,7 +42,7 @@ class Kept(Generic[Bytes]):
     deferred: Bytes
     peak: Bytes
     loading: float = 0.0
-    by_block: Kept[Bytes] | None = None
+    by_block: StageBytes[Bytes] | None = None
 
 
 ALL_AT_A_TIME = ("gpipe", "ministages")
@@ -108,7 +108,14 @@ def _outermost(pairs: Collection[tuple[int, int]]) -> tuple[tuple[int, int], ...
 
 
 def most(
-    kept: Kept[Bytes], inputs: Bytes, borders: Bytes, stages: Occupancy, *, recompute: bool, micro: int, share: int
+    kept: StageBytes[Bytes],
+    inputs: Bytes,
+    borders: Bytes,
+    stages: Occupancy,
+    *,
+    recompute: bool,
+    micro: int,
+    share: int,
 ) -> Bytes:
     """The peak bytes of a stage.
 
@@ -134,7 +141,7 @@ def most(
 
 def most_by_order(
     actions: Sequence[Action],
-    kept: Mapping[int, Kept[float]],
+    kept: Mapping[int, StageBytes[float]],
     inputs: Sequence[float],
     borders: Sequence[float],
     *,

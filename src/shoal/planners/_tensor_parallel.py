@@ -27,9 +27,9 @@ import numpy as np
 from shoal.core.graph import OpGraph, Region
 from shoal.core.graph.opgraph import ITEM_BYTES, Passes
 from shoal.planners._chain import Chain, Take, running, trainable_bytes
-from shoal.planners._links import LinkCost, Wires, busy_seconds
+from shoal.planners._links import LinkCost, LinkCosts, busy_seconds
 from shoal.planners._partition import apportion
-from shoal.planners._stage_memory import Bytes, Kept
+from shoal.planners._stage_memory import Bytes, StageBytes
 
 Team = tuple[str, ...]
 """A tensor-parallel group: device names, the leader first."""
@@ -45,10 +45,10 @@ class Member:
     device: str
     forward_s: float
     backward_s: float
-    kept: Kept[float]
+    kept: StageBytes[float]
 
 
-class Handed(NamedTuple):
+class GroupTransfer(NamedTuple):
     """A transfer within a group in one pass of a micro-batch; `out` is true if the leader sends it."""
 
     source: str
@@ -65,7 +65,7 @@ class Handed(NamedTuple):
 class Teams:
     """Tensor-parallel costs for one problem. Arguments named `take` select layers; see `Chain`."""
 
-    def __init__(self, chain: Chain, wires: Wires) -> None:
+    def __init__(self, chain: Chain, wires: LinkCosts) -> None:
         self.chain, self.wires, self.cluster = chain, wires, chain.problem.cluster
         self.regions = _divided(chain.graph)
         self._sums = {units: self._add_up(units) for units in sorted({region.units for region in self.regions})}
@@ -116,7 +116,7 @@ class Teams:
             for at, name in enumerate(team)
         )
 
-    def kept(self, team: Team, take: Take, whole: Kept[Bytes]) -> list[Kept[Bytes]]:
+    def kept(self, team: Team, take: Take, whole: StageBytes[Bytes]) -> list[StageBytes[Bytes]]:
         """Each member's memory for layers that would take `whole` on a single device."""
         found, divided = [], {name: self._sum(name, take) for name in ("state", "saved", "fixed", "deferred")}
         for at, share in enumerate(self._shares(team)):
@@ -153,7 +153,7 @@ class Teams:
         if left > 0.0:
             yield tuple(team[0] for team in teams), left
 
-    def handed(self, team: Team, take: Take, samples: float, *, back: bool) -> list[Handed]:
+    def handed(self, team: Team, take: Take, samples: float, *, back: bool) -> list[GroupTransfer]:
         """The transfers within the group in a forward or backward pass."""
         found = []
         for at, share in enumerate(self._shares(team)):
@@ -167,8 +167,8 @@ class Teams:
                 for units, part in mine.items()
             )
             there, here = (made, read) if back else (read, made)
-            found.append(Handed(team[0], there, messages, self.wires.way(team[0], team[at]), True))
-            found.append(Handed(team[at], here, messages, self.wires.way(team[at], team[0]), False))
+            found.append(GroupTransfer(team[0], there, messages, self.wires.way(team[0], team[at]), True))
+            found.append(GroupTransfer(team[at], here, messages, self.wires.way(team[at], team[0]), False))
         return found
 
     def _travelling(self, team: Team, take: Take, samples: float, *, back: bool) -> Any:

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from shoal.planners._chain import Chain, Traveller
-from shoal.planners._links import LinkCost, Wires
+from shoal.planners._chain import Chain, CrossingTensor
+from shoal.planners._links import LinkCost, LinkCosts
 from shoal.planners._overhead import Overhead
 from shoal.planners._protocol import Coded, Link, Stage
 from shoal.schedule._stages import After
@@ -95,7 +95,7 @@ class Traffic:
 
 def traffic_of(
     chain: Chain,
-    wires: Wires,
+    wires: LinkCosts,
     stages: Sequence[Stage],
     micro: int,
     codecs: Callable[[Mapping[Link, float]], Coded] | None,
@@ -107,7 +107,7 @@ def traffic_of(
 
 
 class _Sorter:
-    def __init__(self, wires: Wires, stages: Sequence[Stage], micro: int, codec: Coded | None) -> None:
+    def __init__(self, wires: LinkCosts, stages: Sequence[Stage], micro: int, codec: Coded | None) -> None:
         self.wires, self.stages, self.micro, self.codec = wires, stages, micro, codec
         self.forward: Sizes = defaultdict(float)
         self.backward: Sizes = defaultdict(float)
@@ -142,7 +142,7 @@ class _Sorter:
             local=bool(chain.graph.ends),
         )
 
-    def _send(self, value: Traveller, source: int, targets: Sequence[int], overhead: Overhead) -> None:
+    def _send(self, value: CrossingTensor, source: int, targets: Sequence[int], overhead: Overhead) -> None:
         here, nbytes = self.stages[source].device, value.nbytes(self.micro)
         sending, returning = (self.once, self.back_once) if value.per_step else (self.forward, self.backward)
         reached = {here}
@@ -168,7 +168,7 @@ class _Sorter:
             if value.gradient and there != here:
                 returning[target, source] += self._coded(value, there, here, nbytes, back=True)
 
-    def _coded(self, value: Traveller, src: str, dst: str, nbytes: float, *, back: bool) -> float:
+    def _coded(self, value: CrossingTensor, src: str, dst: str, nbytes: float, *, back: bool) -> float:
         if not value.coded:
             return nbytes
         self.coded[src, dst] += nbytes

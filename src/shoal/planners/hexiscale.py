@@ -26,7 +26,7 @@ from pydantic import Field
 
 from shoal.planners._driver import Cost, best_plan
 from shoal.planners._estimate import Estimator
-from shoal.planners._gpu_groups import Box, Kind, boxes
+from shoal.planners._gpu_groups import GpuGroup, Kind, boxes
 from shoal.planners._grouping import check_replicas, counts, groupings
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
@@ -91,7 +91,7 @@ def hexiscale(problem: Problem, options: Options, score: Callable[[Draft], Score
 class _Outlines:
     """Searches outlines for the device groups `boxes` and `batch` samples; `wanted` is `Options.pipelines`."""
 
-    def __init__(self, search: Search, boxes: Sequence[Box], batch: int, wanted: int | None) -> None:
+    def __init__(self, search: Search, boxes: Sequence[GpuGroup], batch: int, wanted: int | None) -> None:
         self.search, self.boxes, self.batch, self.wanted = search, boxes, batch, wanted
         self.island = {name: box.island for box in self.boxes for name in box.devices}
         self.sizes = {box.kind: _sizes(box.kind[0] if search.problem.graph.regions else 1) for box in self.boxes}

@@ -169,7 +169,7 @@ def shape_of(plan: Plan) -> Topology | None:
     return None if chosen is None else topology.make(chosen)
 
 
-def who_sends(plan: Plan) -> Hashable:
+def communication_pattern(plan: Plan) -> Hashable:
     """A key for the communication pattern of a data-parallel plan: topologies with equal keys have equal step times.
 
     None if the pattern is larger than `MOST_SAID`.

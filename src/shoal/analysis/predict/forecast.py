@@ -20,9 +20,9 @@ from shoal.analysis.predict.choices import (
     Wanted,
     alone,
     choices,
+    communication_pattern,
     plan_of,
     takes_codec,
-    who_sends,
 )
 from shoal.analysis.predict.formula import HIDDEN, Formula
 from shoal.analysis.predict.step import How, formula_of, step_time
@@ -224,7 +224,7 @@ def forecasts_of(
 ) -> Forecasts:
     """`forecasts` for an existing data-parallel plan, whose own algorithm is ignored."""
     how: How = "rehearsal" if rehearse else "formula"
-    looked = _Looked(job, cluster, plan, how, progress)
+    looked = _Collector(job, cluster, plan, how, progress)
     asked, wanted = list(choices(job, wanted)), wanted or Wanted()
     order = _best_first(asked)
     names = list(dict.fromkeys(asked[k].mixing for k in order))[: wanted.rows]
@@ -233,7 +233,7 @@ def forecasts_of(
     again = [name for name in again if any(each.mixing == name and each.said_codec == NONE for each in asked)]
     mine = [k for k in order if asked[k].mixing in names]
     looked.total = len(mine) + len(again)
-    with suppress(_Enough):
+    with suppress(_Interrupted):
         for k in mine:
             looked.at(asked[k], k)
         without = dict(looked.made)
@@ -253,11 +253,11 @@ def forecasts_of(
     )
 
 
-class _Enough(Exception):
+class _Interrupted(Exception):
     """The user pressed Ctrl-C, and there are results to show."""
 
 
-class _Looked:
+class _Collector:
     """Collects forecasts by position, predicting equivalent choices only once."""
 
     def __init__(self, job: Job, cluster: Cluster, plan: Plan, how: How, progress: Progress) -> None:
@@ -269,11 +269,11 @@ class _Looked:
         self.total = self.done = 0
 
     def at(self, choice: Choice, place: int) -> None:
-        """Predict `choice`. Raises `_Enough` on Ctrl-C."""
+        """Predict `choice`. Raises `_Interrupted` on Ctrl-C."""
         self._progress(self.done, self.total, f"{choice}{self._so_far()}")
         try:
             plan = plan_of(self._job, self._cluster, self._plan, choice)
-            ways = who_sends(plan)
+            ways = communication_pattern(plan)
             key = (choice.mixing, choice.codec, repr(choice.options), ways)
             if key not in self._known or ways is None:
                 self._known[key] = _forecast(self._job, self._cluster, plan, choice, self._how)
@@ -283,7 +283,7 @@ class _Looked:
         except KeyboardInterrupt:
             if not any(each.choice.exact for each in self.made.values()):
                 raise
-            raise _Enough from None
+            raise _Interrupted from None
         self.done += 1
 
     def _so_far(self) -> str:

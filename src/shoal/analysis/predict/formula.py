@@ -23,7 +23,7 @@ from functools import partial
 from itertools import cycle, permutations
 from typing import Protocol
 
-from shoal.analysis.predict.traffic import Roads, Send, Sum
+from shoal.analysis.predict.traffic import Send, Sum, TransferModel
 from shoal.analysis.predict.workload import Workload
 from shoal.core.world import Peer
 from shoal.simulation.virtual.faults import Jitter
@@ -98,7 +98,7 @@ def formula(
         steps: the number of steps to average after `warmup`.
         jitter: random variation of compute times.
     """
-    noise, roads = jitter or Jitter(), Roads(work.cluster)
+    noise, roads = jitter or Jitter(), TransferModel(work.cluster)
     reduces = mixing in REDUCES and len(work.peers) > 1
 
     def grow(topology: Topology | None, *, overlap: bool = True) -> dict[Peer, float]:
@@ -124,7 +124,7 @@ def formula(
     )
 
 
-def reduced_s(work: Workload, mixing: str, roads: Roads) -> float:
+def reduced_s(work: Workload, mixing: str, roads: TransferModel) -> float:
     """The time of the second step without jitter, under one of `REDUCES`."""
     grown = _grown(work, Jitter(), partial(_reduce, work, mixing, roads), steps=1, warmup=1)
     return sum(grown.values()) / len(grown)
@@ -182,7 +182,7 @@ class _Worker:
         self.begun = max(self.computed, may + sum(self.touch(part.update_bytes) for part in self.parts))
 
 
-def _all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: Roads) -> None:
+def _all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: TransferModel) -> None:
     """A bucket's ring all-reduce starts when the slowest worker has its gradient. Faster workers send ahead, once their
     previous step's bytes have left."""
     peers = work.peers
@@ -196,7 +196,7 @@ def _all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: Roads) -
         workers[peer].update(workers[peer].gate([each.done[n] for each in sums]))
 
 
-def _direct_all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: Roads) -> None:
+def _direct_all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: TransferModel) -> None:
     """An all-reduce in two all-to-all hops. Buckets use the links in sequence, and each hop adds one latency."""
     direct = roads.direct(work.peers)
     free, left = 0.0, []  # when the links are free, and when each bucket arrives
@@ -209,7 +209,7 @@ def _direct_all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: R
         worker.update(worker.gate(summed))
 
 
-def _reduce(work: Workload, mixing: str, roads: Roads, workers: Mapping[Peer, _Worker], *, t: int) -> None:
+def _reduce(work: Workload, mixing: str, roads: TransferModel, workers: Mapping[Peer, _Worker], *, t: int) -> None:
     """Run the all-reduce `mixing`, which does not depend on `t`."""
     REDUCES[mixing](work, workers, roads)
 
@@ -222,7 +222,7 @@ def _mix(
     work: Workload,
     workers: Mapping[Peer, _Worker],
     *,
-    roads: Roads,
+    roads: TransferModel,
     topology: Topology | None,
     t: int,
     overlap: bool,
@@ -285,7 +285,7 @@ def _exchange(
 
 
 def _traffic(
-    work: Workload, roads: Roads, mixing: str, topology: Topology | None, period: int
+    work: Workload, roads: TransferModel, mixing: str, topology: Topology | None, period: int
 ) -> tuple[float, dict[tuple[Peer, Peer], float]]:
     """A step's mean communication time, and its mean bytes per link."""
     if mixing == "direct-all-reduce" and len(work.peers) > 1:

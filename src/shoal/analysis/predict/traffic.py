@@ -55,7 +55,7 @@ class Sum:
         return np.array(chunk_nbytes(self.numel, len(self.peers), self.nbytes), dtype=np.float64)
 
 
-class Roads:
+class TransferModel:
     """Times transfers on a cluster's links, caching per set of peers."""
 
     def __init__(self, cluster: Cluster) -> None:

@@ -11,7 +11,7 @@ from shoal.analysis.predict.buckets._backtrack import Space, State, search
 from shoal.analysis.predict.buckets._chain import groupings
 from shoal.analysis.predict.buckets._groups import Groups
 from shoal.analysis.predict.formula import reduced_s
-from shoal.analysis.predict.traffic import Roads
+from shoal.analysis.predict.traffic import TransferModel
 from shoal.analysis.predict.workload import Part, Workload
 from shoal.cluster import Cluster
 from shoal.core.plan import BlockSpec, Plan
@@ -30,7 +30,7 @@ class Sums:
 
     def __init__(self, job: Job, cluster: Cluster, plan: Plan, groups: Groups) -> None:
         self._mixing, self._seed, self._groups = job.mixing.name, job.run.seed, groups
-        self._roads, self._work = Roads(cluster), Workload.of(job, cluster, plan)
+        self._roads, self._work = TransferModel(cluster), Workload.of(job, cluster, plan)
         self._owners, self._each = Owners(0, plan.peers, island=plan.island), plan.costs.update_bytes_per_element
         self._parts: dict[tuple[str, int], Part] = {}
 
