@@ -223,6 +223,17 @@ def test_mixings_that_cannot_be_reformed_roll_back(
     assert ran.outcomes[A].eval_loss == pytest.approx(loss, abs=1e-9 if mixing == "zero" else 0.05)
 
 
+@pytest.mark.parametrize("step", [1, 5])
+def test_a_member_may_free_its_stage_in_order_to_plan(
+    job: Job, loss: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
+    """As one does whose memory is full. Its live state survives that, whether or not the run rolls back."""
+    monkeypatch.setattr(pooling.Pool, "_make_room", lambda pool: pool._holdings.unload())
+    ran = train(job, tmp_path, Arrive(D, 0.05), Crash(B, step=step))
+    check(ran, loss)
+    assert len(ran.fields(A, "plan")) > 1
+
+
 def test_checkpoints_by_the_clock_are_replicated(make_job: Callable[..., Job], loss: float, tmp_path: Path) -> None:
     job = make_job(*RUN, "run.checkpoint_every=0", 'run.checkpoint_interval="0.01 s"')
     ran = train(job, tmp_path, Crash(B, step=5))

@@ -62,21 +62,22 @@ class Holdings:
 
     async def set_aside(self, plan: Plan, state: State | None) -> bool:
         """Free the loaded stages unless `plan` keeps them here. Returns whether they stay and already hold `state`."""
-        parts, live = self.parts, self._live
+        live = self._live
         if live is None or state is None or (live.version, live.step) != (state.version, state.step):
             self._live = self._set_aside = None
-        if parts is None:
+        if self.parts is None:
             return False
-        in_parts = self._live is not None and self._set_aside is None
-        if self._synchronous and state is not None and same_stages(parts, plan, self._world.me):
-            return in_parts
-        if in_parts:
-            shard = resharding.live(parts)
-            if self._store is not None:  # so that old and new optimizer state are not in memory together
-                shard = await self._world.run(partial(self._store.spill, shard), DISK)
-            self._set_aside = shard
-        self.parts = None
+        if self._synchronous and state is not None and same_stages(self.parts, plan, self._world.me):
+            return self._live is not None and self._set_aside is None
+        await self._world.run(self.unload, DISK)
         return False
+
+    def unload(self) -> None:
+        """Free the loaded stages, and move their live state to disk. Call it inside a computation."""
+        if self.parts is not None and self._live is not None and self._set_aside is None:
+            shard = resharding.live(self.parts)
+            self._set_aside = shard if self._store is None else self._store.spill(shard)
+        self.parts = None
 
     def shards(self, state: State | None) -> dict[Peer, Shard]:
         """This member's shards of `state`."""

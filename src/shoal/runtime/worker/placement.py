@@ -89,6 +89,11 @@ class Placement:
     plan: Plan
     cluster: Cluster
 
+    def free_bytes(self, peer: Peer) -> float:
+        """The memory of `peer` that the plan does not use."""
+        used = _memory(self.plan, peer) if peer in self.plan.peers else 0.0
+        return self.cluster.device(peer).memory_bytes - used
+
     def record(self, folder: Path) -> None:
         with suppress(OSError):  # a full disk must not end the run
             folder.mkdir(parents=True, exist_ok=True)
@@ -143,10 +148,14 @@ def planned(job: Job, cluster: Cluster) -> Plan:
 
 
 class Chooser:
-    """Chooses plans for one job, and remembers the planner's last answers."""
+    """Chooses plans for one job, and remembers the planner's last answers.
 
-    def __init__(self, job: Job) -> None:
-        self._job, self._answers = job, dict[str, Plan | UserError]()
+    Args:
+        before_planning: called each time before the planner runs.
+    """
+
+    def __init__(self, job: Job, before_planning: Callable[[], None]) -> None:
+        self._job, self._before_planning, self._answers = job, before_planning, dict[str, Plan | UserError]()
 
     def choose(
         self,
@@ -158,9 +167,9 @@ class Chooser:
         missing: Callable[[Peer, Collection[str]], float],
     ) -> Choice:
         """Args:
-        steps: that remain.
         steps: the number of remaining steps.
         move_s: the pause in training to move layers whose weights are on disk.
+        missing: the bytes that a member would have to download for these parameters.
         """
         cluster = cluster_of(machines)
         costs = _Costs(cluster, current, max(1, steps), missing)
@@ -188,6 +197,7 @@ class Chooser:
         key = repr(cluster.devices)
         if key not in self._answers:
             self._answers = dict([*self._answers.items()][-3:])
+            self._before_planning()
             try:
                 self._answers[key] = planned(self._job, cluster)
             except UserError as error:

@@ -70,6 +70,8 @@ T = TypeVar("T")
 
 WAIT_S = 24 * 3600.0
 """How long to wait for more members: the default lifetime of an invitation."""
+PLANNER_BYTES = 250e6
+"""An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
 REPLICATE_S, REPLICATION_SHARE = 30.0, 0.05
 """The least time between checkpoints, and the largest share of the time for which one is being written or copied."""
 
@@ -89,7 +91,7 @@ class Pool(Membership):
         if not world.numeric:
             raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
-        self._links, self._chooser = LinkMeter(world), Chooser(job)
+        self._links, self._chooser = LinkMeter(world), Chooser(job, self._make_room)
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
@@ -258,6 +260,14 @@ class Pool(Membership):
             if peer != world.me:
                 await world.send(peer, self._tag("order"), letter(asdict(order)))
         return order
+
+    def _make_room(self) -> None:
+        """Free this member's stages if the planner would not fit beside them."""
+        if self._job.model.pretrained is None or self._placement is None or self._holdings.parts is None:
+            return
+        if self._placement.free_bytes(self._world.me) < PLANNER_BYTES:
+            self._holdings.unload()
+            gc.collect()  # modules and their hooks form reference cycles
 
     def _choose(self, reports: Mapping[Peer, Status], steps: int) -> Order:
         def missing(peer: Peer, parameters: Collection[str]) -> float:
