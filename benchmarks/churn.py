@@ -42,7 +42,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core.world import World
 from shoal.planners import planning
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.logs import read_events, read_spans
 from shoal.runtime.worker import Outcome, work
 from shoal.runtime.worlds.settings import WorldSettings
@@ -137,7 +137,7 @@ class Member:
         return self.killed is None and self.process.poll() is None
 
     def sees(self, peer: str) -> bool:
-        views = () if self.run is None else Network(self.run).views()
+        views = () if self.run is None else NetworkFolder(self.run).views()
         return any(seen.peer == peer for view in views for seen in view.others)
 
     def kill(self, now: float) -> None:
@@ -178,7 +178,7 @@ def another(trains: Sequence[Member], victim: Member) -> str:
     """An invitation from somebody who is there: the first one names only the first host."""
     inviting = next(member for member in reversed(trains) if member is not victim)
     assert inviting.run is not None
-    return str(Network(inviting.run).invite(time.time() + 600))
+    return str(NetworkFolder(inviting.run).invite(time.time() + 600))
 
 
 @dataclass(frozen=True, slots=True)

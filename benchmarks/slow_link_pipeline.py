@@ -5,10 +5,10 @@
 
 The data is a JSON Lines file of questions and answers, or a folder with a train*.jsonl. Both modes want two idle cores.
 
-Throughput: one worker on one core, then two stages on a core each in the lab (docs/reference/lab.md), unpaced: Shoal with its
-default codec, Shoal uncompressed, and torch.distributed.pipelining. All rows train the same adapters in float32 on the
-same micro-batches, and the pipelines use the same schedule. Each pipeline is cut where its own compute is balanced.
-The first step is left out of the times; its loss is printed to show that the rows compute the same thing.
+Throughput: one worker on one core, then two stages on a core each in the lab (docs/reference/lab.md), unpaced: Shoal
+with its default codec, Shoal uncompressed, and torch.distributed.pipelining. All rows train the same adapters in
+float32 on the same micro-batches, and the pipelines use the same schedule. Each pipeline is cut where its own compute
+is balanced. The first step is left out of the times; its loss is printed to show that the rows compute the same thing.
 
 Loss: the same two stages, compressed and uncompressed, with the codecs that the slow link gets. They run on loopback,
 since a link's speed does not change the result.

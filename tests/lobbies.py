@@ -6,8 +6,8 @@ from functools import partial
 from typing import Any
 
 from cables import Cables
-from shoal.transport.peering.admission import Doorkeeper, Part
-from shoal.transport.peering.downloads import Shelf
+from shoal.transport.peering.admission import AdmissionControl, Part
+from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.invitation import RunCredentials
 from shoal.transport.peering.keys import peer_name, public_key
 from shoal.transport.peering.lobby import Lobby, unheard
@@ -21,13 +21,13 @@ class Run:
     def __init__(self) -> None:
         self.cables = Cables()
         self.lobbies: dict[str, Lobby] = {}
-        self.doors: dict[str, Doorkeeper] = {}
-        self.shelves: dict[str, Shelf] = {}
+        self.doors: dict[str, AdmissionControl] = {}
+        self.shelves: dict[str, ArtifactStore] = {}
 
     async def peer(self, label: str, part: Part = "member", **callbacks: Any) -> Lobby:
         key = public_key(label.encode().ljust(32))
-        door = Doorkeeper(peer_name(label, key), key, charter=CHARTER, part=part)
-        shelf = Shelf()
+        door = AdmissionControl(peer_name(label, key), key, charter=CHARTER, part=part)
+        shelf = ArtifactStore()
         for other in self.doors.values():  # what the links would do before they connect
             other.admit(key, door.greeting(other._key))
             door.admit(other._key, other.greeting(key))

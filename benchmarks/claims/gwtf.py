@@ -35,10 +35,10 @@ from shoal.errors import PeerLost
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker.compute import micro_batches
-from shoal.runtime.worker.flow_log import Book
+from shoal.runtime.worker.flow_log import StepLog
 from shoal.runtime.worker.flow_step import FlowStep
 from shoal.runtime.worker.flow_trainer import FlowTrainer
-from shoal.runtime.worker.pools import Ways, crossing, pools
+from shoal.runtime.worker.pools import FlowPaths, crossing, pools
 from shoal.runtime.worker.setup import assemble
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
@@ -235,13 +235,17 @@ def step_with_flows(
     job: Job, cluster: Cluster, plan: Plan, flows: Sequence[tuple[Peer, ...]], faults: Sequence[Crash]
 ) -> float:
     micros = micro_batches(range(job.batch.size), plan.micro)
-    ways = Ways(tuple(flows[m % len(flows)] for m in range(len(micros))), pools(plan))
+    ways = FlowPaths(tuple(flows[m % len(flows)] for m in range(len(micros))), pools(plan))
 
     async def program(world: World) -> float:
         trainer = assemble(world, job, plan).trainer
         assert isinstance(trainer, FlowTrainer)
         step = FlowStep(
-            trainer.pipeline, Book(0, ways, micros), lambda key: None, rooms=trainer.rooms(len(micros)), records=nothing
+            trainer.pipeline,
+            StepLog(0, ways, micros),
+            lambda key: None,
+            rooms=trainer.rooms(len(micros)),
+            records=nothing,
         )
         await step.compute()
         return world.now()

@@ -12,7 +12,7 @@ import pytest
 from shoal.cli.elastic import _MembershipNotifier
 from shoal.cli.members import invitation_text
 from shoal.cli.running import Shown
-from shoal.runtime.launch.credentials import Network, View
+from shoal.runtime.launch.credentials import NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import peer_name
@@ -21,7 +21,7 @@ KEY = bytes(32)
 
 
 def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_path: Path) -> None:
-    network, printed = Network(tmp_path).make(RunCredentials.new()), list[str]()
+    network, printed = NetworkFolder(tmp_path).make(RunCredentials.new()), list[str]()
     watching = cast(Any, SimpleNamespace(note=printed.append))
     notifier = _MembershipNotifier(network, watching, Shown(world="open", command=""), 3600, joined=False)
 

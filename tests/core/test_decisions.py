@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from shoal.cluster import local
-from shoal.core.decisions import collect, letter, read, settle
+from shoal.core.decisions import collect, decide_at_leader, read, to_payload
 from shoal.core.world import Message, Tag, World, dense
 from shoal.errors import BadMessage
 from shoal.simulation.virtual.simulation import Simulation
@@ -17,7 +17,7 @@ def test_everybody_hears_what_the_first_decides_from_all_in_order(n, seed):
 
     async def program(world: World):
         mine = numbers[world.peers.index(world.me)]
-        return await settle(world, world.peers, Tag("x"), mine, torch.cat, answer=numbers.new_zeros(3 * n))
+        return await decide_at_leader(world, world.peers, Tag("x"), mine, torch.cat, answer=numbers.new_zeros(3 * n))
 
     found = Simulation(local(n), network_seed=seed).run(program)
     assert all(torch.equal(answer, numbers.reshape(-1)) for answer in found.values())
@@ -31,7 +31,7 @@ def test_objects_travel_as_json_and_only_the_first_decides():
             asked.append(world.me)
             return {"all": [each["name"] for each in said]}
 
-        return await settle(world, world.peers, Tag("x"), {"name": world.me}, decide)
+        return await decide_at_leader(world, world.peers, Tag("x"), {"name": world.me}, decide)
 
     cluster = local(3)
     found = Simulation(cluster).run(program)
@@ -44,7 +44,9 @@ def test_some_of_the_peers_settle_among_themselves():
 
     async def program(world: World):
         some = [peer for k, peer in enumerate(world.peers) if k % 2 == world.peers.index(world.me) % 2]
-        return await settle(world, some, Tag("x"), {"name": world.me}, lambda said: {"n": len(said), **said[0]})
+        return await decide_at_leader(
+            world, some, Tag("x"), {"name": world.me}, lambda said: {"n": len(said), **said[0]}
+        )
 
     found = Simulation(cluster).run(program)
     assert [found[peer]["name"] for peer in cluster.peers] == [*cluster.peers[:2], *cluster.peers[:2]]
@@ -55,7 +57,7 @@ def test_without_numbers_the_same_bytes_travel_and_others_are_taken_to_be_like_m
     for numeric in (True, False):
 
         async def program(world: World):
-            norm = await settle(world, world.peers, Tag("x"), torch.ones(2), sum)
+            norm = await decide_at_leader(world, world.peers, Tag("x"), torch.ones(2), sum)
             return norm.tolist(), world.sent_bytes
 
         found = Simulation(local(3), numeric=numeric).run(program)
@@ -88,7 +90,7 @@ def test_tensors_of_unequal_length_are_taken_only_where_that_is_expected():
     def settled(ragged: bool):
         async def program(world: World):
             mine, like = torch.ones(2, 1 + world.peers.index(world.me)), torch.zeros(1)
-            total = await settle(
+            total = await decide_at_leader(
                 world,
                 world.peers,
                 Tag("x"),
@@ -108,6 +110,6 @@ def test_tensors_of_unequal_length_are_taken_only_where_that_is_expected():
 
 def test_what_arrives_on_a_device_is_compared_where_mine_is():
     """Transports put every message on the worker's device, and decisions are often made of numbers on the host."""
-    message = Message("a", Tag("x"), letter(torch.ones(2, 3)))
+    message = Message("a", Tag("x"), to_payload(torch.ones(2, 3)))
     assert read(message, torch.zeros(2, 3, device="meta")).device.type == "meta"
     assert read(message, torch.zeros(2, 1, device="meta"), ragged=True).shape == (2, 3)

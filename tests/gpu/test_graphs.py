@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from shoal import DecentralizedDataParallel
 from shoal.errors import UserError
-from shoal.runtime.worker.evaluation_copy import twin
+from shoal.runtime.worker.evaluation_copy import make_evaluation_copy
 
 
 def capture(module: nn.Linear) -> None:
@@ -30,7 +30,7 @@ def capture(module: nn.Linear) -> None:
 def test_a_second_model_computes_with_its_own_parameters() -> None:
     model = nn.Sequential(nn.Linear(3, 2), nn.ReLU())
     capture(model[0])  # type: ignore[arg-type]
-    mean = twin(model)
+    mean = make_evaluation_copy(model)
     with torch.no_grad():
         mean[0].weight.zero_()  # type: ignore[union-attr, operator]
         mean[0].bias.fill_(5.0)  # type: ignore[union-attr, operator]

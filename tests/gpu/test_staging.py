@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gpu.late import LateEvent, LateGpu
-from shoal.transport.staging import AHEAD, Buffers, Door, Staging
+from shoal.transport.staging import AHEAD, Buffers, PrioritySemaphore, Staging
 
 PEERS = ["a", "b", "c"]
 DTYPES = [torch.float32, torch.bfloat16, torch.int64, torch.uint8, torch.bool, torch.complex64]
@@ -115,7 +115,7 @@ def test_buffers_are_used_again_once_the_device_has_done_with_them() -> None:
 
 def test_a_door_lets_a_few_through_and_the_most_urgent_first() -> None:
     async def go() -> list[str]:
-        door, came = Door(), list[str]()
+        door, came = PrioritySemaphore(), list[str]()
 
         async def visit(name: str, priority: int) -> None:
             async with door.open(priority):

@@ -15,7 +15,7 @@ from shoal.models import quantize, stored
 from shoal.models.compact import BLOCK, Kind, Matrix, compact
 from shoal.models.losses import next_token
 from shoal.utils import placeholders
-from shoal.utils.tensors import give
+from shoal.utils.tensors import mark_base_weight
 
 HALF_A_STEP = {"bfloat16": 2.0**-9, "int8": 1 / 254, "nf4": (1 - 0.6961928009986877) / 2}
 """Of the largest magnitude in a block: the most that one element can be off, but for the scale's own rounding."""
@@ -23,7 +23,7 @@ HALF_A_STEP = {"bfloat16": 2.0**-9, "int8": 1 / 254, "nf4": (1 - 0.6961928009986
 
 def given(module: nn.Module) -> nn.Module:
     for parameter in module.parameters():
-        give(parameter)
+        mark_base_weight(parameter)
     return module
 
 
@@ -105,7 +105,7 @@ def test_placeholders_are_read_once_and_only_when_materialised(kind: Kind) -> No
 
     def stand_in(weight: Tensor) -> nn.Parameter:
         made = placeholders.placeholder(weight.shape, weight.dtype, lambda: reads.update([weight]) or weight.clone())
-        give(made)
+        mark_base_weight(made)
         return made
 
     made = {p: stand_in(p) for p in lazy.parameters() if not p.requires_grad}

@@ -58,7 +58,7 @@ def job_file(folder: Path, name: str = "owner/model") -> Path:
 @pytest.mark.system
 def test_planning_downloads_no_weights_and_loading_only_one_set(server: Server, tmp_path: Path) -> None:
     job = load(job_file(tmp_path))
-    planned = loading.look(job, lambda seen: loading.model_digest(seen.model))
+    planned = loading.inspect_job(job, lambda seen: loading.model_digest(seen.model))
     assert {*server.downloaded} == {"config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"}
     server.downloaded.clear()
     model: Any = loading.load(job).model

@@ -123,7 +123,7 @@ def test_a_folder_of_hugging_face(tmp_path: Path, kind: str, shard: str) -> None
     mine = dict(loaded.model.named_parameters())
     assert mine.keys() == theirs.keys()
     assert all(torch.equal(mine[name], theirs[name]) for name in mine)
-    assert loading.look(job, lambda found: loading.model_digest(found.model)) == loading.model_digest(model)
+    assert loading.inspect_job(job, lambda found: loading.model_digest(found.model)) == loading.model_digest(model)
 
 
 @pytest.mark.system

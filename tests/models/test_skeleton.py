@@ -162,9 +162,9 @@ def test_planning_reads_no_weights_even_when_it_fails(
     saved(tmp_path)
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     job = job_of(tmp_path, adapt={"name": "lora"})
-    assert loading.look(job, lambda seen: outline(seen.model)) == outline(loading.skeleton(job).model)
+    assert loading.inspect_job(job, lambda seen: outline(seen.model)) == outline(loading.skeleton(job).model)
     with pytest.raises(ZeroDivisionError):
-        loading.look(job, lambda seen: 1 / 0)
+        loading.inspect_job(job, lambda seen: 1 / 0)
     assert not reads
 
 
@@ -177,10 +177,10 @@ def test_building_a_model_to_plan_it_is_announced_or_refused(tmp_path: Path, mon
         return next(seen.model.parameters()).sum().item()
 
     with pytest.warns(UserWarning, match="shapes alone.*all of it is built"):
-        assert loading.look(job_of(tmp_path), first_value) == first_value(loading.load(job_of(tmp_path)))
+        assert loading.inspect_job(job_of(tmp_path), first_value) == first_value(loading.load(job_of(tmp_path)))
     monkeypatch.setattr(loading.cgroups, "memory_bytes", lambda: 1000.0)
     with pytest.raises(UserError, match="do not fit here"):
-        loading.look(job_of(tmp_path), first_value)
+        loading.inspect_job(job_of(tmp_path), first_value)
 
 
 def test_a_checkpoint_has_one_digest_in_every_format(tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ def test_a_stage_that_checkpoints_holds_one_block_and_does_not_repeat_the_head(l
 )
 def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...], how: dict[str, bool]) -> None:
     def both(loaded: loading.LoadedJob) -> list[costs.Profile]:
-        assert fake_tensors.is_weightless(loaded.model)
+        assert fake_tensors.has_fake_parameters(loaded.model)
         calls = list[int]()
         last = next(m for name, m in loaded.model.named_modules() if name.endswith(f"layers.{LAYERS - 1}"))
         last.register_forward_pre_hook(lambda *_: calls.append(1))
@@ -94,7 +94,7 @@ def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...]
         assert len(calls) == 1
         return found
 
-    short, whole = loading.look(load(*settings), both)
+    short, whole = loading.inspect_job(load(*settings), both)
     assert short.pass_bytes == pytest.approx(whole.pass_bytes, rel=0.01)
     assert replace(short, pass_bytes=0.0) == replace(whole, pass_bytes=0.0)
 
@@ -112,7 +112,7 @@ def test_three_blocks_tell_the_graph_of_all(load: Load, settings: tuple[str, ...
         assert lengths == [3, LAYERS]
         return found
 
-    short, whole = loading.look(load(*settings), both)
+    short, whole = loading.inspect_job(load(*settings), both)
     assert (short.ops, short.cuts) == (whole.ops, whole.cuts)
 
 

@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from shoal.errors import UserError
-from shoal.utils.files import Notes, Source, check, read_toml, several, write_whole, writing
+from shoal.utils.files import LogFile, Source, check, read_toml, several, write_whole, writing
 from shoal.utils.units import Bandwidth, WrongValueError
 
 
@@ -298,7 +298,7 @@ def test_what_is_durable_is_flushed_before_it_has_its_name(tmp_path: Path, monke
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no disk that is always full")
 def test_notes_end_where_the_disk_is_full(tmp_path: Path) -> None:
-    full, good = Notes(Path("/dev/full")), Notes(tmp_path / "log")
+    full, good = LogFile(Path("/dev/full")), LogFile(tmp_path / "log")
     for notes in (full, good):
         notes.write("one\n")
         notes.write("two\n")

@@ -11,7 +11,7 @@ from shoal.analysis.report.progress import json_line
 from shoal.cli import running
 from shoal.cli.members import invitation_json, invitation_text, more_members_text, public_address_text
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import Network, View, noted
+from shoal.runtime.launch.credentials import NetworkFolder, View, noted
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.prepare import Prepared
 from shoal.transport.peering.invitation import Invitation
@@ -33,7 +33,7 @@ def in_open_run(
     with ExitStack() as stack:
         watching = stack.enter_context(running.Watching(prepared, shown))
         stack.enter_context(noted(prepared.folder.root))
-        network = Network(prepared.folder.root)
+        network = NetworkFolder(prepared.folder.root)
         if prepared.resume and not prepared.joined and network.contacts():
             watching.note("no other member answers: continuing alone, and merging with members that appear")
         stack.enter_context(_MembershipNotifier(network, watching, shown, invite_for, joined=prepared.joined))
@@ -46,7 +46,7 @@ class _MembershipNotifier:
 
     def __init__(
         self,
-        network: Network,
+        network: NetworkFolder,
         watching: running.Watching,
         shown: running.Shown,
         invite_for: float | None,

@@ -182,7 +182,7 @@ def join(
     server = ForkServer.start(starting(silent=as_json))
     with starting(silent=as_json):
         from shoal.cli import elastic, running
-    from shoal.runtime.launch.joining import bring, come_back, go_on_alone, move_in, this_machine
+    from shoal.runtime.launch.joining import download_run, prepare_alone, prepare_joined, prepare_rejoin, this_machine
     from shoal.runtime.launch.reachability import Reach
     from shoal.runtime.worker import RunFolder
 
@@ -195,7 +195,7 @@ def join(
 
         if isinstance(found, Path):
             folder = RunFolder(found)
-            prepared = come_back(
+            prepared = prepare_rejoin(
                 folder,
                 label=name,
                 workers=workers,
@@ -204,13 +204,15 @@ def join(
                 allowed=allowed,
                 progress=progress,
                 resources=resources,
-            ) or go_on_alone(folder, label=name, workers=workers, reach=reach, resources=resources)
+            ) or prepare_alone(folder, label=name, workers=workers, reach=reach, resources=resources)
         else:
             label = name or this_machine()
-            brought = bring(
+            brought = download_run(
                 found, label=label, home=home, allowed=allowed, progress=progress, workers=workers, resources=resources
             )
-            prepared = move_in(brought, label=label, workers=workers, runs=runs, reach=reach, resources=resources)
+            prepared = prepare_joined(
+                brought, label=label, workers=workers, runs=runs, reach=reach, resources=resources
+            )
     shown = running.Shown(world="joined", command="shoal join", as_json=as_json)
     raise typer.Exit(elastic.in_open_run(prepared, shown, server=server))
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import Seen, View
+from shoal.runtime.launch.credentials import MemberView, View
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import aligned, count, plural, size
 
@@ -38,7 +38,7 @@ def resolve_peer(word: str, there: Collection[str]) -> str:
     return found[0] if found else word
 
 
-def _row(seen: Seen) -> tuple[str, str, str, str, str, str]:
+def _row(seen: MemberView) -> tuple[str, str, str, str, str, str]:
     doing = {"guest": "downloading to join", "relay": "forwarding"}.get(seen.part) or _doing(seen.doing)
     away = "" if seen.round_trip_s is None else f"{1000 * seen.round_trip_s:.3g} ms"
     away += f" through {seen.through}" if seen.through else ""

@@ -63,10 +63,10 @@ def leave(run: ElasticRun = None) -> None:
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
     """List the members of the elastic run on this machine, with their state, throughput, latency and traffic."""
     from shoal.cli.members import peer_lines
-    from shoal.runtime.launch.credentials import Network, find
+    from shoal.runtime.launch.credentials import NetworkFolder, find
 
     there = find(run)
-    views = Network(there.folder).views()
+    views = NetworkFolder(there.folder).views()
     if as_json:
         typer.echo(json.dumps({"folder": str(there.folder), "workers": [asdict(view) for view in views]}))
     else:
@@ -90,10 +90,10 @@ def invite(
     A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
     """
     from shoal.cli.members import invitation_json, invitation_text
-    from shoal.runtime.launch.credentials import Network, find
+    from shoal.runtime.launch.credentials import NetworkFolder, find
 
     there = find(run)
-    network = Network(there.folder)
+    network = NetworkFolder(there.folder)
     if revoke:
         names = [_name_of(word) for word in revoke]
         network.revoke(names)
@@ -121,10 +121,10 @@ def expel(
     and the invitation that it joined with is revoked.
     """
     from shoal.cli.members import resolve_peer
-    from shoal.runtime.launch.credentials import Network, find
+    from shoal.runtime.launch.credentials import NetworkFolder, find
     from shoal.transport.peering.keys import key_part
 
-    network = Network(find(run).folder)
+    network = NetworkFolder(find(run).folder)
     views = network.views()
     others = {seen.peer: seen for view in views for seen in view.others}
     name = resolve_peer(peer, others)

@@ -63,7 +63,7 @@ def graph(
     from shoal.utils.files import write_whole
 
     loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
-    found = loading.look(loaded, partial(loading.capture, loaded)).graph
+    found = loading.inspect_job(loaded, partial(loading.capture, loaded)).graph
     if dot is not None:
         write_whole(dot, as_dot(found))
     if as_json:

@@ -228,13 +228,13 @@ class _RunOptions:
 
     def _mention_earlier_run(self, new: RunFolder) -> None:
         """Say if ``--resume`` found nothing, or if the run before the `new` one was interrupted and can be resumed."""
-        from shoal.runtime.launch.prepare import cut_off
+        from shoal.runtime.launch.prepare import interrupted_step
 
         runs = new.root.parent
         if self.resume:
             typer.echo(f"nothing to resume in {runs}: starting at the first step", err=True)
         for before in new.newest_first(runs.parent, runs.name)[1:2]:
-            if steps := cut_off(before):
+            if steps := interrupted_step(before):
                 hint = "to resume it instead, press Ctrl-C twice and add --resume"
                 typer.echo(f"{before.root} was interrupted, with a checkpoint at step {steps:,}; {hint}", err=True)
 

@@ -83,7 +83,7 @@ def profile(
     state, precision = torch.get_rng_state(), precision or nullcontext()
     how = (largest, saved_below, recompute, MAPPED_BYTES if large_apart else math.inf)
     try:
-        if not fake_tensors.is_weightless(model):
+        if not fake_tensors.has_fake_parameters(model):
             with unchanged(model):
                 return _pass(model, loss, batch, micro, precision, most_flops, *how)
         with fake_tensors.mode_of(model):  # fake tensors need no restoring

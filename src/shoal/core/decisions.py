@@ -24,7 +24,7 @@ SaidT = TypeVar("SaidT", bound=Said)
 AnswerT = TypeVar("AnswerT", bound=Said)
 
 
-async def settle(
+async def decide_at_leader(
     world: World,
     peers: Sequence[Peer],
     tag: Tag,
@@ -56,7 +56,7 @@ async def settle(
     if found is not None:
         decided = decide(found)
         for peer in peers[1:]:
-            await world.send(peer, tag, letter(decided, counted=counted))
+            await world.send(peer, tag, to_payload(decided, counted=counted))
         return decided
     told = await _receive(world, tag, peers[0], patient)
     return (
@@ -74,10 +74,10 @@ async def collect(
     patient: bool = False,
     counted: bool = True,
 ) -> list[SaidT] | None:
-    """The gather half of `settle`: all contributions on the first of `peers`, None on the others."""
+    """The gather half of `decide_at_leader`: all contributions on the first of `peers`, None on the others."""
     leader, *others = peers
     if world.me != leader:
-        await world.send(leader, tag, letter(mine, counted=counted))
+        await world.send(leader, tag, to_payload(mine, counted=counted))
         return None
     said = [await _receive(world, tag, peer, patient) for peer in others]
     return [mine, *(read(message, mine, ragged=ragged) if world.numeric else mine for message in said)]
@@ -89,7 +89,7 @@ async def _receive(world: World, tag: Tag, source: Peer, patient: bool) -> Messa
     return await world.recv(tag, source=source)
 
 
-def letter(said: Said, *, counted: bool = True) -> Payload:
+def to_payload(said: Said, *, counted: bool = True) -> Payload:
     """The payload for `said`: a tensor unchanged, an object as JSON bytes."""
     if not isinstance(said, Tensor):
         said = torch.frombuffer(bytearray(json.dumps(said).encode()), dtype=torch.uint8)
@@ -97,7 +97,7 @@ def letter(said: Said, *, counted: bool = True) -> Payload:
 
 
 def read(message: Message, like: SaidT, *, ragged: bool = False) -> SaidT:
-    """The inverse of `letter`: a tensor with the shape, dtype and device of `like`, or an object if `like` is one.
+    """The inverse of `to_payload`: a tensor with the shape, dtype and device of `like`, or an object if `like` is one.
 
     Args:
         ragged: the last dimension may differ.

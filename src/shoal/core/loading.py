@@ -32,7 +32,7 @@ from shoal.models.partial import if_partial
 from shoal.models.trained import digests
 from shoal.utils import cgroups, hub, placeholders, registry
 from shoal.utils.imports import call, explained, resolve
-from shoal.utils.tensors import is_dense, is_given, pieces, plain, sketch
+from shoal.utils.tensors import is_base_weight, is_dense, pieces, plain, sketch
 
 if TYPE_CHECKING:
     from shoal.core.graph.capture import Captured
@@ -91,7 +91,7 @@ def unloaded(job: Job, *, weights: bool = True) -> LoadedJob:
     return skeleton(job, within=within, weights=weights)
 
 
-def look(job: Job, find: Callable[[LoadedJob], T]) -> T:
+def inspect_job(job: Job, find: Callable[[LoadedJob], T]) -> T:
     """Call `find` on the loaded job, where only shapes matter.
 
     A large model is built with fake tensors. If its code needs values, it is really built after a notice, if it fits.
@@ -197,7 +197,7 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
 
 def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> nn.Module:
     """Give `model` the weights, adapters and heads that the job names."""
-    if job.model.weights is not None and not fake_tensors.is_weightless(model):
+    if job.model.weights is not None and not fake_tensors.has_fake_parameters(model):
         models.load_into(model, job.base / job.model.weights, fresh=job.model.fresh or ())
     adapt = job.model.adapt
     if adapt.name == "lora":
@@ -308,7 +308,9 @@ def _preference(job: Job) -> Preference:
 def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:
     told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
     described = job.model_dump(mode="json", include=told)
-    return json.dumps([fake_tensors.is_weightless(loaded.model), _may_slice(job), purpose, described], sort_keys=True)
+    return json.dumps(
+        [fake_tensors.has_fake_parameters(loaded.model), _may_slice(job), purpose, described], sort_keys=True
+    )
 
 
 def _trial_batch(job: Job, loaded: LoadedJob) -> tuple[Tensor, ...]:
@@ -340,7 +342,7 @@ def describe(model: nn.Module, checkpoint: str = "") -> list[tuple[str, str]]:
     """
 
     def one(t: Tensor) -> str:
-        kind = "" if t.requires_grad else "given" if is_given(t) else "fixed"
+        kind = "" if t.requires_grad else "given" if is_base_weight(t) else "fixed"
         values = (checkpoint,) if placeholders.is_placeholder(t) else (sketch(t), digest_of([t]))
         return " ".join(filter(None, (str(tuple(t.shape)), str(t.dtype), kind, *values)))
 

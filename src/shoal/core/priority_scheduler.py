@@ -13,7 +13,7 @@ TURN = "turn"
 
 
 @dataclass(slots=True)
-class Room:
+class SlotPool:
     """The number of further micro-batches whose activations fit until their backward passes."""
 
     free: int
@@ -22,7 +22,7 @@ class Room:
 @dataclass(slots=True)
 class _Waiting:
     called: asyncio.Event
-    room: Room | None
+    room: SlotPool | None
 
 
 class PriorityScheduler:
@@ -36,7 +36,7 @@ class PriorityScheduler:
         self._next: int | None = None  # chosen, though in a replay it may not be waiting yet
 
     @asynccontextmanager
-    async def turn(self, urgency: int, room: Room | None = None) -> AsyncIterator[None]:
+    async def turn(self, urgency: int, room: SlotPool | None = None) -> AsyncIterator[None]:
         """Wait for the device, and hold it until the context ends.
 
         Args:
@@ -53,7 +53,7 @@ class PriorityScheduler:
                 self._busy = False
             self._dispatch()
 
-    def leave(self, room: Room) -> None:
+    def leave(self, room: SlotPool) -> None:
         """Return a finished micro-batch's slot."""
         room.free += 1
         self._dispatch()

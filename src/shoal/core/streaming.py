@@ -22,7 +22,7 @@ def below(device: Device) -> Below:
     return Below(load=way, store=way, update=device.update_bandwidth_bytes_per_s)
 
 
-def blocks_below(plan: Plan) -> frozenset[str]:
+def offloading_devices(plan: Plan) -> frozenset[str]:
     """The devices whose buckets are offloaded."""
     chosen = {repr(s.memory): s.memory for route in plan.routes for s in route.segments}
     there = {name: memory.make(each).updates_below for name, each in chosen.items()}

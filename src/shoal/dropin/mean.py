@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Tag, Work, World
 from shoal.dropin.background import Background
@@ -202,7 +202,9 @@ async def _differing(world: World, tensors: Mapping[str, Tensor], tag: Tag) -> l
         return ((found - found.mean(0)).abs() > rounding).any(0).any(0)
 
     mine = await world.run(measure, Work("mean", lane="serve"))
-    apart = await settle(world, world.peers, tag, mine, decide, answer=torch.empty(len(tensors), dtype=torch.bool))
+    apart = await decide_at_leader(
+        world, world.peers, tag, mine, decide, answer=torch.empty(len(tensors), dtype=torch.bool)
+    )
     return [name for name, is_apart in zip(tensors, apart.tolist(), strict=True) if is_apart]
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.state.snapshot import MODEL
 from shoal.core.world import Tag
@@ -84,7 +84,7 @@ class Resuming:
             alike = {key: all(each[key] == said[0][key] for each in said) for key in ("steps", "moments")}
             return {"others": any(each["others"] for each in said), **alike}
 
-        found = self.background.call(settle(world, world.peers, Tag("resume"), mine, decide))
+        found = self.background.call(decide_at_leader(world, world.peers, Tag("resume"), mine, decide))
         if not found["steps"]:
             raise UserError(
                 f"processes would resume from different steps, this one from {max(state['steps'])}",

@@ -7,7 +7,7 @@ from functools import partial
 
 from torch import Tensor, nn
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state.lending import lent
 from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import UserError
@@ -52,7 +52,7 @@ async def islands(world: World, machine: str) -> Mapping[Peer, int]:
         order = list(dict.fromkeys(machines))
         return {peer: order.index(name) for peer, name in zip(peers, machines, strict=True)}
 
-    return await settle(world, peers, Tag("where"), {"machine": machine}, count)
+    return await decide_at_leader(world, peers, Tag("where"), {"machine": machine}, count)
 
 
 async def spread(world: World, model: nn.Module) -> None:

@@ -27,7 +27,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Owners, Peer, Tag, Task, dense, patiently
 from shoal.errors import Late
@@ -116,7 +116,9 @@ class AdPsgd(Averaging):
 
     async def _barrier(self, kind: str) -> None:
         """A barrier over all peers."""
-        await settle(self.world, self._peers, Tag(kind), torch.zeros(1), lambda values: values[0], patient=True)
+        await decide_at_leader(
+            self.world, self._peers, Tag(kind), torch.zeros(1), lambda values: values[0], patient=True
+        )
 
     # ------------------------------------------------------------------------------------------- active workers
 

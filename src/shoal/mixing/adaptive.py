@@ -120,7 +120,7 @@ class Adaptive(Base):
             block.step(self._agreed.pop(block.key, None), 0.0)
 
         for block in self.blocks:
-            await self.compute("mend", partial(back, block), block.update_bytes)
+            await self.compute("recover", partial(back, block), block.update_bytes)
         return done
 
     async def _reduce(self, block: Block, wire: Tensor, t: int) -> Tensor:

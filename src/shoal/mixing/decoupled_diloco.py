@@ -33,7 +33,7 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.compress import parse
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense, only_bytes, patiently
 from shoal.errors import BadMessage
@@ -416,7 +416,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         part = (blocks[0].spec.name,)
         times = torch.tensor([[self._own[block.key].times for block in blocks]])
         like = times.new_empty(len(peers), len(blocks))
-        sent_counts = await settle(
+        sent_counts = await decide_at_leader(
             world, peers, Tag("said", self._settled, part), times, torch.cat, answer=like, patient=True
         )
         closed = torch.zeros(len(blocks), dtype=torch.int64)
@@ -428,7 +428,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         if last:
             for serving in self._serving:
                 serving.cancel()
-        rounds = await settle(
+        rounds = await decide_at_leader(
             world,
             peers,
             Tag("closed", self._settled, part),

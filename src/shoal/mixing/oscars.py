@@ -22,7 +22,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Peer, Tag
 from shoal.errors import UserError
@@ -155,7 +155,7 @@ class Oscars(LocalSGD):
             return torch.tensor([world.decide(STEPS, n) for n in steps.values()], dtype=torch.float64)
 
         answer = torch.zeros(len(peers), dtype=torch.float64)
-        assigned = await settle(
+        assigned = await decide_at_leader(
             world, peers, Tag("step-time", t), torch.tensor([mine], dtype=torch.float64), decide, answer=answer
         )
         return dict(zip(peers, map(int, assigned), strict=True))

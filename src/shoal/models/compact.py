@@ -24,14 +24,14 @@ from shoal.models.quantize import nf4_levels, quantize, shapes
 from shoal.models.stored import Stored
 from shoal.models.swapping import swap
 from shoal.utils import placeholders
-from shoal.utils.tensors import give, is_given
+from shoal.utils.tensors import is_base_weight, mark_base_weight
 
 Kind = Literal["published", "bfloat16", "int8", "nf4"]
 HALVES = (torch.bfloat16, torch.float16)
 
 
 def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
-    """Store the frozen base matrices of `model` (`shoal.utils.tensors.give`) as `kind`, and everything else in float32.
+    """Store the frozen base matrices of `model` as `kind`, and everything else in float32.
 
     Args:
         kind: "published" keeps 16-bit weights as they are, with the same results as float32 copies.
@@ -75,7 +75,7 @@ def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
     for path, module in model.named_modules():
         matrices = _matrices(module, legacy)
         for name, weight in module.named_parameters(recurse=False):
-            if name not in matrices or not is_given(weight):
+            if name not in matrices or not is_base_weight(weight):
                 wide.update([] if legacy else [weight])
                 continue
             found[weight] = kind
@@ -244,7 +244,7 @@ def _store(weight: Tensor, kind: Kind) -> tuple[nn.Parameter | None, nn.Paramete
         levels = nn.Parameter(nf4_levels(), requires_grad=False) if kind == "nf4" else None
     for made in (scale, levels):
         if made is not None:
-            give(made)
+            mark_base_weight(made)
     return scale, levels
 
 

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
-from shoal.utils.tensors import give
+from shoal.utils.tensors import mark_base_weight
 
 Factor = Literal["A", "B"]
 _NAMES: dict[Factor, tuple[str, ...]] = {
@@ -46,7 +46,7 @@ def adapt(
         hint = "pip install 'shoal[hf]'"
         raise UserError("adapters need peft", key="model.adapt.name", value="lora", hint=hint) from error
     for parameter in model.parameters():
-        give(parameter)
+        mark_base_weight(parameter)
     wanted: Any = "all-linear" if targets is None else list(targets)
     config = peft.LoraConfig(r=rank, lora_alpha=alpha, lora_dropout=dropout, target_modules=wanted)  # type: ignore[arg-type]
     try:

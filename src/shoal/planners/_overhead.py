@@ -15,7 +15,7 @@ from shoal import mixing
 from shoal.cluster import Cluster
 from shoal.core import loading
 from shoal.job import Job
-from shoal.utils.tensors import is_given
+from shoal.utils.tensors import is_base_weight
 
 MINIATURE = 16_000_000
 """A model with fewer parameters is a scale model, often planned for devices of a few MB: only its tensors count."""
@@ -113,6 +113,6 @@ def _loading_bytes(job: Job, model: nn.Module) -> float:
         return 0.0
     saved = getattr(getattr(model, "config", None), "dtype", None)
     item = saved.itemsize if isinstance(saved, torch.dtype) else 4
-    converted = (p for p in model.parameters() if is_given(p) and p.element_size() < item)
+    converted = (p for p in model.parameters() if is_base_weight(p) and p.element_size() < item)
     packed = 2 if kind == "nf4" else 1  # weights in a byte of codes
     return max((item * p.numel() * (packed if p.element_size() == 1 else 1) for p in converted), default=0.0)

@@ -67,7 +67,9 @@ def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None
     if isinstance(captured, Captured):
         return durations(job, cluster, captured)
     operators = partial(loading.capture_operators, job)
-    return of_modules(job, cluster, captured, lambda: operators(loaded) if loaded else loading.look(job, operators))
+    return of_modules(
+        job, cluster, captured, lambda: operators(loaded) if loaded else loading.inspect_job(job, operators)
+    )
 
 
 def _blocks(captured: Graph, loaded: LoadedJob | None) -> frozenset[str] | None:
@@ -84,7 +86,7 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
     Raises:
         UserError: the model cannot be loaded or captured.
     """
-    return loading.look(job, partial(pose_cut, job, cluster))[1]
+    return loading.inspect_job(job, partial(pose_cut, job, cluster))[1]
 
 
 def pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
@@ -139,7 +141,7 @@ def _forgotten(job: Job, cluster: Cluster, loaded: LoadedJob, kept: float) -> fl
 
 def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> costs.Profile:
     dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
-    free = fake_tensors.is_weightless(loaded.model)  # then use a full micro-batch: memory is not linear in it
+    free = fake_tensors.has_fake_parameters(loaded.model)  # then use a full micro-batch: memory is not linear in it
     samples = [k % len(corpus) for k in range(micro_size(job, cluster) if free else 2)]
     return costs.profile(
         loaded.model,

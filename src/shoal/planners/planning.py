@@ -97,7 +97,7 @@ class _Attempts:
         self._job, self._cluster, self._judge = job, cluster, None if self.whole else judge
         self._pose = pose_whole if self.whole else pose_cut
         pose_it = partial(self._pose, job, cluster)
-        seen, problem = loading.look(job, pose_it) if loaded is None else pose_it(loaded)
+        seen, problem = loading.inspect_job(job, pose_it) if loaded is None else pose_it(loaded)
         self.loaded = replace(seen, most_flops=math.inf)
         self._known = {(job.batch.micro, job.plan.recompute): problem}
 

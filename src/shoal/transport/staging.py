@@ -38,7 +38,7 @@ class Staging:
         self._gpu = gpu
         self._out, self._in = gpu.stream(), gpu.stream()
         self._leaving, self._arriving = Lane("to host", gpu.select), Lane("to device", gpu.select)
-        self._doors: dict[Peer, Door] = defaultdict(Door)
+        self._doors: dict[Peer, PrioritySemaphore] = defaultdict(PrioritySemaphore)
         self._buffers = Buffers(gpu.locked)
 
     @asynccontextmanager
@@ -85,7 +85,7 @@ class Staging:
             lane.join(seconds)
 
 
-class Door:
+class PrioritySemaphore:
     """A semaphore with `AHEAD` slots, granted by priority and then in order of arrival."""
 
     def __init__(self) -> None:

@@ -270,7 +270,7 @@ def locked(folder: Path) -> Iterator[bool]:
         os.close(descriptor)
 
 
-class Notes:
+class LogFile:
     """A best-effort log file: a write error does not end the run. After one, nothing more is written, so the log has
     no gaps.
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 
-from shoal.utils.tensors import give, is_given
+from shoal.utils.tensors import is_base_weight, mark_base_weight
 
 Read = Callable[[], Tensor]
 """Returns the values in newly allocated CPU memory."""
@@ -86,7 +86,7 @@ def narrow(model: nn.Module) -> None:
 
     def narrowed(old: nn.Parameter) -> nn.Parameter:
         stored = getattr(old, "shoal_stored", None)
-        if stored is None or not is_given(old):
+        if stored is None or not is_base_weight(old):
             return old
         note_sources(new := placeholder(old.shape, *stored), sources(old))
         return new
@@ -112,6 +112,6 @@ def replace(model: nn.Module, make: Callable[[nn.Parameter], nn.Parameter]) -> N
                 continue
             if old not in made:
                 made[old] = make(old)
-                if is_given(old):
-                    give(made[old])
+                if is_base_weight(old):
+                    mark_base_weight(made[old])
             module._parameters[name] = made[old]

@@ -177,13 +177,13 @@ def _signs(count: int) -> Tensor:
     return (raw & 1).double() * 2 - 1
 
 
-def give(tensor: Tensor) -> None:
+def mark_base_weight(tensor: Tensor) -> None:
     """Mark `tensor` as a frozen base weight: it is loaded from the job's files, never trained or checkpointed."""
     tensor.requires_grad_(False)
     tensor.shoal_given = True  # type: ignore[attr-defined]
 
 
-def is_given(tensor: Tensor) -> bool:
+def is_base_weight(tensor: Tensor) -> bool:
     return getattr(tensor, "shoal_given", False)
 
 

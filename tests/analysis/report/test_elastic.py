@@ -23,7 +23,7 @@ from shoal.analysis.report.page.document import charts, parts
 from shoal.analysis.steps import StepTable
 from shoal.cli.main import main
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.log_reader import Logs
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import RunCredentials
@@ -91,7 +91,7 @@ def folder_of(member: str, run: RunFolder, out: Path, received: Sequence[str] = 
     folder = RunFolder(
         Path(shutil.copytree(run.root, out / "tiny-open" / "1", ignore=shutil.ignore_patterns("checkp*")))
     )
-    Network(folder.root).make(RunCredentials.new())
+    NetworkFolder(folder.root).make(RunCredentials.new())
     folder.summary.write_text(json.dumps(json.loads(run.summary.read_text()) | {"world": "open"}))
     own = clusters.load(run.cluster)
     device = f'name = "{member}"\nisland = "home"\nspeed = "20 MFLOP/s"\nmemory = "1 GiB"'

@@ -18,7 +18,7 @@ from shoal.analysis.report.page import document, gather, write_page
 from shoal.analysis.report.page.element import html, tag
 from shoal.analysis.report.page.thinning import kept
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.hosting import begin
 from shoal.runtime.launch.prepare import prepare
 from shoal.runtime.launch.time_breakdown import Spent
@@ -250,7 +250,7 @@ def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.M
         assert all(f"{worker}\n1 s" in page.text for worker in made.workers)
         assert "carl-7\n" not in page.text.partition("Workers")[2].partition("What happened")[0]
         heard = Spent(steps=20, step_s=1.5, computing_s=1.25, waiting_s={made.workers[0]: 0.125}, sent_bytes={})
-        Network(made.folder.root).note_spent(made.workers[0], {"carl-7": heard, made.workers[1]: heard})
+        NetworkFolder(made.folder.root).note_spent(made.workers[0], {"carl-7": heard, made.workers[1]: heard})
         workers = page_of(made.folder).text.partition("Workers")[2]
         assert (
             all(f"{worker}\n1 s" in workers for worker in made.workers) and "carl-7\n1.5 s\n1.25 s\n0.125 s" in workers

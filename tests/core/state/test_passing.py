@@ -55,7 +55,7 @@ def equal(one: list[Block], other: list[Block], nets: tuple[Net, Net]) -> bool:
 def test_who_has_nothing_goes_on_like_the_giver() -> None:
     (here, mine), (there, theirs) = trained(0, 5), trained(1, 0)
     for giver, taker in zip(mine, theirs, strict=True):
-        transfer.take(taker, sent(transfer.told(giver, (), equal=True, whole=True)), (), goes_on=False)
+        transfer.take(taker, sent(transfer.export_state(giver, (), equal=True, whole=True)), (), goes_on=False)
     transfer.take_buffers(there, sent(transfer.buffers(here)))
     assert equal(mine, theirs, (here, there))
     go_on(here, mine, range(5, 8))
@@ -72,7 +72,7 @@ def test_only_what_all_hold_alike_changes() -> None:
         with torch.no_grad():
             block.x.fill_(anchor + gone)
     blocks[2].mixing_state["outer.late"] = torch.ones_like(blocks[2].x)
-    told = [sent(transfer.told(block, common, equal=False, whole=False)) for block in blocks[:2]]
+    told = [sent(transfer.export_state(block, common, equal=False, whole=False)) for block in blocks[:2]]
     assert {key.partition("/")[0] for key in told[0]} == {"mixing.outer.anchor", "mixing.outer.momentum"}
     for block, goes_on in zip(blocks, (True, True, False), strict=True):
         transfer.take(block, transfer.mean([(0.75, told[0]), (0.25, told[1])]), common, goes_on=goes_on)
@@ -114,6 +114,6 @@ def test_the_state_of_another_model_is_refused() -> None:
     _, blocks = trained(0, 1)
     with pytest.raises(UserError, match="another model: nothing is not in"):
         transfer.take(blocks[0], {"model/nothing": torch.ones(1)}, (), goes_on=False)
-    key = next(iter(transfer.told(blocks[0], (), equal=True, whole=True)))
+    key = next(iter(transfer.export_state(blocks[0], (), equal=True, whole=True)))
     with pytest.raises(UserError, match="shape"):
         transfer.take(blocks[0], {key: torch.ones(7, 7)}, (), goes_on=False)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import Network, Seen, View, find, going, noted
+from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View, find, going, noted
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Contact, RunCredentials
 
@@ -20,13 +20,13 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
     return RunFolder.fresh(tmp_path / "runs", "job-open")
 
 
-def view(me: str = "me-aaaaaaaa", *others: Seen, ago: float = 0.0) -> View:
+def view(me: str = "me-aaaaaaaa", *others: MemberView, ago: float = 0.0) -> View:
     return View(me=me, address=f"at {me}", at=time.time() - ago, doing={"step": 3}, others=others)
 
 
 def test_a_run_keeps_its_charter_for_its_user(folder: RunFolder) -> None:
-    network = Network(folder.root).make(CHARTER)
-    assert network.charter == CHARTER == Network(folder.root).make(RunCredentials.new()).charter
+    network = NetworkFolder(folder.root).make(CHARTER)
+    assert network.charter == CHARTER == NetworkFolder(folder.root).make(RunCredentials.new()).charter
     assert network.root.stat().st_mode & 0o777 == 0o700
     network.root.chmod(0o750)
     with pytest.raises(UserError, match=f"network: other users have access to it; type: chmod 700 {network.root}"):
@@ -35,12 +35,12 @@ def test_a_run_keeps_its_charter_for_its_user(folder: RunFolder) -> None:
 
 def test_a_closed_run_has_none(folder: RunFolder) -> None:
     with pytest.raises(UserError, match="job-open/1: this is not an elastic run; `shoal host` starts an elastic run"):
-        Network(folder.root).charter  # noqa: B018
+        NetworkFolder(folder.root).charter  # noqa: B018
 
 
 def test_what_a_worker_sees_is_read_until_it_is_old(folder: RunFolder) -> None:
-    network = Network(folder.root).make(CHARTER)
-    seen = view("me-aaaaaaaa", Seen(peer="you-bbbbbbbb", part="member", round_trip_s=0.02, doing={"step": 4}))
+    network = NetworkFolder(folder.root).make(CHARTER)
+    seen = view("me-aaaaaaaa", MemberView(peer="you-bbbbbbbb", part="member", round_trip_s=0.02, doing={"step": 4}))
     network.show(seen)
     network.show(view("old-aaaaaaaa", ago=60))
     assert network.views() == [seen]
@@ -49,15 +49,15 @@ def test_what_a_worker_sees_is_read_until_it_is_old(folder: RunFolder) -> None:
 
 
 def test_an_invitation_names_who_is_easily_reached(folder: RunFolder) -> None:
-    network = Network(folder.root).make(CHARTER)
+    network = NetworkFolder(folder.root).make(CHARTER)
     with pytest.raises(UserError, match="this machine is not in the run"):
         network.invite(0)
     others = [
-        Seen(peer="far", part="member", address="at far", round_trip_s=0.2),
-        Seen(peer="guest", part="guest", address="at guest", round_trip_s=0.001),
-        Seen(peer="near", part="member", address="at near", round_trip_s=0.01),
-        Seen(peer="relay", part="relay", address="at relay", round_trip_s=0.5),
-        Seen(peer="unknown", part="member"),
+        MemberView(peer="far", part="member", address="at far", round_trip_s=0.2),
+        MemberView(peer="guest", part="guest", address="at guest", round_trip_s=0.001),
+        MemberView(peer="near", part="member", address="at near", round_trip_s=0.01),
+        MemberView(peer="relay", part="relay", address="at relay", round_trip_s=0.5),
+        MemberView(peer="unknown", part="member"),
     ]
     network.show(view("me-aaaaaaaa", *others))
     made = network.invite(expires=1_800_000_000.5)
@@ -67,16 +67,16 @@ def test_an_invitation_names_who_is_easily_reached(folder: RunFolder) -> None:
 
 
 def test_an_invitation_leads_to_those_who_have_come_since(folder: RunFolder) -> None:
-    network = Network(folder.root).make(CHARTER)
+    network = NetworkFolder(folder.root).make(CHARTER)
     network.show(view("me-aaaaaaaa"))
     made = network.invite(expires=1_800_000_000)
-    network.show(view("me-aaaaaaaa", Seen(peer="near", part="member", address="at near", round_trip_s=0.01)))
+    network.show(view("me-aaaaaaaa", MemberView(peer="near", part="member", address="at near", round_trip_s=0.01)))
     again = network.renewed(made)
     assert ([contact.peer for contact in again.contacts], again.admits) == (["me-aaaaaaaa", "near"], made.admits)
 
 
 def test_members_that_have_left_are_remembered_unless_expelled(folder: RunFolder) -> None:
-    network = Network(folder.root).make(CHARTER)
+    network = NetworkFolder(folder.root).make(CHARTER)
     network.know(Contact(peer=f"{name}-{name * 8}", address="old") for name in "abc")
     network.know([Contact(peer="renamed-cccccccc", address="new")])
     network.expel({"bbbbbbbb": ""})
@@ -87,14 +87,14 @@ def test_members_that_have_left_are_remembered_unless_expelled(folder: RunFolder
 
 
 def test_the_view_of_a_killed_worker_is_gone_when_the_next_one_starts(folder: RunFolder) -> None:
-    network = Network(folder.root).make(CHARTER)
+    network = NetworkFolder(folder.root).make(CHARTER)
     network.show(view())
     network.start(joined=False)
     assert network.views() == []
 
 
 def test_what_is_revoked_is_noted_once(folder: RunFolder) -> None:
-    network = Network(folder.root).make(CHARTER)
+    network = NetworkFolder(folder.root).make(CHARTER)
     assert network.revoked() == []
     network.revoke(["a", "b", "a"])
     network.revoke(["b", "c"])

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from shoal.cli.main import app
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.hosting import begin
 from shoal.runtime.launch.prepare import read
 from shoal.runtime.worker import RunFolder
@@ -66,7 +66,7 @@ def test_a_run_that_goes_on_keeps_its_charter_and_its_names(job: Path) -> None:
     again = begin(job, label="host", runs=job.parent / "runs", resume=True)
     assert (again.folder, again.workers) == (first.folder, first.workers)
     other = begin(job, label="host", runs=job.parent / "runs")
-    assert Network(other.folder.root).charter != Network(first.folder.root).charter
+    assert NetworkFolder(other.folder.root).charter != NetworkFolder(first.folder.root).charter
     assert other.workers != first.workers
 
 

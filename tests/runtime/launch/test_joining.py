@@ -13,15 +13,15 @@ import pytest
 
 from offline import offline
 from shoal.errors import Notice, UserError
-from shoal.runtime.launch.credentials import Network, View, noted
+from shoal.runtime.launch.credentials import NetworkFolder, View, noted
 from shoal.runtime.launch.hosting import begin
-from shoal.runtime.launch.joining import bring, come_back, go_on_alone, move_in
+from shoal.runtime.launch.joining import download_run, prepare_alone, prepare_joined, prepare_rejoin
 from shoal.runtime.launch.manifest import shelf
 from shoal.runtime.launch.prepare import Prepared, read
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.relaying import serve
 from shoal.runtime.launch.visit import GuestConnection
-from shoal.transport.peering.admission import Doorkeeper
+from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, secret_of
@@ -65,12 +65,12 @@ def _live(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def member(prepared: Prepared, notes: list[str]) -> Iterator[tuple[Doorkeeper, str]]:
+def member(prepared: Prepared, notes: list[str]) -> Iterator[tuple[AdmissionControl, str]]:
     """The host's links, in a thread of their own: its door and its address."""
-    network, ready, over = Network(prepared.folder.root), threading.Event(), threading.Event()
+    network, ready, over = NetworkFolder(prepared.folder.root), threading.Event(), threading.Event()
     secret = secret_of(prepared.workers[0], machine_secret(), network.charter.run)
     things, catalogue = shelf(network.root)
-    door = Doorkeeper(prepared.workers[0], public_key(secret), charter=network.charter, catalogue=catalogue)
+    door = AdmissionControl(prepared.workers[0], public_key(secret), charter=network.charter, catalogue=catalogue)
     where: list[str] = []
 
     async def serve() -> None:
@@ -96,7 +96,7 @@ def member(prepared: Prepared, notes: list[str]) -> Iterator[tuple[Doorkeeper, s
 
 
 def invitation(
-    door: Doorkeeper, address: str, charter: RunCredentials | None = None, expires: float = 60.0
+    door: AdmissionControl, address: str, charter: RunCredentials | None = None, expires: float = 60.0
 ) -> Invitation:
     made = charter or door.charter
     assert made is not None
@@ -109,7 +109,7 @@ def test_a_friend_brings_the_run_home(hosted: Prepared, tmp_path: Path, monkeypa
         _live(tmp_path / "guest", monkeypatch)
         word = str(invitation(door, address))
         seen = set[str]()
-        brought = bring(
+        brought = download_run(
             Invitation.find(word),
             label="guest",
             home=tmp_path / "guest",
@@ -117,11 +117,11 @@ def test_a_friend_brings_the_run_home(hosted: Prepared, tmp_path: Path, monkeypa
             progress=lambda done, of, what: seen.add(what),
         )
     assert seen == {"job", "plan", "tokens"} and notes == []
-    prepared = move_in(brought, label="guest", workers=2, runs=tmp_path / "guest" / "runs", reach=Reach())
+    prepared = prepare_joined(brought, label="guest", workers=2, runs=tmp_path / "guest" / "runs", reach=Reach())
     assert prepared.folder.root == tmp_path / "guest" / "runs" / "tiny-open" / "1"
     assert len(prepared.workers) == 2 and prepared.workers == prepared.cluster.peers
     assert read(prepared.folder).plan == hosted.plan
-    network = Network(prepared.folder.root)
+    network = NetworkFolder(prepared.folder.root)
     assert network.charter == door.charter
     assert network.contacts() == [Contact(peer=door.me, address=address)]
     assert shelf(network.root)[1] == door.catalogue  # the next newcomer is given the same
@@ -168,9 +168,9 @@ def test_an_unreachable_member_is_named_with_its_port_and_the_remedies(
     assert all(word in str(raised.value) for word in ("firewall", "--port", "--relay"))
 
 
-def joined(door: Doorkeeper, address: str, home: Path) -> Prepared:
-    brought = bring(invitation(door, address), label="guest", home=home, allowed=(), progress=unheard)
-    return move_in(brought, label="guest", workers=2, runs=home / "runs", reach=Reach())
+def joined(door: AdmissionControl, address: str, home: Path) -> Prepared:
+    brought = download_run(invitation(door, address), label="guest", home=home, allowed=(), progress=unheard)
+    return prepare_joined(brought, label="guest", workers=2, runs=home / "runs", reach=Reach())
 
 
 def test_a_machine_with_a_wrong_clock_returns_and_invites(
@@ -180,10 +180,10 @@ def test_a_machine_with_a_wrong_clock_returns_and_invites(
         _live(tmp_path / "guest", monkeypatch)
         first = joined(door, address, tmp_path / "guest")
         door._now = lambda: time.time() + 2 * 86_400
-        back = come_back(first.folder, home=tmp_path / "guest")
+        back = prepare_rejoin(first.folder, home=tmp_path / "guest")
     assert back is not None and back.joined and back.resume and read(back.folder).joined
     assert (back.folder, back.workers) == (first.folder, first.workers)
-    network = Network(back.folder.root)
+    network = NetworkFolder(back.folder.root)
     network.show(View(me=back.workers[0], address=address, at=time.time(), doing={}))
     assert network.invite(time.time() + 3600).admits.expires == pytest.approx(door._now() + 3600, abs=30)
 
@@ -197,14 +197,14 @@ def test_a_machine_that_finds_nobody_goes_on_from_its_folder(
     with member(hosted, []) as (door, address):
         _live(home, monkeypatch)
         first = joined(door, address, home)
-    assert come_back(first.folder, home=home) is None
+    assert prepare_rejoin(first.folder, home=home) is None
     for alone in (
-        go_on_alone(first.folder, label=None, workers=None, reach=Reach()),
+        prepare_alone(first.folder, label=None, workers=None, reach=Reach()),
         begin(first.folder.job, label=None, runs=home / "runs", resume=True, overrides=["run.steps=77"]),
     ):
         assert alone.resume and not read(alone.folder).joined
         assert (alone.folder, alone.workers, alone.plan) == (first.folder, first.workers, hosted.plan)
-        assert Network(alone.folder.root).contacts() == [Contact(peer=door.me, address=address)]
+        assert NetworkFolder(alone.folder.root).contacts() == [Contact(peer=door.me, address=address)]
 
 
 def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
@@ -220,7 +220,7 @@ def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
     monkeypatch.setattr("shoal.runtime.launch.joining.RETURN_S", 30.0)
     with member(longer, []) as (door, address):
         _live(host, monkeypatch)
-        Network(hosted.folder.root).know([Contact(peer=door.me, address=address)])
+        NetworkFolder(hosted.folder.root).know([Contact(peer=door.me, address=address)])
         with pytest.warns(Notice, match=r"joining it, with its settings \(77,777 steps\)"):
             back = begin(host / "job.toml", label=None, runs=host / "runs", resume=True)
     assert back.joined and back.resume and (back.folder, back.workers) == (hosted.folder, hosted.workers)
@@ -229,11 +229,11 @@ def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
 
 
 def test_a_machine_is_in_a_run_only_once(hosted: Prepared, tmp_path: Path) -> None:
-    line = Network(hosted.folder.root).charter.invite(expires=time.time() + 60, contacts=[])
+    line = NetworkFolder(hosted.folder.root).charter.invite(expires=time.time() + 60, contacts=[])
     with hosted.folder.claimed(), noted(hosted.folder.root):
         for again in (
-            lambda: bring(line, label="other", home=tmp_path, allowed=(), progress=unheard),
-            lambda: come_back(hosted.folder, home=tmp_path),
+            lambda: download_run(line, label="other", home=tmp_path, allowed=(), progress=unheard),
+            lambda: prepare_rejoin(hosted.folder, home=tmp_path),
             lambda: begin(hosted.folder.job, label=None, runs=tmp_path / "host" / "runs", resume=True),
             lambda: serve(line, label="hub", reach=Reach(), ready=unheard, say=unheard),
         ):
@@ -245,7 +245,7 @@ def test_where_a_router_forwards_from_is_told_first() -> None:
     async def address() -> str:
         secret = bytes(32)
         key = public_key(secret)
-        door = Doorkeeper(peer_name("me", key), key, charter=RunCredentials(bytes(32)))
+        door = AdmissionControl(peer_name("me", key), key, charter=RunCredentials(bytes(32)))
         links = Endpoint(door.me, secret, door, listen="127.0.0.1:0", outside=("192.0.2.7:4433",))
         await links.start(on_frame=unheard, on_lost=unheard, on_met=unheard)
         try:

@@ -10,7 +10,7 @@ import pytest
 
 from miniatures import miniature
 from shoal.job import Job
-from shoal.runtime.launch.devices import Card
+from shoal.runtime.launch.devices import GpuInfo
 from shoal.runtime.launch.precision import with_precision
 from shoal.runtime.launch.prepare import prepare, read
 from shoal.runtime.launch.processes import launch
@@ -18,7 +18,7 @@ from shoal.runtime.launch.slots import Slot, cluster_for
 
 OLD = Slot(machine="a", local=0, processors=(0,))
 NEW = replace(OLD, machine="b", bfloat16=True)
-TURING, AMPERE = replace(NEW, gpus=(Card("t", 8e9),)), replace(OLD, gpus=(Card("a", 8e9, bfloat16=True),))
+TURING, AMPERE = replace(NEW, gpus=(GpuInfo("t", 8e9),)), replace(OLD, gpus=(GpuInfo("a", 8e9, bfloat16=True),))
 PRETRAINED = {"model": {"pretrained": "folder"}}
 
 

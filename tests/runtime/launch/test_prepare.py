@@ -7,8 +7,8 @@ import pytest
 from shoal.core.state import checkpoint
 from shoal.errors import UserError
 from shoal.runtime.launch import devices, slots
-from shoal.runtime.launch.devices import Card
-from shoal.runtime.launch.prepare import cut_off, prepare, read
+from shoal.runtime.launch.devices import GpuInfo
+from shoal.runtime.launch.prepare import interrupted_step, prepare, read
 from shoal.runtime.launch.slots import DEFAULT_WORKERS, on_this_machine
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cgroups
@@ -139,15 +139,15 @@ def test_a_run_that_is_going_on_is_not_resumed_beside_itself(job: Path, tmp_path
 
 def test_a_run_that_was_cut_off_is_known(job: Path, tmp_path: Path) -> None:
     run = prepare(job, runs=tmp_path / "runs").folder
-    assert cut_off(run) == 0  # it has saved nothing
+    assert interrupted_step(run) == 0  # it has saved nothing
     checkpoint.step_folder(run.checkpoints, 40).mkdir()
     checkpoint.commit(run.checkpoints, 40, [], {})
-    assert cut_off(run) == 40
+    assert interrupted_step(run) == 40
     with run.claimed():
-        assert cut_off(run) == 0  # it is going on
+        assert interrupted_step(run) == 0  # it is going on
     for step, found in ((30, 40), (40, 0)):  # of an earlier session, and of the last
         run.summary.write_text(f'{{"step": {step}}}')
-        assert cut_off(run) == found
+        assert interrupted_step(run) == found
 
 
 @pytest.mark.system
@@ -186,8 +186,8 @@ def test_a_run_gets_a_number_that_is_free_on_all_machines(job: Path, tmp_path: P
     assert prepare(job, runs=tmp_path / "runs", used=lambda folder: 2).folder.root.name == "8"
 
 
-def two_gpus() -> tuple[Card, ...]:
-    return Card("GPU-a", 16e9), Card("GPU-b", 16e9)
+def two_gpus() -> tuple[GpuInfo, ...]:
+    return GpuInfo("GPU-a", 16e9), GpuInfo("GPU-b", 16e9)
 
 
 def test_without_a_cluster_file_every_gpu_has_a_worker(

@@ -12,12 +12,12 @@ import pytest
 
 from offline import offline
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.hosting import begin
 from shoal.runtime.launch.relaying import RelayServer
 from shoal.runtime.launch.visit import GuestConnection
-from shoal.transport.peering.admission import Doorkeeper
-from shoal.transport.peering.downloads import Shelf
+from shoal.transport.peering.admission import AdmissionControl
+from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
@@ -46,7 +46,7 @@ def _at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 async def relay(folder: Path) -> AsyncIterator[Invitation]:
     """Yields the line that it prints."""
     lines, over = asyncio.Queue[Invitation](), asyncio.Event()
-    serving = RelayServer(Network(folder).make(OWN), "hub", say=unheard)
+    serving = RelayServer(NetworkFolder(folder).make(OWN), "hub", say=unheard)
     task = asyncio.create_task(serving.until(over.is_set, lambda line, where: lines.put_nowait(line)))
     try:
         yield await asyncio.wait_for(lines.get(), 30)
@@ -60,8 +60,8 @@ async def member(label: str, charter: RunCredentials, hub: Contact) -> AsyncIter
     """Connected to the relay. Its catalogue is made of its label."""
     secret = label.encode().ljust(32)
     key = public_key(secret)
-    door = Doorkeeper(peer_name(label, key), key, charter=charter, catalogue=Artifact.of(label.encode()))
-    lobby = Lobby(Endpoint(door.me, secret, door, listen="127.0.0.1:0"), door, Shelf())
+    door = AdmissionControl(peer_name(label, key), key, charter=charter, catalogue=Artifact.of(label.encode()))
+    lobby = Lobby(Endpoint(door.me, secret, door, listen="127.0.0.1:0"), door, ArtifactStore())
     await lobby.start()
     try:
         lobby.seek(hub.peer, hub.address)
@@ -93,7 +93,9 @@ def test_an_invitation_opens_no_later_run_on_the_same_relay(tmp_path: Path) -> N
 
     def host(line: Invitation) -> RunCredentials:
         with offline():
-            return Network(begin(tmp_path / "job.toml", label="host", runs=tmp_path, relay=line).folder.root).charter
+            return NetworkFolder(
+                begin(tmp_path / "job.toml", label="host", runs=tmp_path, relay=line).folder.root
+            ).charter
 
     async def test() -> None:
         async with relay(tmp_path) as line:
@@ -122,7 +124,7 @@ def test_a_relay_keeps_each_runs_expulsions_apart_and_across_a_restart(tmp_path:
             first, second = await registered(line), await registered(line)
             async with member("one", first, line.contacts[0]) as one, member("two", second, line.contacts[0]) as two:
                 one.expel({key_part(two.me): "it cheats"})
-                await until(Network(tmp_path / "runs" / first.run.hex()).expelled)
+                await until(NetworkFolder(tmp_path / "runs" / first.run.hex()).expelled)
         async with relay(tmp_path) as line, member("two", second, line.contacts[0]) as two:
             assert not two._door.expelled and not two._door.heard_of
             async with member("three", first, line.contacts[0]) as three:

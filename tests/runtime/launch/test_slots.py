@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.runtime.launch.devices import Card
+from shoal.runtime.launch.devices import GpuInfo
 from shoal.runtime.launch.slots import DEFAULT_WORKERS, Slot, cluster_for, numbered, on_this_machine, threads_each
 from shoal.utils import cgroups
 
@@ -40,13 +40,13 @@ def test_a_seat_sees_the_processors_that_it_may_use(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_seat_survives_the_way_to_another_process() -> None:
-    slot = Slot(machine="a", local=1, processors=(0, 2), quota=1.5, gpus=(Card("GPU-a", 8e9),))
+    slot = Slot(machine="a", local=1, processors=(0, 2), quota=1.5, gpus=(GpuInfo("GPU-a", 8e9),))
     assert Slot.from_json(slot.to_json()) == slot
 
 
 def test_workers_on_gpus_and_processors_of_several_machines() -> None:
-    own = [Slot(machine="b", local=n, processors=(0,), gpus=(Card(f"GPU-b{n}", 24e9),)) for n in range(2)]
-    common = slots(3, "c", gpus=(Card("GPU-c0", 8e9), Card("GPU-c1", 12e9)))
+    own = [Slot(machine="b", local=n, processors=(0,), gpus=(GpuInfo(f"GPU-b{n}", 24e9),)) for n in range(2)]
+    common = slots(3, "c", gpus=(GpuInfo("GPU-c0", 8e9), GpuInfo("GPU-c1", 12e9)))
     cluster = cluster_for([*slots(1), *own, *common])
     assert [(d.host, d.kind, d.memory_bytes / 1e9) for d in cluster.devices[1:]] == [
         ("host-1", "cuda", 24),  # each sees its own GPU only
@@ -68,5 +68,5 @@ def test_workers_take_gpus_in_turn_whoever_else_is_on_their_machine() -> None:
 def test_this_machine_has_a_worker_for_each_gpu_or_two(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shoal.runtime.launch.slots.gpus", lambda: ())
     assert len(on_this_machine()) == DEFAULT_WORKERS == 2
-    monkeypatch.setattr("shoal.runtime.launch.slots.gpus", lambda: (Card("a", 1e9),) * 3)
+    monkeypatch.setattr("shoal.runtime.launch.slots.gpus", lambda: (GpuInfo("a", 1e9),) * 3)
     assert len(on_this_machine()) == 3 and len(on_this_machine(5)) == 5

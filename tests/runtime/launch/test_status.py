@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from lobbies import CHARTER, Run
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.status import StatusLobby, WorkerStatus
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.transport.peering.invitation import Contact
@@ -31,7 +31,7 @@ def test_what_a_worker_does_follows_from_its_events() -> None:
 
 def test_how_others_spend_their_time_is_kept_when_they_have_gone(tmp_path: Path) -> None:
     async def test() -> None:
-        run, network = Run(), Network(tmp_path).make(CHARTER)
+        run, network = Run(), NetworkFolder(tmp_path).make(CHARTER)
         one, odd = await run.peer("one"), await run.peer("odd")
         told = Spent(steps=9, step_s=2.0, computing_s=1.0, waiting_s={"x": 0.5}, sent_bytes={"x": 7.0})
         one.say({"doing": "training", "spent": told.told()})
@@ -51,7 +51,7 @@ def test_how_others_spend_their_time_is_kept_when_they_have_gone(tmp_path: Path)
 
 def test_a_user_sees_all_who_are_connected_and_revokes_by_a_file(tmp_path: Path) -> None:
     async def test() -> None:
-        run, network = Run(), Network(tmp_path).make(CHARTER)
+        run, network = Run(), NetworkFolder(tmp_path).make(CHARTER)
         one, guest = await run.peer("one"), await run.peer("guest", "guest")
         one.say({"doing": "training", "step": 3})
         network.revoke(["aaaaaaaa"])

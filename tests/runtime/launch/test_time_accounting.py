@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lobbies import CHARTER
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.status import WorkerStatus
 from shoal.runtime.launch.time_accounting import spent
 from shoal.runtime.launch.time_breakdown import MOST, Spent
@@ -71,7 +71,7 @@ def test_a_worker_tells_of_its_newest_steps(tmp_path: Path) -> None:
         trace.event(Event("me", "step", n + 1.0, {"step": n, "weight": 5.0}))
     heard = Spent.heard(made.told()["spent"])
     assert heard == Spent(steps=20, step_s=1.0, computing_s=0.75, waiting_s={}, sent_bytes={})
-    network = Network(tmp_path).make(CHARTER)
+    network = NetworkFolder(tmp_path).make(CHARTER)
     network.note_spent("host", {"joiner": heard})
     network.note_spent("ada", {"other": heard})
     assert network.spent() == {"joiner": heard, "other": heard}

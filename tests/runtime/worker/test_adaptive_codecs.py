@@ -14,7 +14,7 @@ from runtime.worlds.clusters import flat
 from shoal import compress
 from shoal.cluster import Cluster
 from shoal.core import loading
-from shoal.core.decisions import letter
+from shoal.core.decisions import to_payload
 from shoal.core.plan import Plan
 from shoal.core.world import Payload, Peer, Tag, World
 from shoal.errors import BadMessage
@@ -130,4 +130,4 @@ class Lying:
 def test_nonsense_about_links_is_refused(job: Job, liar: str, said: dict[str, Any]) -> None:
     plan, cluster = planned(job, line(FAST, SLOW)), line(FAST, SLOW)
     with pytest.raises(BadMessage, match=rf"peer '{liar}' at step 1: {CODECS}: (not readable|.*codec '(zip|top-k/7)')"):
-        run(job, plan, cluster, 2, lambda world: Lying(world, liar, letter(said)))
+        run(job, plan, cluster, 2, lambda world: Lying(world, liar, to_payload(said)))

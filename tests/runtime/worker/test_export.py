@@ -12,7 +12,7 @@ from runtime.worker.networks import NET
 from runtime.worker.pipelines import BASE, planned, route
 from shoal import cluster as clusters
 from shoal.core import loading
-from shoal.core.decisions import letter
+from shoal.core.decisions import to_payload
 from shoal.core.plan import Plan
 from shoal.core.world import Tag, World
 from shoal.errors import BadMessage, UserError
@@ -102,7 +102,7 @@ def test_a_stage_that_keeps_a_part_back_is_named(job_file: Path) -> None:
     async def program(world: World) -> None:
         mean = loading.load(job).model
         if world.me == "worker-1":
-            await world.send("worker-0", Tag("whole", 3), letter({"names": ["head.weight"]}))
+            await world.send("worker-0", Tag("whole", 3), to_payload({"names": ["head.weight"]}))
         else:
             await gather(world, job, plan, plan.routes[0].devices, mean, 3)
 

@@ -246,8 +246,8 @@ def test_a_large_model_is_planned_without_its_memory(folder: Path, monkeypatch: 
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 1000)
     for frozen in ("float32", "nf4"):
         job = job_of(folder, GOSSIP, frozen=frozen)
-        seen = loading.look(job, lambda found: found)
-        assert fake_tensors.is_weightless(seen.model)
+        seen = loading.inspect_job(job, lambda found: found)
+        assert fake_tensors.has_fake_parameters(seen.model)
         assert loading.model_digest(seen.model) == loading.model_digest(loading.load(job).model)
 
 

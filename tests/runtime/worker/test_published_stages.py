@@ -16,7 +16,7 @@ from shoal.core.plan import Plan
 from shoal.job import Job, load
 from shoal.runtime.worker import work
 from shoal.simulation.virtual.simulation import Simulation
-from shoal.utils.tensors import is_given
+from shoal.utils.tensors import is_base_weight
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
@@ -85,7 +85,7 @@ def test_a_middle_stage_holds_only_its_own_blocks(job_file: Path, tmp_path: Path
     job = published(job_file, tmp_path, "llama", LORA)
     plan = plan_of(job, 3)
     middle, model = plan.routes[0].segments[1], loading.load(job).model
-    weights = {name for name, p in model.named_parameters() if is_given(p)}
+    weights = {name for name, p in model.named_parameters() if is_base_weight(p)}
     held = weights & trained(job, plan, 3, 1)[middle.device].keys()
     assert held == {name for name in weights if name.startswith(tuple(f"{layer}." for layer in middle.layers))}
     assert 0 < len(held) < len(weights) / 2

@@ -8,7 +8,7 @@ import pytest
 
 from shoal.transport.peering import Admitted, Refused
 from shoal.transport.peering._protocol import GREETING_BYTES
-from shoal.transport.peering.admission import MOST_CONTACTS, MOST_EXPELLED, MOST_REVOKED, Doorkeeper
+from shoal.transport.peering.admission import MOST_CONTACTS, MOST_EXPELLED, MOST_REVOKED, AdmissionControl
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
 from shoal.utils.pieces import PIECE_BYTES, Artifact
@@ -18,21 +18,23 @@ NOW = 1_700_000_000.0
 DAY = 86_400.0
 
 
-def door(label: str, **more: Any) -> tuple[bytes, Doorkeeper]:
+def door(label: str, **more: Any) -> tuple[bytes, AdmissionControl]:
     """A key, and the door of who holds it."""
     key = public_key(label.encode().ljust(32))
-    return key, Doorkeeper(peer_name(label, key), key, now=lambda: NOW, **more)
+    return key, AdmissionControl(peer_name(label, key), key, now=lambda: NOW, **more)
 
 
-def host(label: str = "host", **more: Any) -> tuple[bytes, Doorkeeper]:
+def host(label: str = "host", **more: Any) -> tuple[bytes, AdmissionControl]:
     return door(label, **{"charter": CHARTER, "catalogue": CATALOGUE} | more)
 
 
-def invitation(to: Doorkeeper, charter: RunCredentials = CHARTER, expires: float = NOW + DAY) -> Invitation:
+def invitation(to: AdmissionControl, charter: RunCredentials = CHARTER, expires: float = NOW + DAY) -> Invitation:
     return charter.invite(expires=expires, contacts=[Contact(peer=to.me, address="somewhere")])
 
 
-def meet(caller: tuple[bytes, Doorkeeper], called: tuple[bytes, Doorkeeper]) -> tuple[Admitted | Refused, ...]:
+def meet(
+    caller: tuple[bytes, AdmissionControl], called: tuple[bytes, AdmissionControl]
+) -> tuple[Admitted | Refused, ...]:
     """What the one who is called decides of the caller, and then, if that is let in, the caller."""
     first = called[1].admit(caller[0], caller[1].greeting(called[0]))
     return (

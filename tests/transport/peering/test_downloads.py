@@ -11,7 +11,7 @@ import pytest
 from lobbies import Run
 from shoal.errors import PeerLost, UserError
 from shoal.transport.peering import downloads
-from shoal.transport.peering.downloads import WINDOW, Shelf
+from shoal.transport.peering.downloads import WINDOW, ArtifactStore
 from shoal.utils.pieces import PIECE_BYTES, Artifact
 
 CONTENT = random.Random(0).randbytes(40 * PIECE_BYTES + 1234)
@@ -35,7 +35,7 @@ def test_hashes_that_do_not_fit_the_size_are_refused(change: dict[str, object]) 
 
 
 def test_a_shelf_has_nothing_else(tmp_path: Path) -> None:
-    shelf, name = Shelf(), PARCEL.name
+    shelf, name = ArtifactStore(), PARCEL.name
     (tmp_path / "file").write_bytes(CONTENT)
     shelf.put(tmp_path / "file")
     assert shelf.piece(name, 1) == CONTENT[PIECE_BYTES : 2 * PIECE_BYTES]

@@ -6,7 +6,7 @@ from shoal.analysis.explain.epochs import split
 from shoal.analysis.explain.recorded import STEPS
 from shoal.analysis.steps import StepTable
 from shoal.core.world import Peer
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.log_reader import Logs
 from shoal.runtime.launch.time_accounting import spent
 from shoal.runtime.launch.time_breakdown import Spent
@@ -16,7 +16,7 @@ def remote_totals(logs: Logs) -> dict[Peer, Spent]:
     """The latest totals of members on other machines, including those that have left."""
     if not logs.open:
         return {}
-    return {peer: totals for peer, totals in Network(logs.folder.root).spent().items() if peer not in logs.peers}
+    return {peer: totals for peer, totals in NetworkFolder(logs.folder.root).spent().items() if peer not in logs.peers}
 
 
 def local_totals(logs: Logs) -> tuple[tuple[int, ...], dict[Peer, Spent]]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from shoal.cluster import Cluster, Device
 from shoal.core.plan import Plan, Segment, Work
 from shoal.core.state import Block
-from shoal.core.streaming import Passes, below, blocks_below
+from shoal.core.streaming import Passes, below, offloading_devices
 from shoal.core.world import Owners, Peer
 from shoal.job import Job
 from shoal.memory import Bus
@@ -66,7 +66,7 @@ class Workload:
     @classmethod
     def of(cls, job: Job, cluster: Cluster, plan: Plan) -> Workload:
         """The workload of a data-parallel `plan` on `cluster`."""
-        micros, there = {}, blocks_below(plan)
+        micros, there = {}, offloading_devices(plan)
         for route in plan.routes:
             (segment,), left = route.segments, route.share
             peer, work = segment.device, plan.work(segment)

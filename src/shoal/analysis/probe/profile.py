@@ -65,7 +65,7 @@ def profile(
         run_process, me="profile", peers=["profile"], device=device, seed=job.run.seed, threads=job.run.threads or 1
     )
     if job.model.pretrained is not None:
-        modules = loading.look(job, partial(loading.capture, job))
+        modules = loading.inspect_job(job, partial(loading.capture, job))
         if modules.graph.of_modules:
             speed = in_process(lambda world: _speed(world, job, memory_bytes, repeats))
             tell(Progress(done=0, total=0, text="timing a block and the head"))

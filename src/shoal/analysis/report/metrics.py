@@ -9,7 +9,7 @@ from typing import Any
 from shoal.errors import UserError
 from shoal.runtime.launch.logs import objects
 from shoal.runtime.worker import Report, RunFolder
-from shoal.utils.files import Notes, write_whole
+from shoal.utils.files import LogFile, write_whole
 from shoal.utils.text import to_json
 
 _KEPT = ("step", "eval", "drifting")
@@ -32,7 +32,7 @@ class Metrics(ExitStack):
     def __init__(self, folder: RunFolder, *, tensorboard: bool = False, resume: bool = False) -> None:
         super().__init__()
         self._folder, self._resume = folder, resume
-        self._file: Notes | None = None
+        self._file: LogFile | None = None
         self._writer_class = _summary_writer() if tensorboard else None
         self._writer: Any = None
 
@@ -52,7 +52,7 @@ class Metrics(ExitStack):
         lines = path.read_bytes().splitlines() if self._resume and path.exists() else []
         kept = [line for line in lines if _step_of(line) <= first_step]
         write_whole(path, b"".join(line + b"\n" for line in kept))
-        self._file = self.enter_context(closing(Notes(path)))
+        self._file = self.enter_context(closing(LogFile(path)))
         if self._writer_class is not None:
             purge = {"purge_step": first_step + 1} if self._resume else {}
             made = self._writer_class(log_dir=str(self._folder.root / "tensorboard"), **purge)

@@ -53,7 +53,7 @@ def trace(
     Raises:
         UserError: the pass fails.
     """
-    fake = fake_tensors.is_weightless(model)
+    fake = fake_tensors.has_fake_parameters(model)
     most_flops, errors = math.inf if fake else most_flops, dict[int, Exception]()
     for samples in (1, 2):
         for fake_batch in (True, False) if fake else (False,):  # masks and positions may branch on the batch's values
@@ -104,7 +104,9 @@ def _trace(
         with precision:
             total, weight = total_and_weight(loss, model, batch)
         recording.finish_forward(value for value in (total, weight) if isinstance(value, Tensor))
-        if fake_tensors.is_weightless(model):  # adapters may be real tensors, which cannot accumulate a fake gradient
+        if fake_tensors.has_fake_parameters(
+            model
+        ):  # adapters may be real tensors, which cannot accumulate a fake gradient
             torch.autograd.grad(total, trained, allow_unused=True)
         else:
             total.backward()

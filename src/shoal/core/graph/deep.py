@@ -20,7 +20,7 @@ KEPT = 3
 
 def traced_quickly(model: nn.Module, trace: Callable[[], Traced]) -> Traced:
     """The result of `trace` for `model`. All blocks are run unless three of them form a plain chain."""
-    if fake_tensors.is_weightless(model) and _is_plain_decoder(model):
+    if fake_tensors.has_fake_parameters(model) and _is_plain_decoder(model):
         with suppress(UserError), shortened(model, KEPT) as runs:
             if len(runs) == 1 and (whole := _extended(trace(), runs[0])) is not None:
                 return whole

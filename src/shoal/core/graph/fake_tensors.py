@@ -94,7 +94,7 @@ def mode_of(model: nn.Module) -> AbstractContextManager[Any]:
     return next((p.fake_mode for p in model.parameters() if isinstance(p, FakeTensor)), nullcontext())
 
 
-def is_weightless(model: nn.Module) -> bool:
+def has_fake_parameters(model: nn.Module) -> bool:
     """Whether it has fake parameters: it was built in `mode`, or has placeholders."""
     return any(isinstance(p, FakeTensor) for p in model.parameters())
 
@@ -122,5 +122,5 @@ def like(batch: tuple[Tensor, ...], model: nn.Module) -> tuple[Tensor, ...]:
 
 def cast(model: nn.Module, dtype: torch.dtype) -> nn.Module:
     """``model.to(dtype)``, also for fake tensors."""
-    with _converting() if is_weightless(model) else nullcontext():
+    with _converting() if has_fake_parameters(model) else nullcontext():
         return model.to(dtype)

@@ -9,7 +9,7 @@ from torch import nn
 
 from shoal.utils import placeholders, slices
 from shoal.utils.slices import Slice
-from shoal.utils.tensors import give, is_given
+from shoal.utils.tensors import is_base_weight, mark_base_weight
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -59,6 +59,6 @@ def _slice(p: nn.Parameter, piece: Slice) -> nn.Parameter:
         )
     else:
         found = nn.Parameter(part if p.requires_grad else part.clone(), requires_grad=p.requires_grad)
-    if is_given(p):
-        give(found)
+    if is_base_weight(p):
+        mark_base_weight(found)
     return found

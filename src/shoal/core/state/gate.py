@@ -15,7 +15,7 @@ from functools import partial, reduce
 
 import torch
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state.block import Block
 from shoal.core.world import Key, Peer, Tag, Work, World
 from shoal.errors import Diverged, Late, ShoalError
@@ -137,7 +137,7 @@ class Gate:
         if len(self._route) == 1:
             return square
         mine = torch.tensor([square], dtype=torch.float64)
-        return float(await settle(self._world, self._route, Tag("norm", t), mine, partial(reduce, torch.add)))
+        return float(await decide_at_leader(self._world, self._route, Tag("norm", t), mine, partial(reduce, torch.add)))
 
     def _decide(self, round_: _Round, t: int, norm: float) -> None:
         if math.isfinite(norm) or not self._refuse:

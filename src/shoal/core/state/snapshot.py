@@ -17,7 +17,7 @@ from shoal.core.state.checkpoint import Scalar
 from shoal.core.state.layout import slice_key
 from shoal.core.state.local_optimizer import Value
 from shoal.errors import UserError
-from shoal.utils.tensors import fill, is_dense, is_given
+from shoal.utils.tensors import fill, is_base_weight, is_dense
 
 MODEL = "model"
 
@@ -99,7 +99,7 @@ def outside(model: nn.Module, blocks: Sequence[Block]) -> dict[str, Tensor]:
         if name not in everything:
             raise UserError("this module has extra state that a checkpoint cannot hold", value=name)
     found = {
-        **{name: p for name, p in parameters.items() if name not in inside and not is_given(p)},
+        **{name: p for name, p in parameters.items() if name not in inside and not is_base_weight(p)},
         **{name: buffer for name, buffer in buffers.items() if name in kept},
     }
     for name, tensor in found.items():

@@ -54,7 +54,7 @@ class Home:
         then()
 
 
-class Below(Home):
+class OffloadedHome(Home):
     """Offloaded storage. Parameters are copied to the device for a pass, and gradients are copied back.
 
     Args:

@@ -27,7 +27,7 @@ State = Mapping[str, Value]
 """``"FIELD/NAME"`` → value, as in `snapshot.capture`."""
 
 
-def told(block: Block, common: Sequence[str], *, equal: bool, whole: bool) -> dict[str, Value]:
+def export_state(block: Block, common: Sequence[str], *, equal: bool, whole: bool) -> dict[str, Value]:
     """The state of `block` that another owner needs. These are views: use them before the next step.
 
     Args:
@@ -127,7 +127,7 @@ def take(block: Block, state: State, common: Sequence[str], *, goes_on: bool) ->
     """Load `state` into `block`; fields that it lacks are kept.
 
     Args:
-        common: as for `told`. If `state` has no parameters, they are set from the first of these.
+        common: as for `export_state`. If `state` has no parameters, they are set from the first of these.
         goes_on: add this worker's local progress since its own copy of that vector.
 
     Raises:

@@ -17,7 +17,7 @@ Name = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lodging:
+class Inventory:
     """One member's report: the steps that it has `done`, its experts (`lives`), and its backup copies with their
     steps."""
 
@@ -27,7 +27,7 @@ class Lodging:
 
 
 @dataclass(frozen=True, slots=True)
-class Home:
+class ExpertPlacement:
     """The `peer` that is to hold an expert, and the `source` of its state; None if the state is lost."""
 
     peer: Peer
@@ -36,7 +36,7 @@ class Home:
     """Whether that state is a backup copy."""
 
 
-def homes(experts: Collection[Name], said: Mapping[Peer, Lodging]) -> dict[Name, Home]:
+def homes(experts: Collection[Name], said: Mapping[Peer, Inventory]) -> dict[Name, ExpertPlacement]:
     """Place all `experts` on the members that have reported."""
     lives: dict[Name, Peer] = {}
     copies: dict[Name, tuple[int, Peer]] = {}
@@ -54,4 +54,8 @@ def homes(experts: Collection[Name], said: Mapping[Peer, Lodging]) -> dict[Name,
         if len(held[most]) - len(held[least]) < 2:
             break
         held[least].append(held[most].pop())
-    return {name: Home(peer, source[name], copied=name not in lives) for peer, names in held.items() for name in names}
+    return {
+        name: ExpertPlacement(peer, source[name], copied=name not in lives)
+        for peer, names in held.items()
+        for name in names
+    }

@@ -10,13 +10,13 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from shoal.core.decisions import letter, read
+from shoal.core.decisions import read, to_payload
 from shoal.core.world import Message, Payload, World
 
 
 def said(world: World, word: Mapping[str, Any]) -> Payload:
     """Encode the JSON-compatible `word` as a payload."""
-    return letter(word, counted=False) if world.numeric else Payload((), 0, json.dumps(word))
+    return to_payload(word, counted=False) if world.numeric else Payload((), 0, json.dumps(word))
 
 
 def heard(message: Message) -> dict[str, Any]:

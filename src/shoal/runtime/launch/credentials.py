@@ -37,7 +37,7 @@ from shoal.utils.files import locked, write_whole
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
+class MemberView:
     """The status of a connected peer, as a local worker sees it.
 
     Args:
@@ -66,7 +66,7 @@ class View:
     address: str
     at: float
     doing: Mapping[str, Any]
-    others: tuple[Seen, ...] = ()
+    others: tuple[MemberView, ...] = ()
 
 
 STALE_S = 20.0
@@ -77,7 +77,7 @@ SKEW_S = 60.0
 """Clocks that differ by less count as equal."""
 
 
-class Network:
+class NetworkFolder:
     """Reads and writes the ``network`` folder in the run folder `run`."""
 
     def __init__(self, run: Path) -> None:
@@ -85,7 +85,7 @@ class Network:
         self.reach = self.root / "reach.json"
         self._views = self.root / "peers"
 
-    def make(self, charter: RunCredentials) -> Network:
+    def make(self, charter: RunCredentials) -> NetworkFolder:
         """Create the folder if it does not exist."""
         self.root.mkdir(mode=0o700, exist_ok=True)
         self._views.mkdir(exist_ok=True)
@@ -229,7 +229,7 @@ class Network:
         for path in sorted(self._views.glob("[!.]*.json")):
             with suppress(OSError, ValueError):
                 raw = json.loads(path.read_bytes())
-                found.append(View(**raw | {"others": tuple(Seen(**other) for other in raw["others"])}))
+                found.append(View(**raw | {"others": tuple(MemberView(**other) for other in raw["others"])}))
         return [view for view in found if time.time() - view.at < STALE_S]
 
     def note_spent(self, me: str, others: Mapping[str, Spent]) -> None:
@@ -302,7 +302,7 @@ def refuse_twice(run: bytes) -> None:
     """
     for each in going():
         try:
-            same = Network(each.folder).charter.run == run
+            same = NetworkFolder(each.folder).charter.run == run
         except UserError:
             continue
         if same:

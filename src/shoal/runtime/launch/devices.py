@@ -20,7 +20,7 @@ _DRIVERS = ("/dev/nvidiactl", "/dev/dxg", "/dev/nvmap", "/dev/kfd")  # NVIDIA, i
 
 
 @dataclass(frozen=True, slots=True)
-class Card:
+class GpuInfo:
     """A GPU that torch can use. `name` is unique and independent of its index in a process.
 
     Args:
@@ -36,7 +36,7 @@ def has_gpu_driver() -> bool:
     return any(map(os.path.exists, _DRIVERS))
 
 
-def gpus() -> tuple[Card, ...]:
+def gpus() -> tuple[GpuInfo, ...]:
     """The GPUs that this process can use. Avoids importing torch when there is no driver."""
     if "torch" not in sys.modules and not has_gpu_driver():
         return ()
@@ -47,7 +47,7 @@ def gpus() -> tuple[Card, ...]:
     found = [torch.cuda.get_device_properties(n) for n in range(torch.cuda.device_count())]
     nvidia = torch.version.hip is None  # AMD numbers its generations differently
     return tuple(
-        Card(str(getattr(gpu, "uuid", n)), float(gpu.total_memory), nvidia and getattr(gpu, "major", 0) >= 8)
+        GpuInfo(str(getattr(gpu, "uuid", n)), float(gpu.total_memory), nvidia and getattr(gpu, "major", 0) >= 8)
         for n, gpu in enumerate(found)
     )
 

@@ -57,7 +57,7 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
     if plan.experts is not None:  # this machine's share of the experts is not known yet
         return plan
     usable = heap.usable_bytes()
-    if usable < math.inf and loading.look(job, lambda found: is_miniature(found.model)):
+    if usable < math.inf and loading.inspect_job(job, lambda found: is_miniature(found.model)):
         usable -= TORCH_BYTES  # which the planner counts only for larger models
     cluster = within_limit(cluster, max(1.0, usable))
     memory, segment = min(device.memory_bytes for device in cluster.devices), plan.routes[-1].segments[0]

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from shoal import job as jobs
 from shoal.errors import Notice
-from shoal.runtime.launch.credentials import Network, refuse_twice
-from shoal.runtime.launch.joining import come_back, label_of, names_here
+from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
+from shoal.runtime.launch.joining import label_of, names_here, prepare_rejoin
 from shoal.runtime.launch.manifest import pack
 from shoal.runtime.launch.prepare import Prepared, prepare, saved
 from shoal.runtime.launch.reachability import Reach
@@ -45,14 +45,16 @@ def begin(
     """
     job = jobs.load(job_file, overrides)
     before = saved(runs, f"{job.name}-open") if resume else None
-    stored = None if before is None else Network(before.root)
+    stored = None if before is None else NetworkFolder(before.root)
     charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
     names = names_here(charter, label, workers, before)
     contacts = [register(relay, charter, label_of(names[0]), stored.now if stored else time.time)] if relay else []
     if before is not None and stored is not None:
         stored.know(contacts)
-        if back := come_back(before, label=label, workers=workers, reach=reach, home=job.base, resources=resources):
+        if back := prepare_rejoin(
+            before, label=label, workers=workers, reach=reach, home=job.base, resources=resources
+        ):
             said = f"the run is in progress elsewhere: joining it, with its settings ({back.job.run.steps:,} steps)"
             warnings.warn(said, Notice, stacklevel=2)
             return back
@@ -69,7 +71,7 @@ def begin(
         world="open",
         resources=resources,
     )
-    network = Network(prepared.folder.root).make(charter)
+    network = NetworkFolder(prepared.folder.root).make(charter)
     pack(prepared, network.root)
     network.know(contacts)
     network.start(joined=False)

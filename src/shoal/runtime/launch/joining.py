@@ -20,7 +20,7 @@ from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.launch.credentials import Network, refuse_twice
+from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
 from shoal.runtime.launch.devices import gpus
 from shoal.runtime.launch.fitting import fitted
 from shoal.runtime.launch.manifest import DownloadedRun, Progress, keep, shelf
@@ -63,7 +63,7 @@ def this_machine() -> str:
     return socket.gethostname().partition(".")[0]
 
 
-def bring(
+def download_run(
     invitation: Invitation,
     *,
     label: str,
@@ -84,7 +84,7 @@ def bring(
     return asyncio.run(go())
 
 
-def move_in(
+def prepare_joined(
     brought: JoinResult,
     *,
     label: str,
@@ -97,7 +97,7 @@ def move_in(
     taken, names = brought.taken, names_here(brought.charter, label, workers)
     prepared = _prepare_local(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
     write(prepared.folder, texts(prepared))
-    network = Network(prepared.folder.root).make(brought.charter)
+    network = NetworkFolder(prepared.folder.root).make(brought.charter)
     keep(network.root, taken.manifest, taken.held, taken.downloaded_bytes)
     network.know(brought.contacts)
     network.note_invitation(brought.came_with)
@@ -107,7 +107,7 @@ def move_in(
     return prepared
 
 
-def come_back(
+def prepare_rejoin(
     folder: RunFolder,
     *,
     label: str | None = None,
@@ -120,12 +120,12 @@ def come_back(
 ) -> Prepared | None:
     """Look for the members of the run in `folder` and prepare to rejoin them. None if no member answers.
 
-    If they have resumed the run with other settings, adopt those. Arguments as for `names_here` and `bring`.
+    If they have resumed the run with other settings, adopt those. Arguments as for `names_here` and `download_run`.
 
     Raises:
-        UserError: this machine was expelled or is already in the run, or as for `bring`.
+        UserError: this machine was expelled or is already in the run, or as for `download_run`.
     """
-    network = Network(folder.root)
+    network = NetworkFolder(folder.root)
     charter = network.charter
     refuse_twice(charter.run)
     names = names_here(charter, label, workers, folder)
@@ -152,14 +152,14 @@ def come_back(
         return _reopened(_prepare_local(stored.job, stored.plan, folder, names, resources), reach)
     if (job := _updated(stored, brought.taken)) is None:
         brought, runs = replace(brought, came_with=network.came_with), folder.root.resolve().parents[1]
-        return move_in(
+        return prepare_joined(
             brought, label=label_of(names[0]), workers=len(names), runs=runs, reach=reach, resources=resources
         )
     keep(network.root, brought.taken.manifest, brought.taken.held, brought.taken.downloaded_bytes)
     return _reopened(_prepare_local(job, brought.taken.plan, folder, names, resources), reach)
 
 
-def go_on_alone(
+def prepare_alone(
     folder: RunFolder,
     *,
     label: str | None,
@@ -172,7 +172,7 @@ def go_on_alone(
     Raises:
         UserError: the run is finished.
     """
-    stored, names = read(folder), names_here(Network(folder.root).charter, label, workers, folder)
+    stored, names = read(folder), names_here(NetworkFolder(folder.root).charter, label, workers, folder)
     refuse_to_resume(folder.checkpoints, stored.job)
     return _reopened(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), joined=False), reach)
 
@@ -206,7 +206,7 @@ def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ..
 
 
 def _reopened(prepared: Prepared, reach: Reach) -> Prepared:
-    network = Network(prepared.folder.root)
+    network = NetworkFolder(prepared.folder.root)
     with prepared.folder.claimed():
         write(prepared.folder, texts(prepared))
         network.start(joined=prepared.joined)

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from shoal.utils.files import Notes, writing
+from shoal.utils.files import LogFile, writing
 from shoal.utils.trace import Event, Span, Trace
 
 SESSION = "session"
@@ -31,7 +31,7 @@ class EventLog:
 
     def __init__(self, path: Path, *, session: str) -> None:
         torn = path.exists() and not path.read_bytes().endswith(b"\n") and path.stat().st_size > 0
-        self._file = Notes(path)
+        self._file = LogFile(path)
         if torn:
             self._file.write("\n")
         self(Event(path.stem, SESSION, 0.0, {"session": session}))
@@ -49,7 +49,7 @@ def span_file(path: Path, trace: Trace) -> Iterator[None]:
     thinned."""
     done = threading.Event()
 
-    def follow(file: Notes) -> None:
+    def follow(file: LogFile) -> None:
         kept, written, last = trace.spans, 0, False
         while not last:
             last = done.wait(FLUSH_SECONDS)
@@ -57,16 +57,16 @@ def span_file(path: Path, trace: Trace) -> Iterator[None]:
                 file.close()
                 kept, written = trace.spans, 0
                 with suppress(OSError), writing(path) as aside:
-                    file = Notes(aside, "w", buffering=-1)
+                    file = LogFile(aside, "w", buffering=-1)
                     written = _append(file, kept, 0)
                     file.close()
-                file = Notes(path, buffering=-1)
+                file = LogFile(path, buffering=-1)
             written = _append(file, kept, written)
             file.flush()
         write_spans(file, (), dropped=trace.dropped)
         file.close()
 
-    thread = threading.Thread(target=follow, args=(Notes(path, "w", buffering=-1),), name="spans", daemon=True)
+    thread = threading.Thread(target=follow, args=(LogFile(path, "w", buffering=-1),), name="spans", daemon=True)
     thread.start()
     try:
         yield
@@ -75,7 +75,7 @@ def span_file(path: Path, trace: Trace) -> Iterator[None]:
         thread.join()
 
 
-def _append(file: Notes, spans: Sequence[Span], written: int) -> int:
+def _append(file: LogFile, spans: Sequence[Span], written: int) -> int:
     """Write the spans after the first `written`, and return the new total."""
     new = spans[written:]
     write_spans(file, new)

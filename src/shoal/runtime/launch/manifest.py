@@ -38,7 +38,7 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker.handshake import torch_release
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.weights import LocalWeights, Weights, WeightsUnavailable
-from shoal.transport.peering.downloads import Downloader, Shelf
+from shoal.transport.peering.downloads import ArtifactStore, Downloader
 from shoal.utils import pieces
 from shoal.utils.files import Source, write_whole
 from shoal.utils.pieces import Artifact
@@ -128,9 +128,9 @@ def keep(folder: Path, manifest: bytes, held: Mapping[str, Path], downloaded_byt
         write_whole(folder / _DOWNLOADED, str(downloaded_bytes))
 
 
-def shelf(folder: Path) -> tuple[Shelf, Artifact]:
+def shelf(folder: Path) -> tuple[ArtifactStore, Artifact]:
     """The artifacts recorded by `keep`, ready to serve, and the manifest's own artifact."""
-    found, content = Shelf(), (folder / _RUN_MANIFEST).read_bytes()
+    found, content = ArtifactStore(), (folder / _RUN_MANIFEST).read_bytes()
     manifest = RunManifest.model_validate_json(content)
     held = _held(folder)
     for label in held.keys() & manifest.artifacts.keys():
@@ -324,7 +324,7 @@ def _check(job: Job, plan: Plan, manifest: RunManifest) -> None:
         raise UserError("its data on this machine differ from the run's", key="data.source", hint=hint)
     if job.model.factory in consent.HARMLESS:
         return
-    here = loading.look(job, lambda found: {name: tuple(p.shape) for name, p in found.model.named_parameters()})
+    here = loading.inspect_job(job, lambda found: {name: tuple(p.shape) for name, p in found.model.named_parameters()})
     for piece in (piece for spec in plan.blocks for piece in spec.slices):
         if (shape := here.get(piece.name)) != piece.shape:
             is_ = "is not in it" if shape is None else f"has shape {shape} in it"

@@ -8,11 +8,11 @@ import time
 from shoal.core.world import World
 from shoal.errors import PeerLost
 from shoal.runtime.launch import manifest, reachability
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.status import StatusLobby, WorkerStatus
 from shoal.runtime.worker.weights import Weights
-from shoal.transport.peering.admission import Doorkeeper
+from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.keys import machine_secret, public_key, secret_of
 
@@ -24,7 +24,7 @@ class Member:
     """`peer`'s connection to the run. `known` are the members that it dials first; empty if it begins the run."""
 
     def __init__(self, prepared: Prepared, peer: str) -> None:
-        self._network = network = Network(prepared.folder.root)
+        self._network = network = NetworkFolder(prepared.folder.root)
         self._peer, self._number = peer, prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps)
@@ -37,7 +37,7 @@ class Member:
         network, peer, charter = self._network, self._peer, self._network.charter
         secret = secret_of(peer, machine_secret(), charter.run)
         artifacts, catalogue = manifest.shelf(network.root)
-        admission = Doorkeeper(
+        admission = AdmissionControl(
             peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=network.came_with, now=network.now
         )
         endpoint = Endpoint(peer, secret, admission, note=_say, **reachability.links(network.reach, self._number))
@@ -54,7 +54,7 @@ class Member:
         return "" if self._lobby is None else self._lobby.turned_away
 
 
-def _first(network: Network, first: str) -> dict[str, str]:
+def _first(network: NetworkFolder, first: str) -> dict[str, str]:
     """Wait for the address of this machine's first worker."""
     until = time.monotonic() + FIRST_S
     while time.monotonic() < until:

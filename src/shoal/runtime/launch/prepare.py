@@ -21,7 +21,7 @@ from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
 from shoal.planners import planning, sync
 from shoal.runtime.launch import heap
-from shoal.runtime.launch.credentials import Network
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.defaults import ample_pool, open_defaults, whole_or_pooled
 from shoal.runtime.launch.devices import check_devices
 from shoal.runtime.launch.precision import with_precision
@@ -248,7 +248,7 @@ def read(folder: RunFolder) -> Prepared:
                 f"not a run: it has no {path.name}", file=str(folder.root), hint="name a folder like runs/job/1"
             )
     plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
-    job, cluster, network = load_stored(folder.job), clusters.load(folder.cluster), Network(folder.root)
+    job, cluster, network = load_stored(folder.job), clusters.load(folder.cluster), NetworkFolder(folder.root)
     return Prepared(
         job=job, cluster=cluster, plan=plan, folder=folder, open=network.root.is_dir(), joined=network.joined
     )
@@ -391,7 +391,7 @@ def saved(runs: Path, name: str) -> RunFolder | None:
     return next((folder for folder in before if committed(folder.checkpoints)), before[0] if before else None)
 
 
-def cut_off(before: RunFolder) -> int:
+def interrupted_step(before: RunFolder) -> int:
     """The step of the newest checkpoint if the run ended without a summary (its machine went down or its launcher was
     killed); otherwise 0."""
     saved = committed(before.checkpoints)

@@ -18,14 +18,14 @@ from dataclasses import replace
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import Network, Seen, noted, refuse_twice, state_folder
+from shoal.runtime.launch.credentials import MemberView, NetworkFolder, noted, refuse_twice, state_folder
 from shoal.runtime.launch.reachability import Reach, links
 from shoal.runtime.launch.signals import StopSignals
 from shoal.runtime.launch.status import StatusLobby, seen
 from shoal.runtime.launch.visit import fetch_credentials, relays_of
 from shoal.runtime.worker import RunFolder
-from shoal.transport.peering.admission import Doorkeeper
-from shoal.transport.peering.downloads import Shelf
+from shoal.transport.peering.admission import AdmissionControl
+from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
@@ -68,7 +68,7 @@ def serve(
     charter, contacts, offset = fetch_credentials(invitation, label) if invitation else (RunCredentials.new(), (), None)
     folder = RunFolder(state_folder() / "relay" / (charter.run.hex() if invitation else "own")).make()
     with folder.claimed(), noted(folder.root), StopSignals(patience=1) as signals:
-        network = Network(folder.root).make(charter)
+        network = NetworkFolder(folder.root).make(charter)
         replace(reach, relays=relays_of(contacts)).note(network.reach)
         network.know(contacts)
         network.note_clock(offset)
@@ -79,7 +79,9 @@ def serve(
 class RelayServer:
     """The runs of the relay whose folder has `network`. Further arguments as for `serve`."""
 
-    def __init__(self, network: Network, label: str, *, limit: float | None = None, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, network: NetworkFolder, label: str, *, limit: float | None = None, say: Callable[[str], None]
+    ) -> None:
         secret = worker_secret(machine_secret(), network.charter.run)
         self._network, self._folder, self._key = network, network.root.parent / "runs", public_key(secret)
         self._me = peer_name(label, self._key)
@@ -88,18 +90,20 @@ class RelayServer:
         earlier = [] if network.joined else [network.charter]  # signed the lines of earlier versions
         self._relay = Relay(self._main, [self._issuer, *earlier], self._register)
         self._links = Endpoint(self._me, secret, self._relay, note=say, forwards=limit, **links(network.reach, 0))
-        self._runs: dict[Doorkeeper, Lobby] = {}
+        self._runs: dict[AdmissionControl, Lobby] = {}
         self._starting = set[asyncio.Task[None]]()
 
     async def until(self, over: Callable[[], bool], ready: Callable[[Invitation, str], None]) -> None:
         await self._relay.start(self._links)
-        home = StatusLobby(self._relay.add(self._main), self._main, Shelf(), network=self._network, doing=_Forwarding())
+        home = StatusLobby(
+            self._relay.add(self._main), self._main, ArtifactStore(), network=self._network, doing=_Forwarding()
+        )
         home.more_seen = self._seen
         try:
             await home.start()
             for path in sorted(self._folder.glob("*"), key=lambda path: path.stat().st_mtime_ns):
                 with suppress(UserError):  # its registration was interrupted
-                    self._add(Network(path))
+                    self._add(NetworkFolder(path))
             await asyncio.sleep(_LOOK_S)
             line, ways = self._issuer.invite(expires=time.time() + YEAR_S, contacts=()), None
             while not over():
@@ -113,8 +117,8 @@ class RelayServer:
                 await lobby.close(0.0)
             await self._links.close(1.0)
 
-    def _admission(self, network: Network) -> Doorkeeper:
-        admission = Doorkeeper(self._me, self._key, part="relay", charter=network.charter, now=network.now)
+    def _admission(self, network: NetworkFolder) -> AdmissionControl:
+        admission = AdmissionControl(self._me, self._key, part="relay", charter=network.charter, now=network.now)
         admission.revoke(network.revoked())
         admission.expel(network.expelled())
         return admission
@@ -129,14 +133,14 @@ class RelayServer:
             shutil.rmtree(self._folder / idle.charter.run.hex(), ignore_errors=True)
         with suppress(OSError):  # a full disk: the host is told that there is no room
             (folder := self._folder / charter.run.hex()).mkdir(parents=True, exist_ok=True)
-            network = Network(folder).make(charter)
+            network = NetworkFolder(folder).make(charter)
             network.note_clock(None if now is None else now - time.time())
             self._add(network)
 
-    def _add(self, network: Network) -> None:
+    def _add(self, network: NetworkFolder) -> None:
         admission = self._admission(network)
         lobby = Lobby(
-            self._relay.add(admission), admission, Shelf(), on_revoked=network.revoke, on_expelled=network.expel
+            self._relay.add(admission), admission, ArtifactStore(), on_revoked=network.revoke, on_expelled=network.expel
         )
         lobby.say(_Forwarding().told())
         self._runs[admission] = lobby
@@ -144,5 +148,5 @@ class RelayServer:
         self._starting.add(task)
         task.add_done_callback(self._starting.discard)
 
-    def _seen(self) -> Iterator[Seen]:
+    def _seen(self) -> Iterator[MemberView]:
         return (seen(lobby, peer) for lobby in self._runs.values() for peer in sorted(lobby.here))

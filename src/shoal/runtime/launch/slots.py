@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 
 from shoal.cluster import Cluster
 from shoal.cluster.local import gathered
-from shoal.runtime.launch.devices import Card, cpu_has_bfloat16, gpus
+from shoal.runtime.launch.devices import GpuInfo, cpu_has_bfloat16, gpus
 from shoal.runtime.worlds.process_addresses import machine_name
 from shoal.utils import cgroups
 
@@ -37,7 +37,7 @@ class Slot:
     local: int
     processors: tuple[int, ...]
     quota: float | None = None
-    gpus: tuple[Card, ...] = ()
+    gpus: tuple[GpuInfo, ...] = ()
     memory_bytes: float = 0.0
     bfloat16: bool = False
 
@@ -58,13 +58,15 @@ class Slot:
     @classmethod
     def from_json(cls, text: str) -> Slot:
         raw = json.loads(text)
-        return cls(**{**raw, "processors": tuple(raw["processors"]), "gpus": tuple(Card(**gpu) for gpu in raw["gpus"])})
+        return cls(
+            **{**raw, "processors": tuple(raw["processors"]), "gpus": tuple(GpuInfo(**gpu) for gpu in raw["gpus"])}
+        )
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
 
     @property
-    def gpu(self) -> Card | None:
+    def gpu(self) -> GpuInfo | None:
         """The worker's GPU: its local index modulo the number of visible GPUs."""
         return self.gpus[self.local % len(self.gpus)] if self.gpus else None
 

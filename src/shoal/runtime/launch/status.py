@@ -13,13 +13,13 @@ from typing import Any, Protocol
 
 from shoal.core.world import Peer
 from shoal.errors import PeerLost
-from shoal.runtime.launch.credentials import Network, Seen, View
+from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View
 from shoal.runtime.launch.time_accounting import spent
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.transport._protocol import OnFrame, OnLost
 from shoal.transport.peering import Links, OnMet
-from shoal.transport.peering.admission import Doorkeeper
-from shoal.transport.peering.downloads import Shelf
+from shoal.transport.peering.admission import AdmissionControl
+from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.invitation import Contact
 from shoal.transport.peering.lobby import Lobby, unheard
 from shoal.utils.trace import Event, Span, Trace
@@ -90,7 +90,13 @@ class StatusLobby(Lobby):
     """
 
     def __init__(
-        self, links: Links, admission: Doorkeeper, shelf: Shelf, *, network: Network, doing: StatusSource
+        self,
+        links: Links,
+        admission: AdmissionControl,
+        shelf: ArtifactStore,
+        *,
+        network: NetworkFolder,
+        doing: StatusSource,
     ) -> None:
         super().__init__(links, admission, shelf, on_revoked=network.revoke, on_expelled=network.expel)
         self._network, self._status = network, doing
@@ -99,7 +105,7 @@ class StatusLobby(Lobby):
         self._others = dict[Peer, Spent]()
         self._news = asyncio.Event()
         self._forgotten: dict[Peer, float] = {}
-        self.more_seen: Callable[[], Iterable[Seen]] = tuple
+        self.more_seen: Callable[[], Iterable[MemberView]] = tuple
         """Returns further peers to list: those of a relay's other runs."""
 
     async def start(self, *, on_frame: OnFrame = unheard, on_lost: OnLost = unheard, on_met: OnMet = unheard) -> None:
@@ -169,9 +175,9 @@ class StatusLobby(Lobby):
             self._network.show(View(me=self.me, address=self.address, at=time.time(), doing=doing, others=others))
 
 
-def seen(lobby: Lobby, peer: Peer) -> Seen:
+def seen(lobby: Lobby, peer: Peer) -> MemberView:
     """The status of a connected peer."""
-    found = Seen(
+    found = MemberView(
         peer=peer,
         part=lobby.part(peer),
         address=lobby.addresses.get(peer, ""),

@@ -48,7 +48,7 @@ machines."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Team:
+class RankedRun:
     """The run that all ranks have agreed on, as one of them holds it."""
 
     place: RankInfo
@@ -89,7 +89,7 @@ class Team:
 
 
 @contextmanager
-def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[Team]:
+def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[RankedRun]:
     """Agree on the run with the other ranks. While entered, one of them hosts the store if the launcher does not.
 
     Args:
@@ -111,7 +111,7 @@ def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[Team]:
             prepared = _prepare(start.store, partial(make, slots), errors, here.size, home)
         else:
             prepared = _receive(start.store, here, errors, home)
-        yield Team(place=here, prepared=prepared, coordinator=coordinator, errors=errors)
+        yield RankedRun(place=here, prepared=prepared, coordinator=coordinator, errors=errors)
 
 
 def _prepare(

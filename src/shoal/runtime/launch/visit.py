@@ -13,9 +13,9 @@ from typing import Any, cast
 from shoal.errors import UserError
 from shoal.runtime.launch.manifest import DownloadedRun, Progress, take
 from shoal.transport.peering.address import Address
-from shoal.transport.peering.admission import Doorkeeper
+from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.dialing import NOT_ADMITTED
-from shoal.transport.peering.downloads import Shelf
+from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import MOST_PLACES, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
@@ -75,11 +75,11 @@ class GuestConnection:
         run = charter.run if charter else cast(Invitation, invitation).admits.run
         secret = worker_secret(machine_secret(), run)
         key = public_key(secret)
-        self._admission = Doorkeeper(
+        self._admission = AdmissionControl(
             peer_name(label, key), key, part="guest", charter=charter, invitation=invitation, now=now
         )
         self._links = Endpoint(self._admission.me, secret, self._admission, relays=relays_of(self._sought))
-        self._lobby = Lobby(self._links, self._admission, Shelf())
+        self._lobby = Lobby(self._links, self._admission, ArtifactStore())
 
     async def __aenter__(self) -> GuestConnection:
         """Connect and wait for admission.

@@ -13,7 +13,7 @@ from typing import Any
 
 from shoal import compress
 from shoal.compress import Codec, Policy, Reestimate
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.plan import Route
 from shoal.core.world import Peer, Tag, World
 from shoal.errors import BadMessage
@@ -50,7 +50,7 @@ class CodecAdapter:
         if (t + 1) % self._every or not self._world.numeric or len(self._route.devices) < 2:
             return
         mine = {"seconds": {to: seconds for (_, to), seconds in self._seen.dense_s().items()}}
-        told = await settle(self._world, self._route.devices, Tag(CODECS, t), mine, partial(self._choose, t))
+        told = await decide_at_leader(self._world, self._route.devices, Tag(CODECS, t), mine, partial(self._choose, t))
         for link, codec in _codecs(told, self._route.devices[0], t).items():
             src, _, to = link.partition(">")
             if src == self._world.me:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
-from shoal.core.decisions import letter, read
+from shoal.core.decisions import read, to_payload
 from shoal.core.world import Peer, Tag, World, only_bytes
 from shoal.errors import BadMessage
 
@@ -69,7 +69,7 @@ def checked(peer: Peer, tag: Tag, parse: Callable[[], T]) -> T:
 
 async def _send(world: World, tag: Tag, to: Peer, report: Mapping[str, Any]) -> None:
     if world.numeric:
-        await world.send(to, tag, letter(report))
+        await world.send(to, tag, to_payload(report))
     else:  # in timing mode only a message's tag arrives
         text = json.dumps(report)
         await world.send(to, replace(tag, part=(*tag.part, text)), only_bytes(len(text)))

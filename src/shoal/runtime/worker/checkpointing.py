@@ -15,7 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import checkpoint, merge, snapshot
 from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.errors import BadMessage, UserError
@@ -91,7 +91,7 @@ class Saver:
         """Write the state after `step` steps. Returns once this shard is on disk; the commit runs in the background.
 
         Args:
-            counted: as of `settle`.
+            counted: as of `decide_at_leader`.
         """
         if self.settles:
             await self.flush()
@@ -209,7 +209,7 @@ class Saver:
                 return self._failed(error)
             return {"shards": [asdict(shard) for shard in infos]}
 
-        told = await settle(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
+        told = await decide_at_leader(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
         if problem := str(told.get("problem", "")):
             for gone in (step, *told.get("oldest", ())):
                 checkpoint.withdraw(self._folder, gone)

@@ -14,12 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage, UserError
-from shoal.runtime.worker.evaluation_copy import copied, follow, twin
-from shoal.utils.tensors import Role, held, is_dense, is_given, real, roles, write_real
+from shoal.runtime.worker.evaluation_copy import copied, follow, make_evaluation_copy
+from shoal.utils.tensors import Role, held, is_base_weight, is_dense, real, roles, write_real
 
 AVERAGED = (Role.AVERAGED, Role.STATISTIC)
 CHUNK = 1 << 20
@@ -62,7 +62,7 @@ class MeanValues:
         self.buffers: dict[str, Tensor] = {}
         self.unlike: dict[str, float] = {}
         self._trained = {piece.name for block in blocks for piece in block.spec.slices}
-        self._fixed = [name for name, p in parameters.items() if name not in self._trained and not is_given(p)]
+        self._fixed = [name for name, p in parameters.items() if name not in self._trained and not is_base_weight(p)]
         self._begun = begun
 
     async def refresh(self, step: int) -> tuple[float, float]:
@@ -157,7 +157,7 @@ class MeanValues:
 
     async def _largest(self, step: int, counts: Tensor) -> Tensor:
         tag = Tag("mean", step, ("counters",))
-        return await settle(
+        return await decide_at_leader(
             self._world, self._replicas, tag, counts.cpu(), lambda reports: torch.stack(reports).amax(0)
         )
 
@@ -178,7 +178,7 @@ class MeanModel(MeanValues):
     """A second model that holds the mean over workers. `settings` are passed to `MeanValues`.
 
     Args:
-        there: passed to `twin`.
+        there: passed to `make_evaluation_copy`.
         in_place: share the trained parameters instead of copying them. They must equal the mean, and must not change
             while the copy is in use.
     """
@@ -200,7 +200,7 @@ class MeanModel(MeanValues):
             if renormed.isdisjoint(parameters):  # a lookup writes to such an embedding
                 self._shared.add(block)
                 there = {**(there or {}), **{id(p): p for p in parameters}}
-        self.copy = twin(model, there)
+        self.copy = make_evaluation_copy(model, there)
         super().__init__(world, model, blocks, parameters=dict(self.copy.named_parameters()), **settings)
 
     async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:

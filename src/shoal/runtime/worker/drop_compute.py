@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.world import Tag, World
 
 WARM_UP, MEASURED = 5, 50
@@ -98,7 +98,9 @@ class DropCompute:
         mine = torch.tensor([[*row, wait] for row, wait in zip(rows, waits, strict=True)], dtype=torch.float64)
         like = mine.new_zeros(1)
         return float(
-            await settle(world, world.peers, Tag(THRESHOLD, t), mine, _threshold_from, answer=like, ragged=True)
+            await decide_at_leader(
+                world, world.peers, Tag(THRESHOLD, t), mine, _threshold_from, answer=like, ragged=True
+            )
         )
 
 

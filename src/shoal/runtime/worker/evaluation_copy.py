@@ -11,17 +11,17 @@ from torch import Tensor, nn
 
 from shoal.utils.copies import deep_copy
 from shoal.utils.gpu import is_graphed
-from shoal.utils.tensors import is_dense, is_given, is_stand_in
+from shoal.utils.tensors import is_base_weight, is_dense, is_stand_in
 
 _PLAIN = (bool, int, float, complex, str, type(None))
 
 
-def twin(model: nn.Module, there: Mapping[int, nn.Parameter] | None = None) -> nn.Module:
+def make_evaluation_copy(model: nn.Module, there: Mapping[int, nn.Parameter] | None = None) -> nn.Module:
     """A deep copy, in evaluation mode.
 
     Tensors that a forward pass left in the model (a normalised weight, an auxiliary loss) and sparse buffers are
-    detached and cloned, since `copy.deepcopy` refuses them. Frozen base weights (see `shoal.utils.tensors.give`) never
-    change, so they are shared.
+    detached and cloned, since `copy.deepcopy` refuses them. Frozen base weights (see
+    `shoal.utils.tensors.mark_base_weight`) never change, so they are shared.
 
     Args:
         there: existing copies to use, by the `id` of the parameter.
@@ -29,7 +29,7 @@ def twin(model: nn.Module, there: Mapping[int, nn.Parameter] | None = None) -> n
     left: dict[int, Tensor] = {**(there or {})}
     left |= {id(t): t.detach().clone() for module in model.modules() for t in _results(vars(module))}
     left |= {id(b): b.detach().clone() for b in model.buffers() if not is_dense(b)}
-    left |= {id(p): p for p in model.parameters() if is_given(p)}
+    left |= {id(p): p for p in model.parameters() if is_base_weight(p)}
     made = deep_copy(model, left).eval()
     for module in filter(is_graphed, made.modules()):
         del module.forward  # it would compute with the parameters of `model`

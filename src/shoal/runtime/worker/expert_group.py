@@ -16,7 +16,7 @@ from shoal.core.plan import Plan
 from shoal.core.state import transfer
 from shoal.core.world import Message, Peer, Tag, Task, Work
 from shoal.errors import BadMessage, UserError
-from shoal.runtime.experts.placement import Home, Lodging, Name, homes
+from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, homes
 from shoal.runtime.worker.census import gather
 from shoal.runtime.worker.expert_trainer import ExpertTrainer
 from shoal.runtime.worker.group import Group
@@ -66,13 +66,13 @@ class ExpertGroup(Group):
         parts.trainer.serve()
         return await super()._begin(parts, recovery, sends)
 
-    async def _gather_holdings(self, local_experts: LocalExperts, done: int) -> dict[Peer, Lodging]:
+    async def _gather_holdings(self, local_experts: LocalExperts, done: int) -> dict[Peer, Inventory]:
         members = self._world.members
         copies = tuple((name, message.tag.step) for name, message in sorted(local_experts.copies.items()))
-        mine = Lodging(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
+        mine = Inventory(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
         return await gather(self._world, Tag(LODGING, members.since, (members.epoch,)), mine)
 
-    async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, Home]) -> None:
+    async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, ExpertPlacement]) -> None:
         """Send and receive the experts that move. A sender frees an expert once it has been sent."""
         world, me = self._world, self._world.me
         sends = list[Task[None]]()

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.plan import Plan
-from shoal.core.priority_scheduler import Room
+from shoal.core.priority_scheduler import SlotPool
 from shoal.core.world import Payload, Peer, Work, dense, only_bytes
 from shoal.runtime.experts import BACKWARD_FLOPS, FORWARD_FLOPS, Ask, Asking, Passage, Question
 from shoal.runtime.worker.compute import precision
@@ -38,7 +38,7 @@ class ExpertPass:
         samples: Sequence[int],
         *,
         model: nn.Module | None,
-        room: Room | None = None,
+        room: SlotPool | None = None,
     ) -> None:
         assert plan.experts is not None
         self._p, self._plan, self._asking, self._room = pipeline, plan, asking, room

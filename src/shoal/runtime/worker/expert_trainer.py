@@ -10,9 +10,9 @@ from typing import Any
 
 from torch import nn
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.plan import Plan
-from shoal.core.priority_scheduler import Room
+from shoal.core.priority_scheduler import SlotPool
 from shoal.core.state import Block, transfer
 from shoal.core.world import Peer, Tag, Task, Work, World, patiently
 from shoal.errors import Late
@@ -171,7 +171,7 @@ class ExpertTrainer(Trainer):
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
         self.serve()
-        model, room = None if self.pipeline.loaded is None else self.pipeline.loaded.model, Room(self._ahead)
+        model, room = None if self.pipeline.loaded is None else self.pipeline.loaded.model, SlotPool(self._ahead)
 
         def begin(m: int) -> ExpertPass:
             return ExpertPass(self.pipeline, self._plan, self._asking, t, m, micros[m], model=model, room=room)
@@ -206,4 +206,4 @@ class ExpertTrainer(Trainer):
     async def _all_done(self) -> None:
         """Wait until all peers have done their last step."""
         self.serve()
-        await settle(self._world, self._plan.peers, Tag(DONE), {}, lambda reports: {}, patient=True)
+        await decide_at_leader(self._world, self._plan.peers, Tag(DONE), {}, lambda reports: {}, patient=True)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from shoal.core.world import Key, Payload, Peer
 from shoal.errors import PeerLost
-from shoal.runtime.worker.pools import Job, Ways
+from shoal.runtime.worker.pools import FlowPaths, Job
 from shoal.runtime.worker.wire import Mask
 from shoal.utils.gpu import Number
 
@@ -19,7 +19,7 @@ Made = tuple[str, int, int]
 
 
 @dataclass(slots=True)
-class Book:
+class StepLog:
     """This peer's results in step `t`. They survive the failure of other peers.
 
     Args:
@@ -33,7 +33,7 @@ class Book:
     """
 
     t: int
-    ways: Ways
+    ways: FlowPaths
     micros: Sequence[Sequence[int]]
     made: dict[Made, dict[str, Payload]] = field(default_factory=dict)
     masks: dict[tuple[int, int, str], Mask | None] = field(default_factory=dict)

@@ -22,12 +22,12 @@ from typing import Any
 from torch import Tensor
 
 from shoal.core.plan import Edge
-from shoal.core.priority_scheduler import PriorityScheduler, Room
+from shoal.core.priority_scheduler import PriorityScheduler, SlotPool
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import Late, PeerLost
 from shoal.runtime.flows import Flow, control_messages, flows_of
-from shoal.runtime.worker.flow_log import GRADIENT, VALUE, Book, Made, last_holder_lost
+from shoal.runtime.worker.flow_log import GRADIENT, VALUE, Made, StepLog, last_holder_lost
 from shoal.runtime.worker.pipeline import Pipeline, Sending
 from shoal.runtime.worker.pools import Job, crossing
 from shoal.runtime.worker.stage import Stage
@@ -52,7 +52,7 @@ class FlowStep:
     def __init__(
         self,
         pipeline: Pipeline,
-        book: Book,
+        book: StepLog,
         ready: Ready,
         *,
         rooms: Mapping[int, int],
@@ -70,7 +70,7 @@ class FlowStep:
         self._records = records
         self._crossing = crossing(pipeline.route)
         self._last = len(self._crossing) - 1
-        self._turns, self._rooms = PriorityScheduler(self.world), {k: Room(free) for k, free in rooms.items()}
+        self._turns, self._rooms = PriorityScheduler(self.world), {k: SlotPool(free) for k, free in rooms.items()}
         self._events: dict[Made, asyncio.Event] = {}
         self._jobs: dict[Job, Task[None]] = {}
         self._busy = 0

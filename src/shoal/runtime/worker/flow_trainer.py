@@ -11,11 +11,11 @@ from shoal.core.world import Peer, Task, World
 from shoal.data import samples_of
 from shoal.runtime.flows import Finder, Flow
 from shoal.runtime.worker.compute import micro_batches
-from shoal.runtime.worker.flow_log import Book
+from shoal.runtime.worker.flow_log import StepLog
 from shoal.runtime.worker.flow_step import FlowStep
 from shoal.runtime.worker.meter import Tally
 from shoal.runtime.worker.pipeline import Pipeline
-from shoal.runtime.worker.pools import Ways, crossing, plain, pools
+from shoal.runtime.worker.pools import FlowPaths, crossing, plain, pools
 from shoal.runtime.worker.step import Ready
 from shoal.runtime.worker.trainer import Trainer
 
@@ -34,11 +34,11 @@ class FlowTrainer(Trainer):
         self._steps = 0
         self._search: tuple[Finder, Task[None]] | None = None
         self._current: FlowStep | None = None
-        self._book: Book | None = None  # of an interrupted step
+        self._book: StepLog | None = None  # of an interrupted step
         self._seconds = self._planned_seconds()
 
     @property
-    def begun(self) -> Book | None:
+    def begun(self) -> StepLog | None:
         """The log of the unfinished step, if any."""
         return self._book if self._current is None else self._current.book
 
@@ -56,14 +56,14 @@ class FlowTrainer(Trainer):
         """Take the place of `before`, from step `t` on.
 
         Args:
-            ways: the fields of `Ways`, if any peer had begun the step.
+            ways: the fields of `FlowPaths`, if any peer had begun the step.
         """
         if before is not None:
             self._seconds = before._seconds
             self.flows = [flow for flow in before.flows if all(map(contains, self._pools, flow))]
         if ways is not None:
             begun = None if before is None else before.begun
-            self._book = begun if begun is not None and begun.t == t else Book(t, Ways(*ways), self._micros(t))
+            self._book = begun if begun is not None and begun.t == t else StepLog(t, FlowPaths(*ways), self._micros(t))
 
     def _micros(self, t: int) -> list[Sequence[int]]:
         return micro_batches(self._samples(t), self.pipeline.micro)
@@ -74,7 +74,7 @@ class FlowTrainer(Trainer):
             self._current, self._book = FlowStep(self.pipeline, self._book, ready, fresh=False, **more), None
             return self._current
         flows = [self.flows[m % len(self.flows)] for m in range(len(micros))] if self.flows else None
-        book = Book(t, Ways(tuple(flows or plain(self._pools, len(micros))), self._pools), micros)
+        book = StepLog(t, FlowPaths(tuple(flows or plain(self._pools, len(micros))), self._pools), micros)
         if self._search is None and self._steps % SEARCH_EVERY == 0:
             finder = self._finder(t, len(micros))
             self._search = finder, self._world.spawn(finder.go(), "find flows")

@@ -16,7 +16,7 @@ from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.utils import slices
-from shoal.utils.tensors import is_given
+from shoal.utils.tensors import is_base_weight
 
 LARGEST = 1 << 30
 """The largest model that is gathered, in bytes of parameters."""
@@ -100,4 +100,4 @@ def _state(model: nn.Module) -> Mapping[str, Tensor]:
     """Detached parameters and buffers by name. Tied parameters appear once; frozen base weights are omitted."""
     named = [*model.named_parameters(), *model.named_buffers()]
     with torch.no_grad():
-        return {name: t.detach() for name, t in named if not is_given(t)}
+        return {name: t.detach() for name, t in named if not is_base_weight(t)}

@@ -19,7 +19,7 @@ from typing import Any, cast
 import torch
 from pydantic import TypeAdapter
 
-from shoal.core.decisions import letter, read
+from shoal.core.decisions import read, to_payload
 from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Members, Message, Peer, Tag, Task, Work, World
@@ -329,13 +329,13 @@ class Group:
         self._first[world.me] = first = max(since, min(ahead, *where))
         for peer in world.peers:
             if peer != world.me:
-                world.spawn(world.send(peer, Tag(BEGINS, since), letter(torch.tensor([first]))), BEGINS)
+                world.spawn(world.send(peer, Tag(BEGINS, since), to_payload(torch.tensor([first]))), BEGINS)
         return first
 
     async def _send_progress(self, to: Peer, sends: Sequence[Task[None]]) -> None:
         for send in sends:
             await send
-        await self._world.send(to, Tag(WHERE, self.since), letter(torch.tensor([self.doing])))
+        await self._world.send(to, Tag(WHERE, self.since), to_payload(torch.tensor([self.doing])))
 
     async def _receive_first_step(self, peer: Peer) -> None:
         tag = Tag(BEGINS, self.since)
@@ -359,7 +359,7 @@ async def finish_step(world: World, parts: Parts, t: int) -> int:
     counts = decided is not None and decided[0] == t
     for block in parts.blocks:
         finish = partial(_finish, block, decided[1]) if decided and counts else block.drop
-        await world.run(finish, Work("mend", touched_bytes=block.update_bytes, lane="update"))
+        await world.run(finish, Work("recover", touched_bytes=block.update_bytes, lane="update"))
     return t + counts
 
 

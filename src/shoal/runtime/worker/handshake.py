@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from shoal import PROTOCOL
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.world import Peer, Tag, World
 from shoal.errors import BadMessage, UserError
 from shoal.runtime.worker.initial import FIXED, GIVEN, Held, align, alike, kind_of, summary
@@ -114,9 +114,9 @@ async def agree(world: World, mine: Hello) -> int | None:
         return judge(hellos) | ({"rounded": True} if any(one.model != mine.model for one in hellos.values()) else {})
 
     told = {each.name: getattr(mine, each.name) for each in fields(mine) if each.name != "held"}
-    verdict = await settle(world, peers, Tag(HELLO), told, decide)
+    verdict = await decide_at_leader(world, peers, Tag(HELLO), told, decide)
     if verdict["problem"]:
-        raise UserError(verdict["problem"], hint=verdict["mend"])
+        raise UserError(verdict["problem"], hint=verdict["hint"])
     if verdict.get("rounded"):
         await align(world, mine.held, first=peers[0], trained=verdict["resume"] is None)
     return verdict["resume"]
@@ -129,13 +129,13 @@ def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
     for peer in sorted(hellos):
         problem, hint = _difference(leader, mine, peer, hellos[peer])
         if problem:
-            return {"problem": problem, "mend": hint, "resume": None}
+            return {"problem": problem, "hint": hint, "resume": None}
     common = set(mine.checkpoints).intersection(*(h.checkpoints for h in hellos.values()))
     if not common and any(hello.checkpoints for hello in hellos.values()):
         newest = ", ".join(f"{peer}: {max(hello.checkpoints, default='none')}" for peer, hello in hellos.items())
         hint = "copy the run's checkpoints to the machines that lack them, or start a new run without --resume"
-        return {"problem": f"no checkpoint that all peers hold (newest steps: {newest})", "mend": hint, "resume": None}
-    return {"problem": "", "mend": "", "resume": max(common, default=None)}
+        return {"problem": f"no checkpoint that all peers hold (newest steps: {newest})", "hint": hint, "resume": None}
+    return {"problem": "", "hint": "", "resume": max(common, default=None)}
 
 
 def _difference(leader: str, mine: Hello, peer: str, other: Hello) -> tuple[str, str]:

@@ -17,7 +17,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
@@ -84,7 +84,7 @@ async def align(world: World, held: Held | None, *, first: Peer, trained: bool) 
     def decide(reports: list[dict[str, str]]) -> dict[str, Any]:
         return _moves(dict(sorted(zip(members.peers, reports, strict=True), key=lambda pair: pair[0] != first)))
 
-    moves = await settle(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), mine, decide)
+    moves = await decide_at_leader(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), mine, decide)
     work, taken = Work(VALUES, lane="update"), 0
     for number, (name, (sender, text, receivers)) in enumerate(moves.items()):
         if world.me not in (sender, *receivers):

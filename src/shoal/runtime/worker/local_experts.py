@@ -59,7 +59,7 @@ class LocalExperts:
 
     def state(self, name: Name) -> Payload:
         """Serialise a local expert. Call it inside a computation."""
-        told = [transfer.told(block, (), equal=True, whole=True) for block in self.experts[name].blocks]
+        told = [transfer.export_state(block, (), equal=True, whole=True) for block in self.experts[name].blocks]
         return transfer.pack({key: value for each in told for key, value in each.items()})
 
     def move_in(self, name: Name, state: transfer.State | None, model: nn.Module | None = None) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import torch
 
-from shoal.core.decisions import collect, settle
+from shoal.core.decisions import collect, decide_at_leader
 from shoal.core.world import Tag, Task, World
 
 
@@ -60,7 +60,9 @@ class Meter:
         mine = torch.tensor(values, dtype=torch.float64)
         if self._everyone:
             like = mine.new_zeros(len(self._peers), len(values))
-            rows = [*await settle(self._world, self._peers, tag, mine, torch.stack, answer=like, patient=True)]
+            rows = [
+                *await decide_at_leader(self._world, self._peers, tag, mine, torch.stack, answer=like, patient=True)
+            ]
         else:
             rows = await collect(self._world, self._peers, tag, mine)
         if rows is not None:

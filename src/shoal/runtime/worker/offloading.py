@@ -10,12 +10,12 @@ from torch import Tensor, nn
 
 from shoal import memory
 from shoal.core.plan import BlockSpec, Segment
-from shoal.core.state.storage import Below, Home
+from shoal.core.state.storage import Home, OffloadedHome
 from shoal.core.streaming import refusal
 from shoal.core.world import Work, World
 from shoal.job import Job
 from shoal.memory import Keeper
-from shoal.utils.tensors import is_given
+from shoal.utils.tensors import is_base_weight
 
 
 class OffloadManager:
@@ -58,7 +58,7 @@ class OffloadManager:
         keeper = self._keeper(spec)
         if keeper.place is None or keeper.gradients is None:
             return None
-        return Below(keeper.place, keeper.gradients, keeper.note_writing)
+        return OffloadedHome(keeper.place, keeper.gradients, keeper.note_writing)
 
     def arrange(self, model: nn.Module, specs: Sequence[BlockSpec]) -> None:
         """Move everything that is not offloaded to the device. Call it before the buckets are built."""
@@ -98,7 +98,7 @@ class OffloadManager:
         found = {}
         for keeper, place in self._offloaded:
             for name, p in model.named_parameters():
-                if name in self._names[keeper] and not is_given(p):  # those are shared
+                if name in self._names[keeper] and not is_base_weight(p):  # those are shared
                     found[id(p)] = nn.Parameter(place.copy(p.detach()), p.requires_grad)
         return found
 

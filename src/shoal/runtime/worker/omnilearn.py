@@ -17,7 +17,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from shoal.core.decisions import settle
+from shoal.core.decisions import decide_at_leader
 from shoal.core.world import Peer, Tag, World
 
 DEAD_BAND = 0.2
@@ -122,7 +122,9 @@ class Shares:
         if world.me not in self._workers:
             return
         time, like = torch.tensor([mine], dtype=torch.float64), torch.zeros(len(self._workers), dtype=torch.int64)
-        self._take(await settle(world, self._workers, Tag(SHARES, t), time, partial(self._decide, t), answer=like))
+        self._take(
+            await decide_at_leader(world, self._workers, Tag(SHARES, t), time, partial(self._decide, t), answer=like)
+        )
 
     def _decide(self, t: int, times: Sequence[Tensor]) -> Tensor:
         """The new shares, from the time of each worker."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from shoal.core.world import Peer
 from shoal.runtime.worker.placement import Machine
-from shoal.runtime.worker.pools import Ways
+from shoal.runtime.worker.pools import FlowPaths
 from shoal.runtime.worker.resharding import Held, State
 
 
@@ -39,7 +39,7 @@ class Status:
     missing: tuple[int, ...]
     move_s: float
     leaving: bool
-    ways: Ways | None
+    ways: FlowPaths | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +60,7 @@ class Loaded:
     problem: str = ""
 
 
-def interrupted(reports: Mapping[Peer, Status], state: State | None) -> Ways | None:
+def interrupted(reports: Mapping[Peer, Status], state: State | None) -> FlowPaths | None:
     """The paths of a step that the pools can complete, because all survivors are in it and still hold their work."""
     if state is None:
         return None

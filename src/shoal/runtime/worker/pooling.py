@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from shoal.core import loading
-from shoal.core.decisions import letter, read
+from shoal.core.decisions import read, to_payload
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Tag, Work, World
 from shoal.errors import FINISHED, BadMessage, PeerError, PeerLost, UserError
@@ -55,7 +55,7 @@ from shoal.runtime.worker.placement import (
     parameters_of,
 )
 from shoal.runtime.worker.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
-from shoal.runtime.worker.pools import Ways
+from shoal.runtime.worker.pools import FlowPaths
 from shoal.runtime.worker.replication import Replicator
 from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.resharding import Shard, State, Version
@@ -175,7 +175,7 @@ class Pool(Membership):
         history, parts = self._history, self._holdings.parts
         if self._version is not None and parts is not None and self._synchronous:
             if isinstance(parts.trainer, FlowTrainer) and (parts.gate.decided or (-1,))[0] != history.done:
-                await self._world.run(parts.trainer.take_back, Work("mend", lane="update"))  # its work may be kept
+                await self._world.run(parts.trainer.take_back, Work("recover", lane="update"))  # its work may be kept
             else:
                 history.done = await finish_step(self._world, parts, history.done)
         self._keep_live()
@@ -258,7 +258,7 @@ class Pool(Membership):
         order = await world.run(partial(self._choose, reports, self._job.run.steps - step), Work("plan", slow=True))
         for peer in world.peers:
             if peer != world.me:
-                await world.send(peer, self._tag("order"), letter(asdict(order)))
+                await world.send(peer, self._tag("order"), to_payload(asdict(order)))
         return order
 
     def _make_room(self) -> None:
@@ -340,7 +340,7 @@ class Pool(Membership):
         mine: Mapping[Peer, Shard],
         machine: Machine,
         step: int,
-        ways: Ways | None,
+        ways: FlowPaths | None,
     ) -> Loaded:
         """Build this worker's part of `plan`, with the values of `state` if there is one."""
         world, job, loaded = self._world, self._job, None
@@ -351,7 +351,7 @@ class Pool(Membership):
             loaded = await world.run(partial(_load_part, active, job, plan, collect=bool(job.model.pretrained)), LOAD)
         before, parts = self._holdings.parts, assemble(active, job, plan, before=self._holdings.parts, preloaded=loaded)
         if before is not None and isinstance(before.trainer, FlowTrainer) and ways is None:
-            await world.run(lambda: [block.drop() for block in parts.blocks], Work("mend", lane="update"))
+            await world.run(lambda: [block.drop() for block in parts.blocks], Work("recover", lane="update"))
         if isinstance(parts.trainer, FlowTrainer):
             last = before.trainer if before is not None and isinstance(before.trainer, FlowTrainer) else None
             parts.trainer.go_on(last, step, ways and (ways.flows, ways.pools))

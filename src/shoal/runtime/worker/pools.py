@@ -29,7 +29,7 @@ def crossing(route: Route) -> list[list[Edge]]:
 
 
 @dataclass(frozen=True, slots=True)
-class Ways:
+class FlowPaths:
     """The path of every micro-batch of a step: `flows` gives each stage's peer, and `pools` its possible substitutes.
 
     Peers that know of the same failures derive the same substitutes without communicating.

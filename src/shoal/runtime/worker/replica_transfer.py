@@ -67,7 +67,7 @@ def _state(parts: Parts, move: Transfer) -> transfer.State:
     assert move.block is not None
     block = parts.blocks[move.block]
     traits = _traits(parts, block, move)
-    return transfer.told(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
+    return transfer.export_state(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
 
 
 def _install(

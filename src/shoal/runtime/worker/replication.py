@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from pydantic import TypeAdapter, ValidationError
 
-from shoal.core.decisions import letter, read
+from shoal.core.decisions import read, to_payload
 from shoal.core.state import checkpoint
 from shoal.core.state.checkpoint import Found, ShardInfo
 from shoal.core.world import Peer, Tag, Work, World, dense
@@ -232,7 +232,7 @@ class Replicator:
         world, members = self.world, sorted(self.hosts)
         for peer in members if world.me in self.writers else ():
             if peer != world.me:
-                await world.send(peer, self._tag(HEADER, step), letter(mine, counted=False))
+                await world.send(peer, self._tag(HEADER, step), to_payload(mine, counted=False))
         headers = {peer: mine if peer == world.me else await self._header(peer, step) for peer in self.writers}
         if failed := [str(header["problem"]) for header in headers.values() if "problem" in header]:
             return failed[0]

@@ -14,7 +14,7 @@ from operator import or_
 
 from torch import Tensor
 
-from shoal.core.decisions import letter, read
+from shoal.core.decisions import read, to_payload
 from shoal.core.state import Block, merge, snapshot, transfer
 from shoal.core.state.layout import slice_key
 from shoal.core.world import Payload, Peer, Tag, Work, World
@@ -148,7 +148,7 @@ async def take(
         complete = not names or (state.version.equal and local.issuperset(names))
         remote = {} if complete else {shard: peer for shard, peer in source.items() if peer != world.me}
         for shard, peer in remote.items():
-            await world.send(peer, _tag(world, WANT), letter({"shard": shard, "names": names}))
+            await world.send(peer, _tag(world, WANT), to_payload({"shard": shard, "names": names}))
         came = [await world.recv(_tag(world, GIVE), source=peer, within=TRANSFER_S) for peer in remote.values()]
         try:
             await world.run(partial(_install, parts, block, names, here, [*map(transfer.unpack, came)]), work)
@@ -160,7 +160,7 @@ async def release(world: World, holders: Iterable[Peer]) -> None:
     """Tell the `holders` that this worker has no more requests."""
     for peer in holders:
         if peer != world.me:
-            await world.send(peer, _tag(world, WANT), letter({}))
+            await world.send(peer, _tag(world, WANT), to_payload({}))
 
 
 def _tag(world: World, kind: str) -> Tag:

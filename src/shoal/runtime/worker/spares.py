@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
-from shoal.core.decisions import letter, read
+from shoal.core.decisions import read, to_payload
 from shoal.core.world import Peer, Tag, Task, World
 from shoal.errors import BadMessage, Late
 from shoal.runtime.worker.reporting import Report
@@ -58,7 +58,9 @@ class Notices:
         """Does nothing except at the leader."""
         world, tag = self._world, self._next()
         self._sends = [task for task in self._sends if not task.done()]
-        self._sends += [world.spawn(world.send(to, tag, letter(notice, counted=False)), NOTICE) for to in self._spares]
+        self._sends += [
+            world.spawn(world.send(to, tag, to_payload(notice, counted=False)), NOTICE) for to in self._spares
+        ]
 
     async def end(self, clock: int, step: int | None, *, over: bool) -> None:
         """The epoch has ended when `World.regroup` was given `clock`."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection
 
 import torch
 
-from shoal.core.decisions import letter
+from shoal.core.decisions import to_payload
 from shoal.core.world import Message, Payload, Tag, World, patiently
 
 ASK, WHEN, AT, AFTER = "stop-ask", "stop-when", "stop-at", "stop-after"
@@ -157,7 +157,7 @@ class Stopping:
 def _number(value: int, about: int = STOP) -> Payload:
     """A message with `value`. Only stop messages count as traffic, so that a run and its simulation, whose clocks
     differ, send the same number of bytes."""
-    return letter(torch.tensor([value]), counted=about == STOP)
+    return to_payload(torch.tensor([value]), counted=about == STOP)
 
 
 def _read(message: Message) -> int:

@@ -24,7 +24,7 @@ from shoal.runtime.worker.membership import Membership
 from shoal.runtime.worker.meter import Meter, Tally
 from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.stopping import Stopping
-from shoal.utils.tensors import is_given
+from shoal.utils.tensors import is_base_weight
 
 
 class Training:
@@ -339,7 +339,7 @@ class Training:
             return ""
         model = self.parts.loaded.model
         legacy = self._job.model.kernels == "legacy"  # the recorded digests of earlier versions cover frozen weights
-        tensors = [*(p for p in model.parameters() if legacy or not is_given(p)), *model.buffers()]
+        tensors = [*(p for p in model.parameters() if legacy or not is_base_weight(p)), *model.buffers()]
         digest = await self._world.run(partial(loading.digest_of, tensors), Work("digest", lane="update", slow=True))
         self._world.event("digest", step=done, digest=digest)
         return digest

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
-from shoal.core.streaming import blocks_below
+from shoal.core.streaming import offloading_devices
 from shoal.core.world import World
 from shoal.errors import ShoalError
 from shoal.job import Job
@@ -67,7 +67,7 @@ def rehearse(
         paces: as for `Simulation`.
     """
     settings, numeric = WorldSettings.of(job), not timing
-    how = {"numeric": numeric, "jitter": jitter(job), "blocks_below": blocks_below(plan), "paces": paces}
+    how = {"numeric": numeric, "jitter": jitter(job), "blocks_below": offloading_devices(plan), "paces": paces}
     simulation = Simulation(cluster, settings, faults=faults, open=open, **how)
 
     raised: list[tuple[Exception, str]] = []

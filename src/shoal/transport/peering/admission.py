@@ -2,7 +2,7 @@
 
 A newcomer presents its invitation to a member. The reply makes it a member too: it contains the run credentials, the
 addresses of other peers and the manifest of the run's artifacts. From then on the newcomer presents a ticket that is
-bound to its key. `Doorkeeper` implements both sides.
+bound to its key. `AdmissionControl` implements both sides.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def read_greeting(said: bytes) -> Greeting | Refused:
     return it if it.speaks == SPEAKS else Refused(f"speaks version {it.speaks} of the greeting, not {SPEAKS}")
 
 
-class Doorkeeper:
+class AdmissionControl:
     """The admission control of one peer; implements `shoal.transport.peering.Door`.
 
     Args:

@@ -1,8 +1,8 @@
 """Downloads the artifacts that a newcomer needs, in pieces from several members at once.
 
 An artifact is named by the SHA-256 of its pieces' SHA-256s. Every piece is verified whichever peer sent it, and an
-interrupted download resumes from the pieces on disk. Members keep artifacts in a `Shelf`; `Downloader` requests and
-serves pieces at a lower priority than training traffic.
+interrupted download resumes from the pieces on disk. Members keep artifacts in an `ArtifactStore`; `Downloader`
+requests and serves pieces at a lower priority than training traffic.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def _silent(done: int, of: int) -> None:
     """Report no progress."""
 
 
-class Shelf:
+class ArtifactStore:
     """The artifacts that this peer serves, by name."""
 
     def __init__(self) -> None:
@@ -122,7 +122,7 @@ class Downloader:
         shelf: the artifacts to serve.
     """
 
-    def __init__(self, give: Give, shelf: Shelf) -> None:
+    def __init__(self, give: Give, shelf: ArtifactStore) -> None:
         self._give, self._shelf = give, shelf
         self.sources: set[Peer] = set()
         """The connected members."""

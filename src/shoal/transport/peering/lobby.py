@@ -18,9 +18,9 @@ from shoal.errors import PeerLost
 from shoal.transport import Frame
 from shoal.transport._protocol import OnFrame, OnLost
 from shoal.transport.peering._protocol import Links, OnMet
-from shoal.transport.peering.admission import Doorkeeper, Part, expelled_text
+from shoal.transport.peering.admission import AdmissionControl, Part, expelled_text
 from shoal.transport.peering.delegating import DelegatingLinks
-from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, Downloader, Shelf
+from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, ArtifactStore, Downloader
 from shoal.transport.peering.keys import key_part
 
 _REVOKED, _EXPELLED, _DOING = "lobby/revoked", "lobby/expelled", "lobby/doing"
@@ -40,14 +40,14 @@ class Lobby(DelegatingLinks):
         door: the admission control of `links`.
         shelf: the artifacts to serve.
         on_revoked: called with the names of newly revoked invitations.
-        on_expelled: called with newly expelled peers, in the form of `Doorkeeper.expelled`.
+        on_expelled: called with newly expelled peers, in the form of `AdmissionControl.expelled`.
     """
 
     def __init__(
         self,
         links: Links,
-        door: Doorkeeper,
-        shelf: Shelf,
+        door: AdmissionControl,
+        shelf: ArtifactStore,
         *,
         on_revoked: Callable[[list[str]], None] = unheard,
         on_expelled: Callable[[dict[str, str]], None] = unheard,

@@ -1,7 +1,7 @@
 """One relay for several runs, which share only its key and port.
 
-Each run has its own credentials, `Doorkeeper` and `Lobby`. A host registers a run by sending its credentials together
-with the registration line that the relay printed. That line alone admits to no run.
+Each run has its own credentials, `AdmissionControl` and `Lobby`. A host registers a run by sending its credentials
+together with the registration line that the relay printed. That line alone admits to no run.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from shoal.core.world import Peer
 from shoal.transport import Frame, OnFrame, OnLost
 from shoal.transport.peering._protocol import Admitted, Links, OnMet, Refused
-from shoal.transport.peering.admission import Doorkeeper, Greeting, read_greeting
+from shoal.transport.peering.admission import AdmissionControl, Greeting, read_greeting
 from shoal.transport.peering.delegating import DelegatingLinks
 from shoal.transport.peering.invitation import RunCredentials
 from shoal.transport.peering.keys import KEY_BYTES
@@ -25,7 +25,7 @@ class RunLinks(DelegatingLinks):
     on_lost: OnLost
     on_met: OnMet
 
-    def __init__(self, links: Links, door: Doorkeeper) -> None:
+    def __init__(self, links: Links, door: AdmissionControl) -> None:
         super().__init__(links)
         self.door = door
 
@@ -47,13 +47,13 @@ class Relay:
 
     def __init__(
         self,
-        main: Doorkeeper,
+        main: AdmissionControl,
         issuers: Sequence[RunCredentials],
         register: Callable[[RunCredentials, float | None], None],
     ) -> None:
         self._main, self._issuers, self._register = main, issuers, register
-        self._shares: dict[Doorkeeper, RunLinks] = {}
-        self._judged: dict[bytes, Doorkeeper] = {}  # until the greeting has been answered
+        self._shares: dict[AdmissionControl, RunLinks] = {}
+        self._judged: dict[bytes, AdmissionControl] = {}  # until the greeting has been answered
         self._admitted: dict[Peer, RunLinks] = {}
         self._connected: dict[Peer, RunLinks] = {}
 
@@ -62,12 +62,12 @@ class Relay:
         self._links = links
         await links.start(on_frame=self._arrived, on_lost=self._lost, on_met=self._met)
 
-    def add(self, door: Doorkeeper) -> RunLinks:
+    def add(self, door: AdmissionControl) -> RunLinks:
         """Serve the run of `door`."""
         share = self._shares[door] = RunLinks(self._links, door)
         return share
 
-    def remove(self, door: Doorkeeper) -> None:
+    def remove(self, door: AdmissionControl) -> None:
         """Stop serving a run that has no connections."""
         del self._shares[door]
 
