@@ -221,13 +221,13 @@ def test_a_killed_run_is_shown_as_far_as_it_went(folder: RunFolder) -> None:
 
 
 def test_who_came_left_and_was_lost_is_told(folder: RunFolder) -> None:
-    """Somebody from elsewhere is on the map, though no cluster file knows him."""
-    came = {"at": 5.5, "kind": "members", "step": 5, "peers": ["a", "b", "carl-7"], "came": ["carl-7"], "left": []}
-    logged(folder, 30, came, {"at": 9.0, "kind": "peer-lost", "peer": "carl-7", "step": 8, "why": "silent"})
+    """A member that is not in the cluster file is on the map too."""
+    came = {"at": 5.5, "kind": "members", "step": 5, "peers": ["a", "b", "node-c"], "came": ["node-c"], "left": []}
+    logged(folder, 30, came, {"at": 9.0, "kind": "peer-lost", "peer": "node-c", "step": 8, "why": "silent"})
     with folder.spans("a").open("a") as file:
-        file.write('{"lane":"send","name":"x","start":6.1,"stop":6.2,"args":{"to":"carl-7","bytes":5000,"step":6}}\n')
+        file.write('{"lane":"send","name":"x","start":6.1,"stop":6.2,"args":{"to":"node-c","bytes":5000,"step":6}}\n')
     page = page_of(folder)
-    assert "came carl-7" in page.text and "peer carl-7, step 8, why silent" in page.text
+    assert "came node-c" in page.text and "peer node-c, step 8, why silent" in page.text
     assert "elsewhere" in page.text and "5 kB" in page.text
 
 
@@ -239,29 +239,29 @@ def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
     (tmp_path / "job.toml").write_text(JOB)
     host, guest = (
-        begin(tmp_path / "job.toml", label=label, workers=2, runs=tmp_path / label) for label in ("anna", "bo")
+        begin(tmp_path / "job.toml", label=label, workers=2, runs=tmp_path / label) for label in ("node-a", "node-b")
     )
     guest.folder.plan.write_text(host.folder.plan.read_text())
     for made in (host, guest):
-        came = {"at": 5.5, "kind": "members", "step": 5, "came": ["carl-7"], "left": [], "again": 3}
+        came = {"at": 5.5, "kind": "members", "step": 5, "came": ["node-c"], "left": [], "again": 3}
         logged(made.folder, 30, came, peers=made.workers)
         page = page_of(made.folder)
-        assert "30 of 30" in page.text and "came carl-7, again 3" in page.text
+        assert "30 of 30" in page.text and "came node-c, again 3" in page.text
         assert all(f"{worker}\n1 s" in page.text for worker in made.workers)
-        assert "carl-7\n" not in page.text.partition("Workers")[2].partition("What happened")[0]
+        assert "node-c\n" not in page.text.partition("Workers")[2].partition("What happened")[0]
         heard = Spent(steps=20, step_s=1.5, computing_s=1.25, waiting_s={made.workers[0]: 0.125}, sent_bytes={})
-        NetworkFolder(made.folder.root).note_spent(made.workers[0], {"carl-7": heard, made.workers[1]: heard})
+        NetworkFolder(made.folder.root).note_spent(made.workers[0], {"node-c": heard, made.workers[1]: heard})
         workers = page_of(made.folder).text.partition("Workers")[2]
         assert (
-            all(f"{worker}\n1 s" in workers for worker in made.workers) and "carl-7\n1.5 s\n1.25 s\n0.125 s" in workers
+            all(f"{worker}\n1 s" in workers for worker in made.workers) and "node-c\n1.5 s\n1.25 s\n0.125 s" in workers
         )
         found = explain(made.folder)
         assert {worker.peer: worker.computing_s for worker in found.workers} == pytest.approx(
-            {"carl-7": 1.25, **dict.fromkeys(made.workers, 0.2)}
+            {"node-c": 1.25, **dict.fromkeys(made.workers, 0.2)}
         )
         assert found.step_s == pytest.approx(1.0) and len(found.steps) == 29 and not found.path
         lines = "\n".join(explanation_lines(found))
-        assert re.search(rf"^carl-7 +1.25 s +0.125 s for {made.workers[0]}$", lines, re.MULTILINE)
+        assert re.search(rf"^node-c +1.25 s +0.125 s for {made.workers[0]}$", lines, re.MULTILINE)
         with pytest.raises(UserError, match="cannot be replayed"):
             explain(made.folder, what_if=["codec int8"])
 
