@@ -172,7 +172,8 @@ def owed(partitions: Iterable[Iterable[bool]]) -> bool:
     """Whether all members must repeat periodic work that a failure interrupted.
 
     Args:
-        partitions: per lineage and member, whether that member missed the work. One lineage that completed it is enough:
+        partitions: per lineage and member, whether that member missed the work. One lineage that completed it is
+        enough:
             when partitions merge, the larger one arrives uninterrupted and has already reported and saved.
     """
     missing = [any(partition) for partition in partitions]
