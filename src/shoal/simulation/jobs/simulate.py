@@ -82,7 +82,7 @@ def rehearse(
             nonlocal begun, taking_part
             if report.kind == "start":
                 begun, taking_part = begun + 1, True
-            if not open or (world.me == world.members.leader and (begun == 1 or report.kind != "start")):
+            if not open or (begun == 1 if report.kind == "start" else world.me == world.members.leader):
                 tell(report)
 
         try:
