@@ -24,5 +24,5 @@ from shoal.runtime.launch.prepare import prepare
 def test_a_run_says_which_gpus_it_uses(
     tiny_job: Path, monkeypatch: pytest.MonkeyPatch, gpus: int, workers: int | None, said: str
 ) -> None:
-    monkeypatch.setattr(slots, "gpus", lambda: tuple(slots.Card(f"GPU-{n}", 16e9) for n in range(gpus)))
+    monkeypatch.setattr(slots, "gpus", lambda: tuple(slots.GpuInfo(f"GPU-{n}", 16e9) for n in range(gpus)))
     assert _opening_line(prepare(tiny_job, workers=workers)).endswith(said)

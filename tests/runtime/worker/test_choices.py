@@ -117,7 +117,10 @@ def test_servers_get_no_samples(make_job: MakeJob) -> None:
         ("{name='parameter-server', staleness='often'}", "mixing.staleness: no such choice"),
         ("{name='gossip', topology='ring', order='sideways'}", "adapt-then-combine"),
         ("{name='hop', topology='complete', backup=1}", "mixing.backup: without tokens.*write mixing.max_gap"),
-        ("{name='hop', topology='complete', max_gap=3, skip=1}", "mixing.skip: all wait.*write mixing.backup = 1"),
+        (
+            "{name='hop', topology='complete', max_gap=3, skip=1}",
+            "mixing.skip: neighbours wait for every step.*write mixing.backup = 1",
+        ),
     ],
 )
 def test_options_that_cannot_be(job_file: Path, mixing: str, said: str) -> None:
