@@ -82,7 +82,7 @@ def test_matrices_from_a_file(shoal: Shoal, tmp_path: Path) -> None:
         (["base-k-plus-1", "--set", "k=0"], "must be at least 1"),
         (["ring", "--set", "k=0"], "unknown key"),
         (["graph"], "one of edges and file is needed"),
-        (["graph", "--set", "edges=[[0,1],[2,3]]", "--workers", "4"], "2 pieces"),
+        (["graph", "--set", "edges=[[0,1],[2,3]]", "--workers", "4"], "2 disconnected components"),
         (["matrices", "--workers", "2", "--set", "steps=[[[1,0],[0.5,0.5]]]"], "a column of W must sum to 1"),
         (["ring", "--bytes", "100"], "needs a unit"),
         (["fmmd", "--workers", "6", "--set", "links=2"], "write 5 or more"),

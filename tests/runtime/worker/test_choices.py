@@ -116,7 +116,7 @@ def test_servers_get_no_samples(make_job: MakeJob) -> None:
         ("{name='diloco', period=5, overlap=5}", "the mean must arrive before the next one is sent, after 5 steps"),
         ("{name='parameter-server', staleness='often'}", "mixing.staleness: no such choice"),
         ("{name='gossip', topology='ring', order='sideways'}", "adapt-then-combine"),
-        ("{name='hop', topology='complete', backup=1}", "mixing.backup: without tokens.*write mixing.max_gap"),
+        ("{name='hop', topology='complete', backup=1}", "mixing.backup: without max_gap.*write mixing.max_gap"),
         (
             "{name='hop', topology='complete', max_gap=3, skip=1}",
             "mixing.skip: neighbours wait for every step.*write mixing.backup = 1",
