@@ -37,8 +37,10 @@ def test_how_others_spend_their_time_is_kept_when_they_have_gone(tmp_path: Path)
         one.say({"doing": "training", "spent": told.told()})
         odd.say({"doing": "training", "spent": ["<b>"]})
         two = await run.peer("two", make=partial(StatusLobby, network=network, doing=WorkerStatus(9)))
-        await asyncio.sleep(0.01)
-        two._write()
+        async with asyncio.timeout(20):
+            while not network.spent():
+                await asyncio.sleep(0.01)
+                two._write()
         run.cables.cut(one.me, two.me)
         await asyncio.sleep(0.05)
         two._write()

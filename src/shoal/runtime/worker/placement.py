@@ -154,7 +154,7 @@ class Chooser:
         before_planning: called each time before the planner runs.
     """
 
-    def __init__(self, job: Job, before_planning: Callable[[], None]) -> None:
+    def __init__(self, job: Job, before_planning: Callable[[], None] = lambda: None) -> None:
         self._job, self._before_planning, self._answers = job, before_planning, dict[str, Plan | UserError]()
 
     def choose(
