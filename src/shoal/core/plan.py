@@ -276,7 +276,7 @@ class Plan:
         """The routes that share no device with an earlier one."""
         return tuple(r for r in self.routes if all(self.route_of(device) is r for device in r.devices))
 
-    @cached_property  # every simulated worker asks, and there may be a thousand
+    @cached_property  # called by each of up to a thousand simulated workers
     def _route_by_device(self) -> Mapping[str, Route]:
         return {segment.device: route for route in reversed(self.routes) for segment in route.segments}
 

@@ -1,7 +1,7 @@
 """Locates tensors in checkpoint files, and reads or writes them one at a time.
 
 Files are read into ordinary memory and never mapped: the libraries' private mappings count as a process's own memory,
-and the pages that were touched stay resident. Reading what a partial file (`shoal.utils.pieces`) lacks is an error.
+and the pages that were touched stay resident. Reading bytes that a partial file (`shoal.utils.pieces`) lacks fails.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class Stored:
 
 
 Source = Stored | Tensor
-"""Also a tensor or placeholder: the ``torch.save`` format before PyTorch 1.6 has to be read whole."""
+"""A tensor in a file, or a tensor or placeholder in memory: files from before PyTorch 1.6 must be read whole."""
 
 
 def read(source: Source, dtype: torch.dtype | None = None) -> Tensor:

@@ -77,7 +77,6 @@ class Chain:
         other_bytes: prefix sums of the bytes of frozen parameters and buffers.
         travellers: tensors that cross layer boundaries, in graph order.
         plain, checkpointed: activation sizes without and with per-block checkpointing (None if unavailable).
-        plain, checkpointed: the layers' activations; the latter if stages checkpoint block by block, else None.
     """
 
     def __init__(self, problem: Problem) -> None:

@@ -68,7 +68,7 @@ def data_layers(graph: OpGraph) -> tuple[int, int]:
         inner = [k for edge in shared for k in (edge.source, *edge.targets) if k not in ends]
         if not inner:
             break
-        # From whichever end it is nearer to, the data nodes take it, and what lies between.
+        # The data nodes take this stage and all stages between it and the nearer end of the model.
         depth = min(inner, key=lambda k: min(k, len(stages) - 1 - k))
         if depth <= len(stages) - 1 - depth:
             first += depth

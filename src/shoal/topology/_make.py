@@ -27,7 +27,7 @@ def make(chosen: Chosen) -> Topology:
 def settle(chosen: Chosen, *, base: Path, peers: Sequence[Peer], underlay: Callable[[], Underlay]) -> Chosen:
     """Resolve `chosen` into a form that is identical on every worker: read its files and compute its design.
 
-    A topology module that needs this defines a function of the same name.
+    A topology module that needs this defines its own ``settle``.
 
     Args:
         base: the directory for relative paths.

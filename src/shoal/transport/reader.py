@@ -8,9 +8,11 @@ from shoal.transport.frame import LIMITS, PREFIX, Frame, Limits, blank, check, f
 
 
 class Reader:
-    """Args:
-    receive: like ``recv_into``: reads at least one byte and returns the count. Raises at the end of the stream.
-    pin: receive into page-locked memory, for asynchronous copies to a GPU.
+    """Reads frames from one byte stream.
+
+    Args:
+        receive: like ``recv_into``: reads at least one byte and returns the count. Raises at the end of the stream.
+        pin: receive into page-locked memory, for asynchronous copies to a GPU.
     """
 
     def __init__(

@@ -165,8 +165,10 @@ class _Connection:
 
 
 class Streams:
-    """Args:
-    limits: bounds on the allocation for one received frame.
+    """One peer's TCP connections.
+
+    Args:
+        limits: bounds on the allocation for one received frame.
     """
 
     def __init__(self, *, limits: Limits = LIMITS) -> None:

@@ -149,7 +149,7 @@ def _files(seam: str) -> Mapping[str, Path]:
     return _scan(folder, folder.stat().st_mtime_ns)
 
 
-@cache  # every simulated worker asks, and there may be a thousand
+@cache  # called by each of up to a thousand simulated workers
 def _scan(folder: Path, changed_ns: int) -> Mapping[str, Path]:
     paths = sorted(p for p in folder.glob("*.py") if not p.name.startswith("_") and _is_strategy(p))
     return {path.stem.replace("_", "-"): path for path in paths}

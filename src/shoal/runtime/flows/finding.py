@@ -33,11 +33,13 @@ DRAWN = 1024
 
 
 class Finder:
-    """Args:
-    pools: the peers of each stage, sorted; the first and the last are the data nodes.
-    count: micro-batches of a step.
-    seconds: this peer's forward and backward time for one micro-batch, over all its stages.
-    nbytes: each stage's output size per micro-batch.
+    """One peer's part in the search for flows.
+
+    Args:
+        pools: the peers of each stage, sorted; the first and the last are the data nodes.
+        count: micro-batches of a step.
+        seconds: this peer's forward and backward time for one micro-batch, over all its stages.
+        nbytes: each stage's output size per micro-batch.
     """
 
     def __init__(

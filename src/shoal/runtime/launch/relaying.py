@@ -131,7 +131,7 @@ class RelayServer:
             del self._runs[idle]
             self._relay.remove(idle)
             shutil.rmtree(self._folder / idle.charter.run.hex(), ignore_errors=True)
-        with suppress(OSError):  # a full disk: the host is told that there is no room
+        with suppress(OSError):  # a full disk: the host is notified that there is no space
             (folder := self._folder / charter.run.hex()).mkdir(parents=True, exist_ok=True)
             network = NetworkFolder(folder).make(charter)
             network.note_clock(None if now is None else now - time.time())

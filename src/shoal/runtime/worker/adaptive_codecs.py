@@ -25,10 +25,12 @@ LEAST_BYTES = 4096
 
 
 class CodecAdapter:
-    """Args:
-    samples: micro-batch size.
-    policy: chooses the codecs.
-    every: steps between two selections.
+    """Adapts the codecs of one peer's outgoing links.
+
+    Args:
+        samples: micro-batch size.
+        policy: chooses the codecs.
+        every: steps between two selections.
     """
 
     def __init__(self, world: World, route: Route, wire: Wire, *, samples: int, policy: Policy, every: int) -> None:

@@ -91,7 +91,7 @@ class Saver:
         """Write the state after `step` steps. Returns once this shard is on disk; the commit runs in the background.
 
         Args:
-            counted: as of `decide_at_leader`.
+            counted: as for `decide_at_leader`.
         """
         if self.settles:
             await self.flush()

@@ -22,10 +22,12 @@ from shoal.runtime.worker.pipeline import Pipeline
 
 
 class ExpertPass:
-    """Args:
-    m: number of the micro-batch.
-    model: provides the router and the dense layers; None in timing mode.
-    room: limits the micro-batches in flight. None: an evaluation, which waits for all live peers.
+    """Runs one micro-batch and exchanges its tokens with the peers that host the experts.
+
+    Args:
+        m: number of the micro-batch.
+        model: provides the router and the dense layers; None in timing mode.
+        room: limits the micro-batches in flight. None: an evaluation, which waits for all live peers.
     """
 
     def __init__(

@@ -138,7 +138,7 @@ class ExpertTrainer(Trainer):
         return sends
 
     async def _exchange(self, t: int, *, to: Collection[Peer], of: Collection[Peer]) -> None:
-        """Once all have done `t` steps, send the local experts to `to` and receive those of the peers `of`."""
+        """After all peers' first `t` steps, send the local experts to `to` and receive those of the peers `of`."""
         sends = await self._copy(t, to, LAST)
         assert self._plan.experts is not None
         for n, layer in enumerate(self._plan.experts.layers):

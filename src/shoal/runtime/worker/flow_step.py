@@ -3,7 +3,7 @@
 A peer keeps the activations and gradients that it sends until the step ends. When a peer fails, a substitute from its
 pool redoes its work: it requests the input from the previous stage and the gradient from the next. No other peer
 recomputes anything, whether the failure came in the forward pass, in the backward pass or afterwards. Substitutes are a
-function of the set of failed peers (`Ways.holder`), so choosing them needs no communication.
+function of the set of failed peers (`FlowPaths.holder`), so choosing them needs no communication.
 
 Without failures results are pushed along the flow. Transfers from or to a substitute are requested (`WANT`). The step
 ends when all live peers have told the leader that they are idle, and all know of the same failures.

@@ -58,8 +58,10 @@ _MEMBER_STATES = TypeAdapter(MemberState)
 
 
 class Group:
-    """Args:
-    plan: the run's initial plan.
+    """One member's view of the replica group.
+
+    Args:
+        plan: the run's initial plan.
 
     Raises:
         UserError: the job uses a feature that cannot survive a failure.
@@ -212,7 +214,7 @@ class Group:
         return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
 
     def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
-        """Train as `choice` says."""
+        """Apply `choice`."""
         self.plan = planned(self.plan, choice, adaptive=self._adaptive)
         parts.trainer.pace.begin(tuner, choice)
         if self._adaptive:

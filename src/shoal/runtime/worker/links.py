@@ -31,14 +31,14 @@ class LinkMeter:
         self._world, self._measured = world, dict[Peer, Link]()
 
     def unmeasured(self) -> list[Peer]:
-        """Members to whom `measure` should send."""
+        """The members whose links `measure` should time."""
         world = self._world
         at, count = world.peers.index(world.me), len(world.peers)
         successors = [world.peers[(at + k) % count] for k in range(1, min(count, 1 + ROUNDS))]
         return [p for p in successors if p not in self._measured and math.isinf(world.link(p).bandwidth_bytes_per_s)]
 
     async def measure(self, wanted: Mapping[Peer, Collection[Peer]]) -> None:
-        """All members call this together, each with everybody's `unmeasured`."""
+        """A collective call; `wanted` is every member's result of `unmeasured`."""
         world = self._world
         at, count = world.peers.index(world.me), len(world.peers)
         for k in range(1, min(count, 1 + ROUNDS)):

@@ -23,10 +23,12 @@ Optimizer = Callable[[nn.Parameter, bool], torch.optim.Optimizer]
 
 
 class LocalExperts:
-    """Args:
-    plan: the run's initial plan, whose buckets define the experts.
-    blocks: the buckets of the local experts.
-    model: None in timing mode.
+    """The experts that this peer hosts, and its backups of others.
+
+    Args:
+        plan: the run's initial plan, whose buckets define the experts.
+        blocks: the buckets of the local experts.
+        model: None in timing mode.
     """
 
     def __init__(self, plan: Plan, blocks: Sequence[Block], model: nn.Module | None, optimizer: Optimizer) -> None:

@@ -21,7 +21,11 @@ MEET = "factors-meet"
 
 
 class AlternatingPhases:
-    """Args: steps: the length of a phase."""
+    """Alternates between training the two LoRA factors.
+
+    Args:
+        steps: the length of a phase.
+    """
 
     def __init__(self, world: World, steps: int) -> None:
         self._world, self._steps = world, steps

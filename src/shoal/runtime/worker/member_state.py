@@ -173,8 +173,7 @@ def owed(partitions: Iterable[Iterable[bool]]) -> bool:
 
     Args:
         partitions: per lineage and member, whether that member missed the work. One lineage that completed it is
-        enough:
-            when partitions merge, the larger one arrives uninterrupted and has already reported and saved.
+            enough: when partitions merge, the larger one arrives uninterrupted and has already reported and saved.
     """
     missing = [any(partition) for partition in partitions]
     return bool(missing) and all(missing)
@@ -289,7 +288,11 @@ def _transfers(
     sizes: Sequence[int],
     averaged: Collection[str],
 ) -> Iterator[Transfer]:
-    """Args: averaged: the lineages in which every member contributes its model."""
+    """The state transfers of a recovery plan.
+
+    Args:
+        averaged: the lineages in which every member contributes its model.
+    """
     busy = dict.fromkeys(reports, 0.0)  # seconds of transfers queued on each uplink
 
     def nearest(to: Peer, holders: Sequence[Peer], size: int) -> Peer:

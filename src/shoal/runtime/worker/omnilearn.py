@@ -25,10 +25,12 @@ SHARES, SHARE = "shares", "share"
 
 
 class BatchController:
-    """Args:
-    shares: samples of each worker; their sum is kept.
-    minimum, maximum: bounds of a share.
-    dead_band: changes below this fraction of the target are ignored.
+    """Adjusts each worker's share of the batch from measured compute times.
+
+    Args:
+        shares: samples of each worker; their sum is kept.
+        minimum, maximum: bounds of a share.
+        dead_band: changes below this fraction of the target are ignored.
 
     Raises:
         ValueError: no whole numbers within the bounds have that sum.

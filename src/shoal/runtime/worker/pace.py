@@ -32,7 +32,11 @@ PROBE_EVERY, PROBE_STEPS = 20, 1.5
 
 
 class Pace:
-    """Args: steps: the length of the run."""
+    """Tracks this member's compute speed.
+
+    Args:
+        steps: the length of the run.
+    """
 
     def __init__(self, world: World, steps: int) -> None:
         self._world, self._steps = world, steps

@@ -304,7 +304,11 @@ def _cannot_write(peer: Peer, error: OSError | UserError) -> str:
 
 
 class ReplicatingSaver(Saver):
-    """Args: on_begin: called with each checkpoint's step and start time, before it is replicated."""
+    """A `Saver` that also copies each checkpoint to other members.
+
+    Args:
+        on_begin: called with each checkpoint's step and start time, before it is replicated.
+    """
 
     def __init__(
         self,

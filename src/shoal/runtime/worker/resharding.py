@@ -44,7 +44,11 @@ class Version:
 
     @classmethod
     def of(cls, name: str, contents: Mapping[Peer, Collection[str]], *, equal: bool) -> Version:
-        """Args: contents: shard → the names of its parameters and buffers."""
+        """The version whose shards have these `contents`.
+
+        Args:
+            contents: shard → the names of its parameters and buffers.
+        """
         if not equal:  # every shard counts
             contents = {peer: [peer] for peer in contents}
         bit = {each: 1 << n for n, each in enumerate(sorted({each for names in contents.values() for each in names}))}

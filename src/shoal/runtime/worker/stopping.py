@@ -25,11 +25,13 @@ OVER, STOP, SAVE = 0, 1, 2
 
 
 class Stopping:
-    """Args:
-    should_stop: polled between steps; true once this peer was asked to stop from outside.
-    last_step: after which all peers stop anyway.
-    save_every: seconds from one checkpoint to the next; infinite: none by the clock.
-    saves: steps after which all peers save anyway.
+    """One peer's side of the agreement on when to stop or save.
+
+    Args:
+        should_stop: polled between steps; true once this peer was asked to stop from outside.
+        last_step: after which all peers stop anyway.
+        save_every: seconds from one checkpoint to the next; infinite: none by the clock.
+        saves: steps after which all peers save anyway.
     """
 
     def __init__(

@@ -39,11 +39,13 @@ SIZES = 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """Args:
-    shares: samples of a step; 0 for a spare.
-    options: of the mixing `ADAPTIVE`; None: local steps, or the mixing that the job names.
-    compute_s, step_s: predicted for a step, without and with waiting for the network.
-    cost_s: predicted seconds for the progress of one exact step.
+    """A synchronisation algorithm and batch shares, with their predicted times.
+
+    Args:
+        shares: samples of a step; 0 for a spare.
+        options: of the algorithm `ADAPTIVE`; None: local steps, or the algorithm that the job names.
+        compute_s, step_s: predicted for a step, without and with waiting for the network.
+        cost_s: predicted seconds for the progress of one exact step.
     """
 
     shares: Mapping[Peer, int]
@@ -55,11 +57,13 @@ class Choice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuner:
-    """Args:
-    speeds: samples per second of each member, in the order of peers; 0.0: not known.
-    links: sender → receiver → (latency in seconds, bytes per second).
-    fixed: the options that the job sets, which also rule out local steps; None: the job names another mixing.
-    leaving_s: what it costs, per remaining step, to change from local steps to gradients.
+    """Makes a `Choice` from the members' measured speeds and links.
+
+    Args:
+        speeds: samples per second of each member, in the order of peers; 0.0: not known.
+        links: sender → receiver → (latency in seconds, bytes per second).
+        fixed: the options that the job sets, which also rule out local steps; None: the job names another algorithm.
+        leaving_s: what it costs, per remaining step, to change from local steps to gradients.
     """
 
     plan: Plan

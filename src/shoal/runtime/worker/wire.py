@@ -46,9 +46,11 @@ class Mask:
 
 
 class Wire:
-    """Args:
-    codecs: peer → codec of outgoing messages.
-    incoming: peer → planned codec of incoming messages, for timing mode.
+    """The encoder and decoder of one peer's pipeline messages.
+
+    Args:
+        codecs: peer → codec of outgoing messages.
+        incoming: peer → planned codec of incoming messages, for timing mode.
     """
 
     def __init__(self, world: World, codecs: Mapping[Peer, Codec], incoming: Mapping[Peer, Codec]) -> None:

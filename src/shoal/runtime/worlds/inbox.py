@@ -43,12 +43,14 @@ class _Wait:
 
 
 class Inbox:
-    """Args:
-    me: the receiving peer.
-    members: the senders. When all of them are lost, `take_any` fails too.
-    deadline: default time limit of a receive, in seconds.
-    call_later: sets the timer for default deadlines; `loop.call_later` unless a simulation passes its own.
-    open: an elastic run. New senders may join, so `take_any` never fails for lack of senders.
+    """Matches incoming messages with pending receives.
+
+    Args:
+        me: the receiving peer.
+        members: the senders. When all of them are lost, `take_any` fails too.
+        deadline: default time limit of a receive, in seconds.
+        call_later: sets the timer for default deadlines; `loop.call_later` unless a simulation passes its own.
+        open: an elastic run. New senders may join, so `take_any` never fails for lack of senders.
     """
 
     def __init__(

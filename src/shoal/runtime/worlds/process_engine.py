@@ -97,12 +97,14 @@ _Waiting = tuple[Tensor, asyncio.Future[Job[None]], RecurringOrder | None]
 
 
 class Engine:
-    """Args:
-    peers: all peers of the run, sorted; the first one leads.
-    tell: sends a frame to a peer in FIFO order; does nothing if the peer is lost.
-    deadline: seconds for one collective.
-    prepare: initialises the issuing thread.
-    until_done: blocks that thread until the device has finished its queued work.
+    """Issues one peer's Gloo or NCCL collectives in the shared order.
+
+    Args:
+        peers: all peers of the run, sorted; the first one leads.
+        tell: sends a frame to a peer in FIFO order; does nothing if the peer is lost.
+        deadline: seconds for one collective.
+        prepare: initialises the issuing thread.
+        until_done: blocks that thread until the device has finished its queued work.
     """
 
     def __init__(

@@ -66,13 +66,15 @@ class Reached:
 
 
 class Lanes:
-    """Args:
-    device: where to compute.
-    gpu: the device if it is a GPU.
-    seed: the job's seed; together with `Work.seed` it seeds a computation.
-    threads: intra-op threads of each lane.
-    on_span: called on the loop with lane, label, start and stop (`time.monotonic`) of each computation.
-    pace: stretches computations; None runs them at full speed.
+    """Runs computations on one thread per lane.
+
+    Args:
+        device: where to compute.
+        gpu: the device if it is a GPU.
+        seed: the job's seed; together with `Work.seed` it seeds a computation.
+        threads: intra-op threads of each lane.
+        on_span: called on the loop with lane, label, start and stop (`time.monotonic`) of each computation.
+        pace: stretches computations; None runs them at full speed.
     """
 
     def __init__(

@@ -35,10 +35,12 @@ class Speaker(Protocol):
 
 
 class Peers:
-    """Args:
-    who: returns the peers to monitor at the moment; may include `me`.
-    deadline: seconds of silence after which a peer counts as failed.
-    on_gone: called once for each peer that is gone.
+    """Detects which peers have exited or failed.
+
+    Args:
+        who: returns the peers to monitor at the moment; may include `me`.
+        deadline: seconds of silence after which a peer counts as failed.
+        on_gone: called once for each peer that is gone.
     """
 
     def __init__(
@@ -118,8 +120,8 @@ class Peers:
         await self._tell_all(Frame(Tag("bye"), purpose="bye"), priority=-URGENT)
 
     async def say_failure(self, error: BaseException, step: int) -> None:
-        """Announce this peer's failure at `step`. If another peer caused it, that peer is named. Failed peers are told
-        too, since they may only have been suspended, but are not waited for."""
+        """Announce this peer's failure at `step`. If another peer caused it, that peer is named. Failed peers are
+        notified too, since they may only have been suspended, but are not waited for."""
         culprit, why = blame(error, self._me, step)
         frame = Frame(Tag("abort", step, (culprit, why[:TEXT_LIMIT])), purpose="abort")
         self._parting = [

@@ -21,10 +21,12 @@ _FIRST_PAUSE, _LONGEST_PAUSE, _READ_SECONDS = 0.005, 0.25, 2.0
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Args:
-    token: shared by the processes of this round, and unique to it.
-    store: prefixed for this round.
-    said: rank → the value that it passed to `join_round`; filled on rank 0 only.
+    """One start of a set of processes.
+
+    Args:
+        token: shared by the processes of this round, and unique to it.
+        store: prefixed for this round.
+        said: rank → the value that it passed to `join_round`; filled on rank 0 only.
     """
 
     token: str

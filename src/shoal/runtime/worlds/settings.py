@@ -12,15 +12,17 @@ Collective = Literal["ring", "engine"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorldSettings:
-    """Args:
-    transport: the name of a transport strategy.
-    collective: ``"ring"`` (point-to-point messages; bit-identical in every world) or ``"engine"`` (Gloo; NCCL on GPUs).
-    seed: the job's seed.
-    threads: intra-op threads of each lane.
-    peer_deadline: seconds of silence after which a peer counts as failed.
-    wait_deadline: default time limit of a wait, in seconds.
-    start_deadline: seconds within which all peers must have started and connected.
-    network: the network model of a simulation, one of `shoal.core.network.NETWORKS`.
+    """Transport, seed, threads and deadlines of a world.
+
+    Args:
+        transport: the name of a transport strategy.
+        collective: ``"ring"`` (point-to-point; bit-identical in every world) or ``"engine"`` (Gloo; NCCL on GPUs).
+        seed: the job's seed.
+        threads: intra-op threads of each lane.
+        peer_deadline: seconds of silence after which a peer counts as failed.
+        wait_deadline: default time limit of a wait, in seconds.
+        start_deadline: seconds within which all peers must have started and connected.
+        network: the network model of a simulation, one of `shoal.core.network.NETWORKS`.
     """
 
     transport: str = "streams"

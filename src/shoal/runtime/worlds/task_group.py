@@ -11,8 +11,10 @@ T = TypeVar("T")
 
 
 class TaskGroup:
-    """Args:
-    forgives: whether a task's failure should reach only the callers that await it.
+    """Tasks that end together at the first failure.
+
+    Args:
+        forgives: whether a task's failure should reach only the callers that await it.
     """
 
     def __init__(

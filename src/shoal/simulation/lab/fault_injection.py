@@ -25,9 +25,11 @@ SIGNALS = {
 
 
 class FaultInjector:
-    """Args:
-    hosts, addresses: each host's namespace and IP addresses, in the cluster's order.
-    clocks: the file of clock offsets.
+    """Applies faults to the hosts and links of one lab.
+
+    Args:
+        hosts, addresses: each host's namespace and IP addresses, in the cluster's order.
+        clocks: the file of clock offsets.
     """
 
     def __init__(

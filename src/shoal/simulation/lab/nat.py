@@ -68,8 +68,10 @@ class _Mapping:
 
 
 class Router:
-    """Args:
-    inside, outside: IPv4 addresses of the host and of the router, four bytes each.
+    """A NAT router in front of one host.
+
+    Args:
+        inside, outside: IPv4 addresses of the host and of the router, four bytes each.
     """
 
     def __init__(self, kind: Kind, inside: bytes, outside: bytes) -> None:

@@ -103,7 +103,7 @@ class Switch:
     # ----------------------------------------------------------------------------------------------- packets
 
     def serve(self, listener: socket.socket, lifeline: int | None) -> None:
-        """Move packets and serve requests until told to stop, or until `lifeline` is closed."""
+        """Move packets and serve requests until a stop request, or until `lifeline` is closed."""
         listener.setblocking(False)
         self._readers[listener.fileno()] = lambda _: self._accept(listener)
         if lifeline is not None:

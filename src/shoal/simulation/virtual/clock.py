@@ -52,8 +52,10 @@ class _IdleHandle(asyncio.TimerHandle):
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """Args:
-    tie_seed: shuffles simultaneous events; None keeps the order of scheduling.
+    """An event loop whose clock jumps to the next event.
+
+    Args:
+        tie_seed: shuffles simultaneous events; None keeps the order of scheduling.
     """
 
     _ready: deque[asyncio.Handle]  # asyncio's own

@@ -39,9 +39,11 @@ class Computation:
 
 
 class Lanes:
-    """Args:
-    seconds: the duration of a computation, given its start time.
-    fuzz: draws the point at which a function runs, as a fraction of the available time; None: always the start.
+    """Runs one peer's computations in virtual time.
+
+    Args:
+        seconds: the duration of a computation, given its start time.
+        fuzz: draws the point at which a function runs, as a fraction of the available time; None: always the start.
     """
 
     def __init__(

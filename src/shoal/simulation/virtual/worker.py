@@ -62,5 +62,5 @@ class Supervisor(Protocol):
         ...
 
     def lose(self, workers: Sequence[SimulatedWorker[Any]], gone: SimulatedWorker[Any], why: str) -> None:
-        """Report the failure of `gone` to `workers`. A frozen one hears of it after its pending messages."""
+        """Report the failure of `gone` to `workers`. A frozen one is notified after its pending messages."""
         ...

@@ -14,10 +14,12 @@ _LONGEST = 2000
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Args:
-    key: the peer's public key.
-    places: candidate endpoints as ``IP:PORT``, the most likely first.
-    relay: URL of the peer's iroh relay.
+    """A peer's public key and where to reach it.
+
+    Args:
+        key: the peer's public key.
+        places: candidate endpoints as ``IP:PORT``, the most likely first.
+        relay: URL of the peer's iroh relay.
     """
 
     key: bytes

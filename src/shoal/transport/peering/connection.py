@@ -83,8 +83,10 @@ class _Lane:
 
 
 class Connection:
-    """Args:
-    heard: called with the number of bytes of each read.
+    """Sends and receives frames over one QUIC connection.
+
+    Args:
+        heard: called with the number of bytes of each read.
     """
 
     def __init__(

@@ -138,9 +138,11 @@ class RunCredentials:
         return self._prove(b"run")[:8]
 
     def invite(self, *, expires: float, contacts: Sequence[Contact]) -> Invitation:
-        """Args:
-        expires: seconds since 1970.
-        contacts: only the first `MOST_CONTACTS` are included.
+        """Create an invitation.
+
+        Args:
+            expires: seconds since 1970.
+            contacts: only the first `MOST_CONTACTS` are included.
         """
         serial, until = secrets.token_bytes(5), min(int(expires), 2**32 - 1)
         admits = Pass(run=self.run, serial=serial, expires=until, proof=self._of_pass(serial, until))

@@ -159,7 +159,7 @@ class Lobby(DelegatingLinks):
 
     def _tell(self, peer: Peer, kind: str, *words: str) -> None:
         async def tell() -> None:
-            with suppress(PeerLost):  # it is told again when it reconnects
+            with suppress(PeerLost):  # sent again when it reconnects
                 await self._links.send(peer, Frame(Tag(kind, 0, words)), priority=PRIORITY)
 
         task = asyncio.get_running_loop().create_task(tell(), name=kind)

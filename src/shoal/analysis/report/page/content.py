@@ -91,7 +91,7 @@ class Told:
         sent_bytes: by all workers.
         flows: largest first.
         unplaced_bytes: sent by NCCL or Gloo collectives, which do not name recipients.
-        why: or the reason why there is no analysis.
+        why: the critical path analysis, or the reason why there is none.
         prediction: of a step, from the plan or by formula.
     """
 

@@ -135,7 +135,7 @@ def _kind(span: Span) -> str:
 
 
 def _drawn(box: _Box, left: float, right: float, height: int) -> Element:
-    """Computing above, messages in a thinner line below."""
+    """The rectangle of `box`: computation at the top of its row, messages in a thinner strip below."""
     top, deep = TOP + box.row * height + 1, 0.62 * height - 1
     if box.kind in ("send", "wait"):
         top, deep = top + deep, 0.3 * height
