@@ -28,8 +28,8 @@ JOINING, POOLING = "cli/test_joining.py", "cli/test_pooling.py"
 FINETUNE = "cli/test_finetuning.py::test_two_stages_of_1_gb_train_resume_and_export_what_peft_trains"
 JOIN = f"{JOINING}::test_a_friend_joins_with_one_line_and_leaves"
 POOL = f"{POOLING}::test_friends_wait_for_memory_and_finish_without_the_first_host"
-DOCTOR = "cli/test_doctoring.py::test_a_machine_with_its_job"
-LISTEN = "cli/test_doctoring.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
+DOCTOR = "cli/test_doctor.py::test_a_machine_with_its_job"
+LISTEN = "cli/test_doctor.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
 ELSEWHERE = {
     "shoal train examples/finetune/job.toml": FINETUNE,
     "shoal export runs/finetune": FINETUNE,
