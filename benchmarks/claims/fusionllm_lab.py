@@ -71,8 +71,8 @@ OURS = {
 }
 """Four times fewer bytes, on all links and on the slow ones; the loss of that is in `fusionllm.py --loss`."""
 TORCH = {
-    "torch, by name": ("ada", "bob", "cyd", "dan", "eve", "fay"),
-    "torch, by region": ("ada", "dan", "bob", "eve", "cyd", "fay"),
+    "torch, by name": ("a", "b", "c", "d", "e", "f"),
+    "torch, by region": ("a", "d", "b", "e", "c", "f"),
 }
 
 

@@ -69,7 +69,9 @@ def test_the_files_of_init_belong_together_and_to_this_machine(
         assert replace(device, memory_bytes=assumed.memory_bytes, below_bytes=assumed.below_bytes) == assumed
     assert plain.plan.digest() == named.plan.digest()
 
-    monkeypatch.setattr(slots, "gpus", lambda: (slots.GpuInfo("a", 24e9), slots.GpuInfo("b", 24e9), slots.GpuInfo("c", 24e9)))
+    monkeypatch.setattr(
+        slots, "gpus", lambda: (slots.GpuInfo("a", 24e9), slots.GpuInfo("b", 24e9), slots.GpuInfo("c", 24e9))
+    )
     shoal("init", "there")
     assert [d.kind for d in cluster.load("there/cluster.toml").devices] == ["cuda"] * 3
 

@@ -42,14 +42,14 @@ def test_metropolis_weights_on_any_graph(n: int, p: float, seed: int) -> None:
 
 
 def test_edges_by_name_by_number_and_with_weights() -> None:
-    peers = ("ada", "bob", "eve")
-    named = make({"name": "graph", "edges": [["bob", "ada"], ["bob", 2]]})
-    assert named.takes(peers, {}, 0, "ada") == pytest.approx({"ada": 2 / 3, "bob": 1 / 3})
-    assert named.gives(peers, {}, 0, "bob") == ("ada", "eve") and named.fixed
+    peers = ("a", "b", "e")
+    named = make({"name": "graph", "edges": [["b", "a"], ["b", 2]]})
+    assert named.takes(peers, {}, 0, "a") == pytest.approx({"a": 2 / 3, "b": 1 / 3})
+    assert named.gives(peers, {}, 0, "b") == ("a", "e") and named.fixed
     weighed = make({"name": "graph", "edges": [[0, 1, 0.2], [1, 2, 0.5]]})
-    assert weighed.takes(peers, {}, 5, "bob") == pytest.approx({"ada": 0.2, "bob": 0.3, "eve": 0.5})
+    assert weighed.takes(peers, {}, 5, "b") == pytest.approx({"a": 0.2, "b": 0.3, "e": 0.5})
     too_much = make({"name": "graph", "edges": [[0, 1, 0.7], [1, 2, 0.5]]})
-    with pytest.raises(UserError, match="row 'bob'"):
+    with pytest.raises(UserError, match="row 'b'"):
         check(too_much, peers, {})
 
 

@@ -12,7 +12,7 @@ be switched on in mid-run.
 After the freeze each worker clips by its own gradient's norm, and drops a non-finite gradient. An unused parameter
 counts as having a zero gradient, and an element without any gradient before the freeze is never updated by m.
 
-Source: Tang, Gan, Awan, Rajbhandari, Li, Lian, Liu, Zhang and He, "1-bit Adam: Communication Efficient Large-Scale
+Source: Tang et al., "1-bit Adam: Communication Efficient Large-Scale
 Training with Adam's Convergence Speed", ICML 2021.
 """
 

@@ -8,7 +8,7 @@ Buckets stay whole, so any optimizer works, including `muon`; an even split need
 ``mixing.bucket``). Workers cannot join or leave. Its checkpoints can be resumed with other workers or another
 algorithm, if all shards are readable.
 
-Source: Rajbhandari, Rasley, Ruwase and He, "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models",
+Source: Rajbhandari et al., "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models",
 SC 2020.
 """
 

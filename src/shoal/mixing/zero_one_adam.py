@@ -12,7 +12,7 @@ Without a codec, and with both at every step, this is data-parallel AdamW withou
 The requirements and limits of `one-bit-adam` apply, and u and x_0 take two more vectors of memory. It can diverge in
 its first steps, where signs are divided by a variance near zero; ``optimizer.eps = 1e-4`` helps.
 
-Source: Lu, Li, Zhang, De Sa and He, "Maximizing Communication Efficiency for Large-scale Training via 0/1 Adam",
+Source: Lu et al., "Maximizing Communication Efficiency for Large-scale Training via 0/1 Adam",
 ICLR 2023 (algorithm 1).
 """
 

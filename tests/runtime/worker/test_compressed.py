@@ -59,7 +59,7 @@ def run(job: Job, folder: Path | None = None, *, resume: bool = False) -> dict[s
 
 @pytest.mark.parametrize("mixing", MIXINGS)
 def test_cut_in_two_is_the_same_run(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
-    """Estimates and error memories are in the checkpoint (case F2)."""
+    """Estimates and error memories are in the checkpoint."""
     both = [*SMALL, "schedule.name='constant'", "schedule.warmup=0", f"mixing={{{MIXINGS[mixing]}}}"]
     whole = run(make_job("run.steps=6", *both))
     run(make_job("run.steps=3", *both), tmp_path)

@@ -198,7 +198,7 @@ def test_peers_that_differ_are_named_before_the_first_step(other: Hello, said: s
     mine = hello(("a.weight", "(2,) x"), ("b.weight", "(3,) y"))
     verdict = judge({"w0": mine, "w1": mine, "w2": other})
     assert said in verdict["problem"] and "'w2'" in verdict["problem"] and "'w1'" not in verdict["problem"]
-    assert verdict["hint"]
+    assert verdict["mend"]
 
 
 def test_another_frozen_weight_or_buffer_is_found(folder: Path) -> None:

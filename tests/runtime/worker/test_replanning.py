@@ -24,11 +24,11 @@ def shares(plan: Plan) -> dict[str, int]:
 
 
 def test_newcomers_get_a_route_like_the_others(plan: Plan) -> None:
-    found = remaining(plan, Members(3, ("anna", "worker-0", "worker-2", "zoe"), 7))
-    assert found.peers == ("anna", "worker-0", "worker-2", "zoe")
-    assert shares(found) == {"anna": 3, "worker-0": 3, "worker-2": 3, "zoe": 3}
-    assert found.route_of("anna").segments[0].ops == ()
-    assert found.island == {"anna": 1, "worker-0": 0, "worker-2": 0, "zoe": 2}
+    found = remaining(plan, Members(3, ("alpha", "worker-0", "worker-2", "zeta"), 7))
+    assert found.peers == ("alpha", "worker-0", "worker-2", "zeta")
+    assert shares(found) == {"alpha": 3, "worker-0": 3, "worker-2": 3, "zeta": 3}
+    assert found.route_of("alpha").segments[0].ops == ()
+    assert found.island == {"alpha": 1, "worker-0": 0, "worker-2": 0, "zeta": 2}
 
 
 def test_who_is_there_again_is_planned_as_at_first(plan: Plan) -> None:
@@ -36,11 +36,11 @@ def test_who_is_there_again_is_planned_as_at_first(plan: Plan) -> None:
 
 
 def test_faster_ones_get_more(plan: Plan) -> None:
-    members = Members(1, ("anna", *plan.peers), 4)
-    speeds = {"anna": 30.0, "worker-0": 10.0, "worker-1": 10.0}  # nobody knows worker-2: it is taken for a usual one
-    assert shares(remaining(plan, members, speeds)) == {"anna": 5, "worker-0": 2, "worker-1": 2, "worker-2": 3}
+    members = Members(1, ("alpha", *plan.peers), 4)
+    speeds = {"alpha": 30.0, "worker-0": 10.0, "worker-1": 10.0}  # nobody knows worker-2: it is taken for a usual one
+    assert shares(remaining(plan, members, speeds)) == {"alpha": 5, "worker-0": 2, "worker-1": 2, "worker-2": 3}
     assert shares(remaining(plan, members, dict.fromkeys(members.peers, 3.0))) == dict.fromkeys(members.peers, 3)
-    assert shares(remaining(plan, members, {"anna": 3.0, "worker-0": 3.1, "worker-1": 2.9})) == dict.fromkeys(
+    assert shares(remaining(plan, members, {"alpha": 3.0, "worker-0": 3.1, "worker-1": 2.9})) == dict.fromkeys(
         members.peers, 3
     )
 

@@ -37,7 +37,7 @@ def test_it_is_one_word_of_letters_that_no_chat_changes() -> None:
         "'{}'",
         "“{}”",
         "`{}`",
-        "hi anna, type: shoal join {} and tell me when it runs, shoal is fun",
+        "hi, type: shoal join {} and tell me when it runs, shoal is fun",
         "Shoal1 is out! {}",
         "<{}>.",
         "https://example.org/{}?x=1",

@@ -82,8 +82,8 @@ def test_a_worker_finds_its_secret_by_its_name() -> None:
 def test_a_name_fits_one_key() -> None:
     key, other = (public_key(bytes([n]) * 32) for n in (1, 2))
     assert key.hex().startswith("8a88e3dd7409f195fd52db2d3cba5d72")  # RFC 8032's function, of 32 bytes 0x01
-    name = peer_name("Anna's MacBook.local", key)
-    assert name == "anna-s-macbook-local-rkeohxlu"
+    name = peer_name("Team's MacBook.local", key)
+    assert name == "team-s-macbook-local-rkeohxlu"
     assert fits(name, key)
     assert not fits(name, other)
 

@@ -19,6 +19,8 @@ from shoal.core.world import Peer, Tag, World
 from shoal.errors import BadMessage, UserError
 from shoal.runtime.worker.initial import FIXED, GIVEN, Held, align, alike, kind_of, summary
 
+_HINT = "mend"
+"""The key of a refusal's hint. Peers of every version must be able to read a refusal."""
 HELLO = "hello"
 WEIGHTS, PRETRAINED, UNTRAINED = "weights", "pretrained model", "set of untrained tensors"
 
@@ -116,7 +118,7 @@ async def agree(world: World, mine: Hello) -> int | None:
     told = {each.name: getattr(mine, each.name) for each in fields(mine) if each.name != "held"}
     verdict = await decide_at_leader(world, peers, Tag(HELLO), told, decide)
     if verdict["problem"]:
-        raise UserError(verdict["problem"], hint=verdict["hint"])
+        raise UserError(verdict["problem"], hint=verdict[_HINT])
     if verdict.get("rounded"):
         await align(world, mine.held, first=peers[0], trained=verdict["resume"] is None)
     return verdict["resume"]
@@ -129,13 +131,13 @@ def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
     for peer in sorted(hellos):
         problem, hint = _difference(leader, mine, peer, hellos[peer])
         if problem:
-            return {"problem": problem, "hint": hint, "resume": None}
+            return {"problem": problem, _HINT: hint, "resume": None}
     common = set(mine.checkpoints).intersection(*(h.checkpoints for h in hellos.values()))
     if not common and any(hello.checkpoints for hello in hellos.values()):
         newest = ", ".join(f"{peer}: {max(hello.checkpoints, default='none')}" for peer, hello in hellos.items())
         hint = "copy the run's checkpoints to the machines that lack them, or start a new run without --resume"
-        return {"problem": f"no checkpoint that all peers hold (newest steps: {newest})", "hint": hint, "resume": None}
-    return {"problem": "", "hint": "", "resume": max(common, default=None)}
+        return {"problem": f"no checkpoint that all peers hold (newest steps: {newest})", _HINT: hint, "resume": None}
+    return {"problem": "", _HINT: "", "resume": max(common, default=None)}
 
 
 def _difference(leader: str, mine: Hello, peer: str, other: Hello) -> tuple[str, str]:

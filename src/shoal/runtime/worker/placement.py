@@ -41,7 +41,7 @@ class Machine:
 
     @classmethod
     def of(cls, own: Cluster, me: Peer, links: Mapping[Peer, Link]) -> Machine:
-        """Args: own: describes this machine, or all machines of the run."""
+        """The member `me` of the cluster `own`, which describes this machine or all machines of the run."""
         device, host = own.device(me), own.host_of(me)
         host = replace(host, name=f"{own.peers[0]}.{host.name}", island=f"{own.peers[0]}.{host.island}.island")
         return cls(device=replace(device, host=host.name), host=host, links=links)
@@ -103,9 +103,11 @@ class Placement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """Args:
-    plan: None if the members cannot train; `why` then says what they lack.
-    upcoming: a better plan, which is taken when its members have downloaded their weights.
+    """The plan for the next epoch.
+
+    Args:
+        plan: None if the members cannot train; `why` then says what they lack.
+        upcoming: a better plan, which is taken when its members have downloaded their weights.
     """
 
     plan: Plan | None
@@ -166,10 +168,12 @@ class Chooser:
         move_s: float,
         missing: Callable[[Peer, Collection[str]], float],
     ) -> Choice:
-        """Args:
-        steps: the number of remaining steps.
-        move_s: the pause in training to move layers whose weights are on disk.
-        missing: the bytes that a member would have to download for these parameters.
+        """The plan that is predicted to finish the run soonest.
+
+        Args:
+            steps: the number of remaining steps.
+            move_s: the pause in training to move layers whose weights are on disk.
+            missing: the bytes that a member would have to download for these parameters.
         """
         cluster = cluster_of(machines)
         costs = _Costs(cluster, current, max(1, steps), missing)

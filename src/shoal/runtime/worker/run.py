@@ -112,11 +112,11 @@ class Run:
             await training.advance()
         await training.end()
         self._outcome = await self._close()
+        await training.release()
+        await self._membership.leave(training.parts, over=True)
         if (logs := self._run_options.logs) is not None:
             await send_logs(self._world, logs)
             await receive_logs(self._world, logs, training.peers)
-        await training.release()
-        await self._membership.leave(training.parts, over=True)
         return True
 
     @property
