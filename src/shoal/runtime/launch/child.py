@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import signal
 
+from shoal.runtime.launch.heap import reserve_less
 from shoal.runtime.launch.signals import FROM_SYSTEM
 
 _asked: list[int] = []
@@ -20,6 +21,7 @@ if __name__ == "__main__":
         signal.signal(number, lambda number, frame: _asked.append(number))
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher forwards Ctrl-C
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FROM_SYSTEM)
+    reserve_less()  # a worker that was not forked does not inherit it
 
 import os
 import sys

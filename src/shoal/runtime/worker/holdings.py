@@ -24,8 +24,7 @@ class Holdings:
     Args:
         folder: None if nothing is stored.
         synchronous: between steps the workers' whole state is their parameters and optimizer state, equal at all
-        replicas.
-            Only then can training continue from live state instead of a checkpoint.
+            replicas. Only then can training continue from live state instead of a checkpoint.
     """
 
     def __init__(self, world: World, job: Job, folder: RunFolder | None, *, synchronous: bool) -> None:
