@@ -207,7 +207,7 @@ def test_a_layer_that_does_not_fit_says_what_to_change(job: Job, folder: Path) -
     with pytest.raises(UserError) as caught:
         timed(job, fails=torch.OutOfMemoryError("out of memory"))
     said = str(caught.value).replace(f"{folder}/", "")
-    assert said == "job.toml:10: batch.micro: layer 'embed' does not fit into this device with 3 samples; write less"
+    assert said == "job.toml:10: batch.micro: layer 'embed' does not fit into this device with 3 samples; reduce it"
 
 
 # ------------------------------------------------------------------------------------------- what is run, and where
