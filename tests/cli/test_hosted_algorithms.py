@@ -33,7 +33,7 @@ class Gated(GPT):
 def test_two_members_train_with_an_algorithm_for_fixed_workers(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], mixing: str
 ) -> None:
-    (node_a.home / "job.toml").write_text(f"mixing = {{ {mixing} }}{JOB}")
+    (node_a.home / "job.toml").write_text(f"mixing = {{ {mixing} }}{JOB}".replace("size = 8", "size = 32"))
     started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json"))
     invitation = until(host, "invitation")["invitation"]
     started.append(friend := machines("b").start("join", invitation, "--name", "b", "--json"))

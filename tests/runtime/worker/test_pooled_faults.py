@@ -223,6 +223,16 @@ def test_mixings_that_cannot_be_reformed_roll_back(
     assert ran.outcomes[A].eval_loss == pytest.approx(loss, abs=1e-9 if mixing == "zero" else 0.05)
 
 
+def test_a_slower_replica_gets_fewer_samples(make_job: Callable[..., Job], loss: float, tmp_path: Path) -> None:
+    job = make_job(*RUN, 'plan={name="data-parallel"}', 'mixing={name="zero"}')
+    fast = replace(CLUSTER.device(A), flops=3e6)
+    cluster = replace(CLUSTER, devices=(fast, CLUSTER.device(B)))
+    assert [route.share for route in placement.planned(job, cluster).routes] == [3, 1]
+    ran = train(job, tmp_path, first=(A, B), cluster=cluster)
+    check(ran, loss)
+    assert ran.fields(A, "plan")[0]["spares"] == []
+
+
 @pytest.mark.parametrize("step", [1, 5])
 def test_a_member_may_free_its_stage_in_order_to_plan(
     job: Job, loss: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int

@@ -20,6 +20,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker.pools import pools, reformed
+from shoal.runtime.worker.replanning import remaining
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
 
@@ -146,7 +147,11 @@ def planned(job: Job, cluster: Cluster) -> Plan:
     if not table.recompute:
         table.model_fields_set.discard("recompute")
     fitted = planning.fit(job.model_copy(update={"batch": batch, "plan": table}), cluster)
-    return replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
+    plan = replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
+    speeds = {peer: cluster.device(peer).flops for peer in plan.peers}
+    if job.plan.name != "data-parallel" or len({*speeds.values()}) == 1 or not all(r.share for r in plan.routes):
+        return plan
+    return remaining(plan, Members(0, plan.peers), speeds)  # the planner itself gives equal shares
 
 
 class Chooser:
