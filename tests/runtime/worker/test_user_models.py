@@ -123,7 +123,8 @@ def test_a_factory_that_raises_is_shown_by_its_own_lines(file: Path, capsys: pyt
     assert ended.value.code == 2
     own, _, last = capsys.readouterr().err.strip().rpartition("\n")
     assert own.count("File ") == 1 and "in failing" in own and own.endswith("KeyError: 'deep'")
-    assert last.startswith(f"shoal: {file}:3: model.factory: worker.brought:failing fails: KeyError: 'deep' (")
+    shown = "model.factory: runtime.worker.brought:failing fails: KeyError: 'deep' ("
+    assert last.startswith(f"shoal: {file}:3: {shown}")
 
 
 @pytest.mark.parametrize(
