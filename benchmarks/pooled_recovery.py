@@ -1,12 +1,12 @@
 """What fault tolerance costs in a pooled run: replicating checkpoints, and the pause after a member is killed.
 
-    python benchmarks/pooled_recovery.py test.jsonl         about eight minutes on two cores; needs the lab
+    python benchmarks/pooled_recovery.py test.jsonl         about five minutes on two cores; needs the lab
 
-SmolLM2-135M with LoRA in two stages, one core each, behind home routers at 50 Mbit/s. A third member is a spare. All
-have the model on disk and use the default deadline for silent members.
+SmolLM2-135M with LoRA in two stages, one core each, behind home routers at 50 Mbit/s. All members have the model on
+disk and use the default deadline for silent members.
 
 * replication: steps that overlap a checkpoint against steps that do not, spread over the default interval.
-* recovery: from killing a stage's only holder until the spare has its layers and state and training has resumed.
+* recovery: a third member joins, and a stage's only holder is killed; the time until the other two train again.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ sample = 0
 threads = 1
 precision = "float32"
 """
-EVERY, CYCLES = 6, 5
+EVERY, CYCLES = 4, 4
 OVERLAPPING = 2
 """Steps after a checkpoint that are charged to it."""
 
@@ -61,24 +61,22 @@ def main() -> None:
     ):
         (job := root / "job.toml").write_text(JOB.format(model=MODEL, data=options.data.resolve(), every=EVERY))
         relay, flags = start("relay", "relay").until(None)["invitation"], ("--memory", "850 MB")
-        members = {"first": start("first", "host", str(job), "--relay", relay, *flags, hub=True)}
-        invitation = members["first"].until("invitation")["invitation"]
-        members["second"] = start("second", "join", invitation, *flags, hub=True)
-        members["first"].until("plan", friends.with_members(2))
-        members["third"] = start("third", "join", invitation, *flags, hub=True)
-        plan = members["third"].until("plan", friends.with_members(3))
-        if len(plan["spares"]) != 1:
-            sys.exit(f"expected two stages and a spare, got {plan['layers']}")
-        victim, witness = (members[peer.partition("-")[0]] for peer in plan["layers"])
-        first = (plan["step"] // EVERY + 1) * EVERY
-        ends = [
-            witness.until("step", lambda line, n=n: line["step"] == n) for n in range(first, first + CYCLES * EVERY + 4)
-        ]
+        witness = start("first", "host", str(job), "--relay", relay, *flags, hub=True)
+        invitation = witness.until("invitation")["invitation"]
+        victim = start("second", "join", invitation, *flags, hub=True)
+        witness.until("plan", friends.with_members(2))
+        steps = range(EVERY, (CYCLES + 1) * EVERY + 1)
+        ends = [witness.until("step", lambda line, n=n: line["step"] == n) for n in steps]
+        start("third", "join", invitation, *flags, hub=True)
+        plan = witness.until("plan", friends.with_members(3))
+        if not any(peer.startswith("second") for peer in plan["layers"]):
+            sys.exit(f"the member to be killed holds no layers: {plan['layers']}")
+        witness.until("step")
         victim.signal(signal.SIGKILL)
         killed = time.monotonic()
         resumed = witness.from_now().until("plan")
         stepped = witness.until("step")
-    seconds = [b["seconds"] - a["seconds"] for a, b in pairwise(ends)][: CYCLES * EVERY]
+    seconds = [b["seconds"] - a["seconds"] for a, b in pairwise(ends)]
     usual = statistics.median(s for n, s in enumerate(seconds) if n % EVERY >= OVERLAPPING)
     cost = statistics.median(
         sum(seconds[n : n + OVERLAPPING]) - OVERLAPPING * usual for n in range(0, len(seconds), EVERY)
