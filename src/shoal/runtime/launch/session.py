@@ -52,7 +52,7 @@ def run_session(
     """Run `peer` until the run ends or is stopped, logging its events and spans to the run folder.
 
     Args:
-        through: how it finds its peers. A coordinator's attempt ID is shared by all peers and unique to this session.
+        through: how it finds its peers. A coordinator's attempt ID is shared by all peers and differs for each start.
         paced: computations take the time of the peer's device in the cluster file.
 
     Raises:
