@@ -16,7 +16,7 @@ from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
 from shoal.utils.cgroups import grant, memory_bytes, processors, read_file
 from shoal.utils.units import show_bytes
 
-OLDEST_TORCH, TOO_NEW_TORCH = (2, 10), (2, 14)
+OLDEST_TORCH, NEWEST_TESTED_TORCH = (2, 10), (2, 14)
 LEAST_MEMORY = 2e9
 _NVIDIA, _DISPLAY = "0x10de", "0x03"
 
@@ -101,10 +101,12 @@ def _torch(machine: Machine) -> Finding:
     found = re.match(r"(\d+)\.(\d+)", machine.torch)
     version = (int(found[1]), int(found[2])) if found else (0, 0)
     text = f"torch {machine.torch}, {f'built for {machine.build}' if machine.build else 'CPU build'}"
-    if OLDEST_TORCH <= version < TOO_NEW_TORCH:
-        return ok("torch", text)
-    wanted = f">={'.'.join(map(str, OLDEST_TORCH))},<{'.'.join(map(str, TOO_NEW_TORCH))}"
-    return fail("torch", f"{text}: Shoal is made for {wanted}", f'pip install "torch{wanted}"')
+    oldest, newest = (".".join(map(str, each)) for each in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
+    if version < OLDEST_TORCH:
+        return fail("torch", f"{text}: Shoal needs {oldest} or newer", f'pip install "torch>={oldest}"')
+    if version > NEWEST_TESTED_TORCH:
+        return note("torch", f"{text}: newer than {newest}, the newest that Shoal was tested with")
+    return ok("torch", text)
 
 
 def _unused(machine: Machine) -> Finding:
