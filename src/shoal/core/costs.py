@@ -16,8 +16,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.counting import FlopCount
@@ -27,6 +25,7 @@ from shoal.core.graph.recomputing import recomputing
 from shoal.core.graph.shortening import Run, shortened
 from shoal.errors import UserError
 from shoal.utils.copies import unchanged
+from shoal.utils.torch_private import DispatchMode, sparse_count, storage_id, tree_leaves
 
 WHOLE = "all"
 """The name of the whole model as one operator."""
@@ -237,11 +236,12 @@ def check_tables(rows: Mapping[str, int], largest: int) -> None:
 @contextmanager
 def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...]) -> Iterator[None]:
     """Apply `check_tables` to every embedding that looks up the batch's ids; `largest` may be in a later batch."""
-    ids = {t.untyped_storage()._cdata for t in batch[:1] if t.layout == torch.strided}  # not the positions
+    ids = {storage_id(t.untyped_storage()) for t in batch[:1] if t.layout == torch.strided}  # not the positions
 
     def check(name: str, table: nn.Embedding, asked: tuple[Any, ...]) -> None:
         if any(
-            isinstance(x, Tensor) and x.layout == torch.strided and x.untyped_storage()._cdata in ids for x in asked
+            isinstance(x, Tensor) and x.layout == torch.strided and storage_id(x.untyped_storage()) in ids
+            for x in asked
         ):
             check_tables({name: table.num_embeddings}, largest)
 
@@ -259,14 +259,14 @@ def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...
 
 def _nbytes(x: Tensor) -> int:
     """Bytes of `x`; for a sparse tensor, its values and two indices for each."""
-    return x._nnz() * (x.element_size() + 16) if "sparse" in str(x.layout) else x.nbytes
+    return sparse_count(x) * (x.element_size() + 16) if "sparse" in str(x.layout) else x.nbytes
 
 
 def _note(order: list[str], name: str) -> Callable[[Tensor], None]:
     return lambda _: order.append(name)
 
 
-class LiveBytes(TorchDispatchMode):
+class LiveBytes(DispatchMode):
     """Tracks the live bytes of the tensors that are allocated in this mode.
 
     Tensors in the shape of a parameter (a gradient before accumulation, a cast weight) are taken to be independent of
@@ -292,7 +292,7 @@ class LiveBytes(TorchDispatchMode):
         super().__init__()
         # Keeping the storages alive stops their addresses from being reused.
         self._lasting = [t.untyped_storage() for t in lasting if t.layout == torch.strided]
-        self._known = {memory._cdata for memory in self._lasting}
+        self._known = {storage_id(memory) for memory in self._lasting}
         self._stay, self._counts = frozenset(self._known), True
         self._shapes = {shape for p in parameters for shape in (p.shape, p.shape[::-1])}
         self._factor = aim / samples
@@ -302,10 +302,6 @@ class LiveBytes(TorchDispatchMode):
         """Of `most`, the bytes in tensors of at least `MAPPED_BYTES`."""
         self.recent = 0.0
         """As `most`, but the caller may reset it."""
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
@@ -319,7 +315,7 @@ class LiveBytes(TorchDispatchMode):
         """Do not count tensors that autograd saves in this context until the backward pass unpacks them."""
 
         def save(tensor: Tensor) -> Tensor:
-            if tensor.layout != torch.strided or tensor.untyped_storage()._cdata in self._stay:
+            if tensor.layout != torch.strided or storage_id(tensor.untyped_storage()) in self._stay:
                 return tensor
             before, self._counts = self._counts, False
             try:
@@ -328,7 +324,7 @@ class LiveBytes(TorchDispatchMode):
                 self._counts = before
 
         def get(saved: Tensor) -> Tensor:
-            stays = saved.layout != torch.strided or saved.untyped_storage()._cdata in self._stay
+            stays = saved.layout != torch.strided or storage_id(saved.untyped_storage()) in self._stay
             return saved if stays else saved.clone()
 
         with torch.autograd.graph.saved_tensors_hooks(save, get):
@@ -338,7 +334,7 @@ class LiveBytes(TorchDispatchMode):
         if not self._counts:
             return
         memory = made.untyped_storage()
-        key = memory._cdata
+        key = storage_id(memory)
         if key in self._known:
             return
         fixed = made.shape in self._shapes and made.ndim > 1

@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from shoal.errors import Race
 from shoal.memory._order import Order
 from shoal.memory._types import Beside
+from shoal.utils.torch_private import DispatchMode, schema_of, storage_id
 
 
 @dataclass(slots=True, eq=False)
@@ -70,7 +70,7 @@ class Page:
         self.device.untyped_storage().resize_(0)
 
 
-class Pages(TorchDispatchMode):
+class Pages(DispatchMode):
     """A model's offloaded parameters.
 
     Args:
@@ -91,9 +91,9 @@ class Pages(TorchDispatchMode):
         self._beside = beside
         together: dict[int, list[nn.Parameter]] = {}
         for parameter in parameters:
-            together.setdefault(parameter.data.untyped_storage()._cdata, []).append(parameter)
+            together.setdefault(storage_id(parameter.data.untyped_storage()), []).append(parameter)
         self._by_memory = {memory: Page.of(found, device) for memory, found in together.items()}
-        self._pages = {page.device.untyped_storage()._cdata: page for page in self._by_memory.values()}
+        self._pages = {storage_id(page.device.untyped_storage()): page for page in self._by_memory.values()}
         sizes = {page: page.below.numel() for page in self._pages.values()}
         self.order = Order(sizes, room or 2 * max(sizes.values(), default=0))
         self._noted: dict[Hashable, Sequence[Page]] = {}
@@ -102,7 +102,7 @@ class Pages(TorchDispatchMode):
 
     def note_writing(self, parameter: Tensor) -> None:
         """Mark the page of `parameter` as written. Its copy on the device is used until the current pass ends."""
-        page = self._by_memory.get(parameter.untyped_storage()._cdata)
+        page = self._by_memory.get(storage_id(parameter.untyped_storage()))
         if page is not None:
             self._written.add(page)
 
@@ -129,16 +129,12 @@ class Pages(TorchDispatchMode):
         """Evict all pages."""
         self._evict(self.order.drop())
 
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # nothing here is compiled, and the per-operator guard would double the overhead
-
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         needed = list(self._pages_in(args))
         if kwargs:
             needed += self._pages_in(kwargs.values())
         if needed:
-            if func._schema.is_mutable:
+            if schema_of(func).is_mutable:
                 self._refuse_writing(func, args)
             needed = list(dict.fromkeys(needed))
             if needed != self._last:
@@ -148,7 +144,7 @@ class Pages(TorchDispatchMode):
     def _pages_in(self, values: Iterable[Any]) -> Iterator[Page]:
         for value in values:
             if isinstance(value, Tensor):
-                if value.layout == torch.strided and (page := self._pages.get(value.untyped_storage()._cdata)):
+                if value.layout == torch.strided and (page := self._pages.get(storage_id(value.untyped_storage()))):
                     yield page
             elif isinstance(value, list | tuple):
                 yield from self._pages_in(value)
@@ -179,6 +175,6 @@ class Pages(TorchDispatchMode):
                 places[0].data = places[where]  # type: ignore[assignment]
 
     def _refuse_writing(self, func: Any, args: Sequence[Any]) -> None:
-        for value, argument in zip(args, func._schema.arguments, strict=False):
+        for value, argument in zip(args, schema_of(func).arguments, strict=False):
             if argument.is_write and any(self._pages_in([value])):
                 raise Race("parameters were written during a forward or backward pass")

@@ -20,6 +20,7 @@ from torch import Tensor
 from shoal.memory._place import Place
 from shoal.memory._types import Beside
 from shoal.utils.tensors import is_dense
+from shoal.utils.torch_private import storage_id, tensor_version
 
 SMALL = 1 << 12
 """Storages of fewer bytes stay on the device."""
@@ -108,7 +109,7 @@ class Offloading:
     @contextmanager
     def saving(self, lasting: Iterable[Tensor]) -> Iterator[None]:
         """Context for one forward pass. `lasting` tensors, such as parameters, are never offloaded."""
-        found = _Pass(self, {t.untyped_storage()._cdata for t in lasting if is_dense(t)})
+        found = _Pass(self, {storage_id(t.untyped_storage()) for t in lasting if is_dense(t)})
         with torch.autograd.graph.saved_tensors_hooks(found.pack, _unpack):
             yield
 
@@ -138,9 +139,9 @@ class _Pass:
         if not is_dense(tensor) or tensor.is_conj() or tensor.is_neg():
             return tensor
         memory = tensor.untyped_storage()
-        if memory.nbytes() < SMALL or memory._cdata in self._lasting:
+        if memory.nbytes() < SMALL or storage_id(memory) in self._lasting:
             return tensor
-        key = memory._cdata, tensor._version  # a storage modified since it was saved is saved again
+        key = storage_id(memory), tensor_version(tensor)  # a storage modified since it was saved is saved again
         piece = None if key not in self._known else self._known[key]()
         if piece is None:
             whole = torch.empty(0, dtype=torch.uint8, device=memory.device).set_(memory)

@@ -16,7 +16,6 @@ from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional as F
 
 from shoal.models.quantize import BLOCK as BLOCK
@@ -25,6 +24,7 @@ from shoal.models.stored import Stored
 from shoal.models.swapping import swap
 from shoal.utils import placeholders
 from shoal.utils.tensors import is_base_weight, mark_base_weight
+from shoal.utils.torch_private import is_fake, own_children
 
 Kind = Literal["published", "bfloat16", "int8", "nf4"]
 HALVES = (torch.bfloat16, torch.float16)
@@ -58,7 +58,7 @@ def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
         else:
             _Viewing.install(module, own)
     for parent in list(model.modules()):
-        for name, child in list(parent._modules.items()):
+        for name, child in list(own_children(parent).items()):
             if child in made:
                 setattr(parent, name, made[child])
         if _adapts_parameter(parent) and isinstance(parent.get_base_layer(), _Viewing):  # type: ignore[operator]

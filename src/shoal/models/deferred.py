@@ -12,14 +12,22 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from shoal.models import weight_files
 from shoal.models.weight_files import Source
+from shoal.utils.torch_private import (
+    NO_TORCH_FUNCTION,
+    TO_COPY,
+    UNSAFE_VIEW,
+    schema_of,
+    tree_leaves,
+    tree_map_only,
+    wrapper_tensor,
+)
 
 aten = torch.ops.aten
 _ALIASES = (aten.detach.default, aten.alias.default)
-_COPIES = (aten.cat.default, aten.stack.default, aten.clone.default, aten._unsafe_view.default, aten._to_copy.default)
+_COPIES = (aten.cat.default, aten.stack.default, aten.clone.default, UNSAFE_VIEW, TO_COPY)
 """Operators other than views that only move values."""
 
 
@@ -95,10 +103,7 @@ class Deferred(Tensor):
 
     @staticmethod
     def __new__(cls: Any, node: Node) -> Deferred:
-        meta = node.meta
-        made: Any = Tensor._make_wrapper_subclass(
-            cls, meta.shape, strides=meta.stride(), dtype=meta.dtype, device=torch.device("cpu")
-        )
+        made = wrapper_tensor(cls, node.meta, torch.device("cpu"))
         made.node = node
         return made
 
@@ -109,26 +114,26 @@ class Deferred(Tensor):
     def of(cls, source: Source) -> Deferred:
         return cls(Node(torch.empty(source.shape, dtype=source.dtype, device="meta"), source))
 
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    __torch_function__ = NO_TORCH_FUNCTION
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         arguments = tree_map_only(Deferred, lambda tensor: tensor.node, (args, kwargs or {}))
-        first, returns = arguments[0][0], func._schema.returns
+        first, returns = arguments[0][0], schema_of(func).returns
         if func in _ALIASES:
             return cls(first)
         if func is aten.equal.default and all(map(_is_unchanged, arguments[0])):
             return weight_files.equal(*(node.source for node in arguments[0]))
-        if func._schema.is_mutable and isinstance(first, Node):
+        if schema_of(func).is_mutable and isinstance(first, Node):
             first._keep()
-        if func._schema.is_mutable or not all("Tensor" in str(each.type) for each in returns):
+        if schema_of(func).is_mutable or not all("Tensor" in str(each.type) for each in returns):
             real_args, real_kwargs = tree_map_only(Node, Node._compute, arguments)
             result = func(*real_args, **real_kwargs)
-            return args[0] if func._schema.is_mutable else result
+            return args[0] if schema_of(func).is_mutable else result
         meta_args, meta_kwargs = tree_map_only((Node, Tensor), _meta, arguments)
         meta = func(*meta_args, **meta_kwargs | ({"device": "meta"} if "device" in meta_kwargs else {}))
         source = first.source if _is_unchanged(first) else None
-        if func is aten._to_copy.default and source is not None and source.dtype == first.meta.dtype:
+        if func is TO_COPY and source is not None and source.dtype == first.meta.dtype:
             return cls(Node(meta, source))  # converted while it is read
         if isinstance(meta, Tensor):
             return cls(Node(meta, None, func, arguments))

@@ -23,13 +23,13 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch._subclasses.fake_tensor import FakeTensor
 
 from shoal.errors import UserError
 from shoal.models import trained, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
+from shoal.utils.torch_private import FakeTensor, own_buffers
 
 MASK_AHEAD = 1
 """Number of ids that `masked` adds to the vocabulary: the mask token."""
@@ -184,7 +184,9 @@ def _with_placeholders(
 
     placeholders.replace(model, placeholder)
     for module in model.modules():
-        module._buffers.update({name: b.node.read() for name, b in module._buffers.items() if isinstance(b, Deferred)})
+        own_buffers(module).update(
+            {name: b.node.read() for name, b in own_buffers(module).items() if isinstance(b, Deferred)}
+        )
     return model
 
 
@@ -206,7 +208,7 @@ def _from_config_alone(made: Any, config: Any, folder: Path) -> Any:
         model = made._from_config(config, dtype=torch.float32)
     placeholders.replace(model, placeholder)
     for module in model.modules():
-        buffers = module._buffers
+        buffers = own_buffers(module)
         buffers.update({name: torch.zeros_like(b, device="cpu") for name, b in buffers.items() if b is not None})
     return model.eval()
 

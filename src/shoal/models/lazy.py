@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
+
+from shoal.utils.torch_private import tree_map_only
 
 
 class LazyTensor:

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from shoal.errors import UserError
 from shoal.models.losses import logits_of
 from shoal.utils import placeholders
+from shoal.utils.torch_private import own_children, own_parameters
 
 Loss = Callable[[nn.Module, tuple[Tensor, ...]], tuple[Tensor, Any]]
 End = tuple[Tensor, Any, Tensor]
@@ -136,7 +137,7 @@ def attach(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], after: Seque
 
 def detach(model: nn.Module) -> nn.Module:
     """Remove the heads from `model`."""
-    model._modules.pop(HEADS, None)
+    own_children(model).pop(HEADS, None)
     return model
 
 
@@ -223,12 +224,12 @@ def _untie(model: nn.Module, after: Sequence[str]) -> None:
     first: dict[nn.Parameter, int] = {}
     for place, module in enumerate(model.modules()):
         part = sum(place > border for border in borders)
-        for name, parameter in module._parameters.items():
+        for name, parameter in own_parameters(module).items():
             if parameter is None or first.setdefault(parameter, part) == part:
                 continue
             if (part, parameter) not in own:
                 own[part, parameter] = placeholders.copy(parameter)
-            module._parameters[name] = own[part, parameter]
+            own_parameters(module)[name] = own[part, parameter]
             config: Any = getattr(model, "config", None)
             if getattr(config, "tie_word_embeddings", False):
                 config.tie_word_embeddings = False

@@ -9,8 +9,8 @@ from contextvars import ContextVar
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import is_fake
-from torch.utils._python_dispatch import _get_current_dispatch_mode
+
+from shoal.utils.torch_private import current_dispatch_mode, is_fake
 
 _buffers: ContextVar[dict[str, Tensor]] = ContextVar("scratch")
 """The current thread's buffers, by name."""
@@ -22,7 +22,7 @@ def scratch(name: str, like: Tensor, numel: int, dtype: torch.dtype) -> Tensor |
     None if the caller should allocate: on a GPU, whose allocator caches, and under tracing, compilation or a dispatch
     mode.
     """
-    if not like.is_cpu or torch.compiler.is_compiling() or _get_current_dispatch_mode() is not None or is_fake(like):
+    if not like.is_cpu or torch.compiler.is_compiling() or current_dispatch_mode() is not None or is_fake(like):
         return None
     buffers, nbytes = _buffers.get({}), numel * dtype.itemsize
     if name not in buffers or buffers[name].numel() < nbytes:

@@ -12,12 +12,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional as F
 
 from shoal.models.lazy import LazyTensor
 from shoal.models.quantize import BLOCK, dequantize
 from shoal.models.scratch import scratch
+from shoal.utils.torch_private import is_fake
 
 CPU_TILE = 2**21
 GPU_TILE = 2**25

@@ -26,6 +26,7 @@ from shoal.models import partial
 from shoal.utils import pieces, placeholders
 from shoal.utils.files import writing
 from shoal.utils.tensors import plain
+from shoal.utils.torch_private import checkpoint_offset
 
 DTYPES = {
     "F64": torch.float64,
@@ -189,7 +190,7 @@ def index(file: Path) -> Any:
             return {name: located(each) for name, each in value.items()}
         if not isinstance(value, Tensor):
             return value
-        offset = value.untyped_storage()._checkpoint_offset + value.storage_offset() * value.itemsize  # type: ignore[attr-defined]
+        offset = checkpoint_offset(value) + value.storage_offset() * value.itemsize
         return Stored(file, int(offset), value.shape, value.dtype, None if value.is_contiguous() else value.stride())
 
     return located(torch.load(file, map_location="meta", weights_only=True))

@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.job import AUTO, Job
 from shoal.memory import make
@@ -19,12 +18,13 @@ from shoal.planners._fences import Fences
 from shoal.planners._memory import Memory
 from shoal.planners._protocol import Problem
 from shoal.planners._squeeze import MANY, squeezed
+from shoal.utils.torch_private import BatchNormBase
 
 
 def smaller(job: Job, model: nn.Module, largest: int) -> list[Job]:
     """`job`, followed by copies with micro-batches of `largest` / 2, / 4, … unless it sets ``batch.micro``."""
     found, micro = [job], largest // 2
-    least = 2 if any(isinstance(module, _BatchNorm) for module in model.modules()) else 1
+    least = 2 if any(isinstance(module, BatchNormBase) for module in model.modules()) else 1
     while micro >= least and "micro" not in job.batch.model_fields_set:
         found.append(job.model_copy(update={"batch": job.batch.model_copy(update={"micro": micro})}))
         micro //= 2

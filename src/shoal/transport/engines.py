@@ -10,12 +10,13 @@ from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import HashStore as HashStore
-from torch._C._distributed_c10d import PrefixStore as PrefixStore
-from torch._C._distributed_c10d import ProcessGroupGloo, Store
-from torch._C._distributed_c10d import TCPStore as TCPStore
+from torch.distributed import HashStore as HashStore
+from torch.distributed import PrefixStore as PrefixStore
+from torch.distributed import ProcessGroupGloo, Store
+from torch.distributed import TCPStore as TCPStore
 
 from shoal.errors import ShoalError
+from shoal.utils.torch_private import gloo_options, with_timeout
 
 _NEVER_SENT = 0x5A0A  # a tag of Gloo's messages
 
@@ -48,10 +49,8 @@ def gloo_group(store: Store, *, rank: int, size: int, host: str, deadline: float
     Raises:
         ShoalError: Gloo could not connect.
     """
-    options = cast(Any, ProcessGroupGloo)._Options()
-    options._timeout = timedelta(seconds=deadline)
     try:
-        options._devices = [cast(Any, ProcessGroupGloo).create_device(hostname=host)]
+        options = gloo_options(host, timedelta(seconds=deadline))
         return cast(Group, ProcessGroupGloo(store, rank, size, options))
     except RuntimeError as error:
         raise ShoalError(f"Gloo could not connect {size} peers through {host}: {brief(error)}") from None
@@ -60,8 +59,7 @@ def gloo_group(store: Store, *, rank: int, size: int, host: str, deadline: float
 def nccl_group(store: Store, *, rank: int, size: int, deadline: float) -> Group:
     """Like `gloo_group`, with NCCL on the calling thread's current CUDA device. Not verified on a GPU yet."""
     nccl = cast(Any, torch.distributed).ProcessGroupNCCL
-    options = nccl.Options()
-    options._timeout = timedelta(seconds=deadline)
+    options = with_timeout(nccl.Options(), timedelta(seconds=deadline))
     return nccl(store, rank, size, options)
 
 

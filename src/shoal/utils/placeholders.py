@@ -13,9 +13,9 @@ from functools import cache, partial
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
 
 from shoal.utils.tensors import is_base_weight, mark_base_weight
+from shoal.utils.torch_private import FakeTensorMode, own_parameters
 
 Read = Callable[[], Tensor]
 """Returns the values in newly allocated CPU memory."""
@@ -107,11 +107,11 @@ def replace(model: nn.Module, make: Callable[[nn.Parameter], nn.Parameter]) -> N
     """Replace each parameter of `model` by what `make` returns for it. Ties and frozen-base marks are preserved."""
     made: dict[Tensor, nn.Parameter] = {}
     for module in model.modules():
-        for name, old in module._parameters.items():
+        for name, old in own_parameters(module).items():
             if old is None:
                 continue
             if old not in made:
                 made[old] = make(old)
                 if is_base_weight(old):
                     mark_base_weight(made[old])
-            module._parameters[name] = made[old]
+            own_parameters(module)[name] = made[old]

@@ -13,10 +13,9 @@ from enum import Enum, auto
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from shoal.errors import UserError
+from shoal.utils.torch_private import NormBase, is_traceable_wrapper_subclass, sparse_indices, sparse_values
 
 NUMBERS = frozenset(
     {torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.complex128, torch.complex64, torch.complex32}
@@ -80,7 +79,7 @@ def roles(model: nn.Module, trained: Collection[str]) -> dict[str, Role]:
     found = {name: Role.TRAINED if name in trained else role_of(held(p)) for name, p in model.named_parameters()}
     found |= {name: role_of(held(b)) for name, b in model.named_buffers()}
     for path, module in model.named_modules():
-        if isinstance(module, _NormBase):
+        if isinstance(module, NormBase):
             for leaf in ("running_mean", "running_var"):
                 name = f"{path}.{leaf}" if path else leaf
                 if found.get(name) is Role.AVERAGED:
@@ -109,7 +108,7 @@ def pieces(tensor: Tensor, name: str = "a tensor of the model") -> list[Tensor]:
         inner = [getattr(tensor, each) for each in names]
         return [piece for each in inner if isinstance(each, Tensor) for piece in pieces(each, name)]
     if tensor.layout == torch.sparse_coo:
-        return [tensor._indices(), once(tensor._values())]
+        return [sparse_indices(tensor), once(sparse_values(tensor))]
     if tensor.layout in (torch.sparse_csr, torch.sparse_bsr):
         return [tensor.crow_indices(), tensor.col_indices(), once(tensor.values())]
     if tensor.layout in (torch.sparse_csc, torch.sparse_bsc):

@@ -16,7 +16,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
 from shoal.core import loading
 from shoal.core.graph.layers import module_layers, repeated
@@ -30,6 +29,7 @@ from shoal.planners._protocol import Took
 from shoal.runtime.worker.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
 from shoal.utils import placeholders
+from shoal.utils.torch_private import tree_leaves
 
 KEPT = 2
 """Blocks kept per shape. The first may need no gradient for its input, so the second represents the others."""

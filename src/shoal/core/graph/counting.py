@@ -6,17 +6,15 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
 from shoal.core.graph.fake_tensors import TooLarge
 from shoal.utils.placeholders import multiplicity
+from shoal.utils.torch_private import CPU_ATTENTION, CPU_ATTENTION_BACKWARD, UNSAFE_VIEW, DispatchMode, tree_leaves
 
 
-class FlopCount(TorchDispatchMode):
+class FlopCount(DispatchMode):
     """Adds up torch's formulas for every operator that runs.
 
     torch's `FlopCounterMode` omits attention on the CPU, and imports the compiler, which takes seconds.
@@ -31,15 +29,11 @@ class FlopCount(TorchDispatchMode):
         self.touched_bytes = 0.0  # read and written by operators that are not mere views
         self.most_bytes = 0.0  # the most that a single operator touched
 
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False
-
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
         if func.namespace == "prim":  # fake tensors ask for their device all the time
             return out
-        packet, times = func._overloadpacket, multiplicity.get()
+        packet, times = func.overloadpacket, multiplicity.get()
         formula = _ATTENTION.get(packet)
         if formula is not None:
             self.flops += times * formula(*args)
@@ -47,7 +41,7 @@ class FlopCount(TorchDispatchMode):
             self.flops += times * flop_registry[packet](*args, **(kwargs or {}), out_val=out)
         if self.flops > self._most:
             raise TooLarge
-        if not func.is_view and func is not torch.ops.aten._unsafe_view.default:  # a view, though not tagged as one
+        if not func.is_view and func is not UNSAFE_VIEW:  # a view, though not tagged as one
             tensors = [t for t in tree_leaves((args, kwargs, out)) if isinstance(t, Tensor)]
             touched = float(sum(t.numel() * t.element_size() for t in tensors))
             self.touched_bytes += times * touched
@@ -56,10 +50,6 @@ class FlopCount(TorchDispatchMode):
 
 
 _ATTENTION: dict[Any, Callable[..., float]] = {
-    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu: lambda q, k, v, *_: float(
-        sdpa_flop_count(q.shape, k.shape, v.shape)
-    ),
-    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward: lambda g, q, k, v, *_: float(
-        sdpa_backward_flop_count(g.shape, q.shape, k.shape, v.shape)
-    ),
+    CPU_ATTENTION: lambda q, k, v, *_: float(sdpa_flop_count(q.shape, k.shape, v.shape)),
+    CPU_ATTENTION_BACKWARD: lambda g, q, k, v, *_: float(sdpa_backward_flop_count(g.shape, q.shape, k.shape, v.shape)),
 }

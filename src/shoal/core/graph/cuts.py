@@ -16,6 +16,7 @@ import torch
 from torch import fx
 
 from shoal.core.graph import trace
+from shoal.utils.torch_private import OpOverload
 
 _SAMPLES = 1_000_003
 """A prime, so that sizes that depend on the number of samples differ from all others."""
@@ -82,7 +83,7 @@ def related(node: fx.Node, units: int) -> Related:
         return _joined(node, units)
     if name in _ALIGNED:
         return _aligned(node, *_ALIGNED[name](node))
-    if name in _KEEPING or (isinstance(node.target, torch._ops.OpOverload) and torch.Tag.pointwise in node.target.tags):
+    if name in _KEEPING or (isinstance(node.target, OpOverload) and torch.Tag.pointwise in node.target.tags):
         return _aligned(node, _broadcast(node.all_input_nodes, shape_of(node)))
     raise Whole
 

@@ -16,6 +16,8 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from shoal.utils.torch_private import saved_tensor_hooks
+
 
 @dataclass(frozen=True, slots=True)
 class Weights:
@@ -74,15 +76,11 @@ class Deferring(TorchFunctionMode):
 
     def __init__(self, later: list[Weights]) -> None:
         super().__init__()
-        self._later, self._hooks = later, _saving_hooks()
+        self._later, self._hooks = later, saved_tensor_hooks()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func is F.linear and not kwargs and _saving_hooks() == self._hooks:
+        if func is F.linear and not kwargs and saved_tensor_hooks() == self._hooks:
             x, weight, bias = args[0], args[1], args[2] if len(args) > 2 else None
             if weight.requires_grad and weight.ndim == 2 and weight.is_leaf and (bias is None or bias.is_leaf):
                 return linear(x, weight, bias, self._later)
         return func(*args, **(kwargs or {}))
-
-
-def _saving_hooks() -> Any:
-    return torch._C._autograd._top_saved_tensors_default_hooks(True)  # type: ignore[attr-defined]

@@ -15,14 +15,23 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.utils._python_dispatch import _disable_current_modes
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 from shoal.core.graph.spans import Span
 from shoal.errors import UserError
 from shoal.utils.copies import deep_copy
 from shoal.utils.tensors import is_stand_in, stand_in
+from shoal.utils.torch_private import (
+    FakeTensorMode,
+    non_persistent_buffers,
+    own_buffers,
+    own_parameters,
+    tree_flatten,
+    tree_leaves,
+    tree_map_only,
+    tree_unflatten,
+    view_base,
+    without_dispatch_modes,
+)
 
 _KEPT_SHAPES = 1024
 _PLAIN = (bool, int, float, str, type(None))
@@ -48,13 +57,13 @@ def keep_only(model: nn.Module, parameters: Collection[str], buffers: Collection
     named = (*model.named_parameters(), *model.named_buffers())
     stay = {id(tensor) for name, tensor in named if name in parameters or name in buffers}
     for module in model.modules():
-        for name, p in list(module._parameters.items()):
+        for name, p in list(own_parameters(module).items()):
             if p is not None and id(p) not in stay:
-                del module._parameters[name]
+                del own_parameters(module)[name]
                 vars(module)[name] = stand_in(p, device)
-        for name, b in list(module._buffers.items()):
-            if b is not None and id(b) not in stay and name not in module._non_persistent_buffers_set:
-                del module._buffers[name]
+        for name, b in list(own_buffers(module).items()):
+            if b is not None and id(b) not in stay and name not in non_persistent_buffers(module):
+                del own_buffers(module)[name]
                 vars(module)[name] = b.to(device)
 
 
@@ -213,12 +222,14 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
             weights = [weight for part in module.modules() for weight in _weights(part).values()]
             made = deep_copy(module, {id(w): nn.Parameter(stand_in(w, device), requires_grad=False) for w in weights})
         for part, other in zip(module.modules(), made.modules(), strict=True):
-            other._parameters.update({name: vars(other).pop(name) for name in _weights(part) if name in vars(other)})
+            own_parameters(other).update(
+                {name: vars(other).pop(name) for name in _weights(part) if name in vars(other)}
+            )
         if forward is _MISSING:
             del vars(made)["forward"]
         return made
 
-    with _disable_current_modes(), torch.no_grad():
+    with without_dispatch_modes(), torch.no_grad():
         copy = copied()
         with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
             return run()
@@ -229,7 +240,7 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
 def _weights(module: nn.Module) -> Mapping[str, Tensor]:
     """The module's own parameters, including those that `keep_only` has unregistered."""
     gone = {name: value for name, value in vars(module).items() if is_stand_in(value)}
-    return {name: p for name, p in module._parameters.items() if p is not None} | gone
+    return {name: p for name, p in own_parameters(module).items() if p is not None} | gone
 
 
 def _settings(module: nn.Module) -> Iterator[Hashable]:
@@ -264,7 +275,7 @@ def _fill(arguments: Sequence[Tensor], taken: Sequence[Tensor]) -> None:
     for position, (argument, value) in enumerate(zip(arguments, taken, strict=True)):
         if argument.shape != value.shape:
             raise WrongShape(position, value.shape, argument.shape)
-        base = argument if argument._base is None else argument._base
+        base = view_base(argument)
         if base.grad_fn is not None:  # it was computed from parameters that this device holds for another stage
             base.detach_()
         argument.copy_(value)

@@ -13,6 +13,7 @@ from torch.export import Dim, ExportedProgram
 
 from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.errors import UserError
+from shoal.utils.torch_private import ASSERT_TENSOR_METADATA
 
 ALTERNATIVES = (
     'name the modules that it applies in sequence: plan.layers = ["embed", "blocks.*", "head"], '
@@ -78,9 +79,7 @@ def _drop_assertions(root: fx.GraphModule) -> None:
     """Remove dtype and device assertions, also in ``no_grad`` regions: the graph may run under autocast or on GPUs."""
     for module in root.modules():
         if isinstance(module, fx.GraphModule):
-            for node in module.graph.find_nodes(
-                op="call_function", target=torch.ops.aten._assert_tensor_metadata.default
-            ):
+            for node in module.graph.find_nodes(op="call_function", target=ASSERT_TENSOR_METADATA):
                 module.graph.erase_node(node)
             module.recompile()
 

@@ -7,17 +7,17 @@ turns out to be large.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
 from shoal.utils import placeholders
+from shoal.utils.torch_private import FakeTensor, FakeTensorMode, converting_in_place, own_buffers
 
 LARGE_BYTES = 64 * 2**20
 """Bytes of parameters above which a model is large."""
@@ -64,29 +64,8 @@ def collecting_later() -> Iterator[None]:
 @contextmanager
 def mode() -> Iterator[None]:
     """Tensors created in this context are fake."""
-    with FakeTensorMode(allow_non_fake_inputs=True), _converting():
+    with FakeTensorMode(allow_non_fake_inputs=True), converting_in_place():
         yield
-
-
-@contextmanager
-def _converting() -> Iterator[None]:
-    """Make ``module.to(…)`` work on fake tensors, which torch refuses. Tied parameters stay tied."""
-    usual = nn.Module._apply
-
-    def convert(module: nn.Module, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> nn.Module:
-        for child in module.children() if recurse else ():
-            child._apply(fn)
-        for parameter in module._parameters.values():
-            if parameter is not None:
-                parameter.data = fn(parameter.data)
-        module._buffers.update({name: b if b is None else fn(b) for name, b in module._buffers.items()})
-        return module
-
-    nn.Module._apply = convert  # type: ignore[assignment]
-    try:
-        yield
-    finally:
-        nn.Module._apply = usual  # type: ignore[method-assign]
 
 
 def mode_of(model: nn.Module) -> AbstractContextManager[Any]:
@@ -104,7 +83,9 @@ def strip(model: nn.Module) -> None:
     fake = placeholders.mode().from_tensor
     placeholders.replace(model, lambda p: p if isinstance(p, FakeTensor) else fake(p, static_shapes=True))  # type: ignore[arg-type, return-value]
     for module in model.modules():
-        module._buffers.update({n: fake(b, static_shapes=True) for n, b in module._buffers.items() if b is not None})
+        own_buffers(module).update(
+            {n: fake(b, static_shapes=True) for n, b in own_buffers(module).items() if b is not None}
+        )
 
 
 def needs_values(error: BaseException) -> bool:
@@ -122,5 +103,5 @@ def like(batch: tuple[Tensor, ...], model: nn.Module) -> tuple[Tensor, ...]:
 
 def cast(model: nn.Module, dtype: torch.dtype) -> nn.Module:
     """``model.to(dtype)``, also for fake tensors."""
-    with _converting() if has_fake_parameters(model) else nullcontext():
+    with converting_in_place() if has_fake_parameters(model) else nullcontext():
         return model.to(dtype)

@@ -9,13 +9,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.function import BackwardCFunction
-from torch.nn.modules.batchnorm import _NormBase
 from torch.overrides import TorchFunctionMode
 
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.boundaries import restored
 from shoal.core.graph.loss import Loss, total_and_weight
+from shoal.utils.torch_private import NormBase, custom_function_of, own_buffers
 
 _STATE = (bool, int, float, Tensor)
 
@@ -43,7 +42,7 @@ def deviation(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> Deviat
             now = after.get(name)
             if now is not value and (isinstance(value, Tensor) or now != value):
                 return Deviation(f"assigns {name} in its forward pass")
-        norms = any(isinstance(module, _NormBase) for module in model.modules())
+        norms = any(isinstance(module, NormBase) for module in model.modules())
         with _Calls() as evaluating, torch.enable_grad():  # as before, since fused losses look at that
             total_and_weight(loss, model.eval(), batch, gradient=False)
     differing = (training.calls - evaluating.calls) + (evaluating.calls - training.calls)
@@ -56,7 +55,7 @@ def _state(model: nn.Module) -> dict[str, Any]:
     return {
         f"{path}.{name}".removeprefix("."): value
         for path, module in model.named_modules()
-        for name, value in (*vars(module).items(), *module._buffers.items())
+        for name, value in (*vars(module).items(), *own_buffers(module).items())
         if isinstance(value, _STATE)
     }
 
@@ -69,9 +68,9 @@ def _own_backward(total: Tensor) -> str | None:
         if node is None or node in seen:
             continue
         seen.add(node)
-        function = node._forward_cls if isinstance(node, BackwardCFunction) else None  # type: ignore[attr-defined]
+        function = custom_function_of(node)
         exact = getattr(function, "shoal_exact", False) or getattr(function, "__name__", "") == "CheckpointFunction"
-        if function is not None and not exact and not function.__module__.startswith("torch._library"):
+        if function is not None and not exact:
             return function.__name__
         pending += [following for following, _ in node.next_functions]
     return None

@@ -13,11 +13,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
 
 from shoal.core.graph.counting import FlopCount
 from shoal.core.graph.opaque import Opaque
 from shoal.core.graph.trace import ATTENTION, PerSample, Size, Trace, base_name, tensors_in, written_by
+from shoal.utils.torch_private import FakeTensorMode, storage_id
 
 SAMPLES = 4
 LINEAR = "linear"
@@ -176,7 +176,7 @@ def _unpack(tensor: Tensor) -> Tensor:
 
 
 def _memory(tensor: Tensor) -> Any:
-    return tensor.untyped_storage()._cdata
+    return storage_id(tensor.untyped_storage())
 
 
 def backward_share(node: fx.Node, *, gradients: int) -> float:

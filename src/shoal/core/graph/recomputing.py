@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from shoal.core.graph.layers import repeated
+from shoal.utils.torch_private import own_buffers
 
 
 @contextmanager
@@ -43,7 +44,7 @@ def _contexts(part: nn.Module) -> tuple[AbstractContextManager[object], Abstract
 @contextmanager
 def own_statistics(part: nn.Module) -> Iterator[None]:
     """In this context a pass writes to copies of the buffers."""
-    before = [(module._buffers, dict(module._buffers)) for module in part.modules()]
+    before = [(own_buffers(module), dict(own_buffers(module))) for module in part.modules()]
     for buffers, kept in before:
         buffers.update({name: None if b is None else b.clone() for name, b in kept.items()})
     try:

@@ -17,10 +17,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
 from shoal.core.graph.counting import FlopCount
 from shoal.core.graph.trace import tensors_in
+from shoal.utils.torch_private import current_node, next_node_number, node_number, schema_of, storage_id, tree_leaves
 
 _SHAPE_ONLY = frozenset(
     {"empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like"}
@@ -111,7 +111,7 @@ class Recording(FlopCount):
 
     def _number(self, tensor: Tensor) -> int:
         storage = tensor.untyped_storage()
-        key = storage._cdata
+        key = storage_id(storage)
         if key not in self._numbers:
             self._numbers[key] = next(self._next)
             weakref.finalize(storage, self._freed, key).atexit = False
@@ -161,7 +161,7 @@ class Recording(FlopCount):
                         section.arguments[self._number(leaf)] = found
             self._section = len(self.sections)
             self.sections.append(section)
-            self._first_node.append(torch._C._autograd._get_sequence_nr())  # type: ignore[attr-defined]
+            self._first_node.append(next_node_number())
         self._calls.append(next(module.parameters(), None) is not None)
 
     def _leave(self, module: nn.Module, args: Any, output: Any) -> None:
@@ -205,7 +205,7 @@ class Recording(FlopCount):
 
     def _note(self, func: Any, args: Sequence[Any], read: Sequence[Tensor], made: Sequence[Tensor]) -> None:
         name = func.overloadpacket.__name__
-        written = [a for a, said in zip(args, func._schema.arguments, strict=False) if said.is_write]
+        written = [a for a, said in zip(args, schema_of(func).arguments, strict=False) if said.is_write]
         if "batch_norm" in name:  # its schema does not say that it writes the running statistics
             written += args[3:5]
         reads = self.numbers([] if name in _SHAPE_ONLY else read)
@@ -217,9 +217,9 @@ class Recording(FlopCount):
             self.tables.add(reads[0])
 
     def _count_backward(self, flops: float, read: Sequence[Tensor], made: Sequence[Tensor]) -> None:
-        node = torch._C._current_autograd_node()
+        node = current_node()
         if node is not None and not hasattr(node, "variable"):  # accumulators have no place in the order
-            self._section = bisect_right(self._first_node, node._sequence_nr()) - 1
+            self._section = bisect_right(self._first_node, node_number(node)) - 1
         section = self.sections[self._section]
         section.backward_flops += flops
         if flops and made[0].shape in self._trained_shapes:

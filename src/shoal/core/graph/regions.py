@@ -16,7 +16,6 @@ from itertools import takewhile
 from typing import Any, overload
 
 from torch import fx, nn
-from torch._ops import OpOverload
 
 from shoal.core.graph import trace
 from shoal.core.graph.cuts import LOSS, SUM, Coarser, Cut, Whole, related, shape_of
@@ -24,6 +23,7 @@ from shoal.core.graph.opgraph import ITEM_BYTES, Cost, Join, OpGraph, Region, Sh
 from shoal.core.graph.splitting import needed_by
 from shoal.core.graph.trace import Trace
 from shoal.utils.tensors import is_dense
+from shoal.utils.torch_private import OpOverload
 
 _SEEDS = ("linear", "addmm", "conv1d", "conv2d", "conv3d", "embedding")
 _DRAWING = ("dropout", trace.ATTENTION)

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from shoal.core.graph.cuts import Cut
 from shoal.core.graph.opaque import Opaque
+from shoal.utils.torch_private import SAFE_SOFTMAX
 
 
 class Piece(NamedTuple):
@@ -106,7 +107,7 @@ class Attention(Opaque):
             mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=q.device).tril()
         if mask is not None:
             scores = scores.masked_fill(~mask, -torch.inf) if mask.dtype == torch.bool else scores + mask
-        weights = torch.ops.aten._safe_softmax.default(scores, -1)  # a fully masked row is 0, as in torch's kernel
+        weights = SAFE_SOFTMAX(scores, -1)  # a fully masked row is 0, as in torch's kernel
         return weights * _kept(weights, weights.shape, p, self._which, self._cut) @ v
 
 

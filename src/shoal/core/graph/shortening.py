@@ -10,6 +10,7 @@ from itertools import groupby
 from torch import nn
 
 from shoal.core.graph.layers import repeated
+from shoal.utils.torch_private import own_children
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,20 +27,20 @@ def shortened(model: nn.Module, keep: int) -> Iterator[list[Run]]:
     were longer. A model that indexes its blocks by number cannot run like this."""
     blocks, runs = {*repeated(model)}, list[Run]()
     parents = {path: m for path, m in model.named_modules() if any(child in blocks for child in m.children())}
-    before = {parent: dict(parent._modules) for parent in parents.values()}
+    before = {parent: dict(own_children(parent)) for parent in parents.values()}
     for path, parent in parents.items():
         for _, run in groupby(before[parent].items(), key=lambda named: _shapes(named[1])):
             names = [name for name, _ in run]
             paths = tuple(f"{path}.{name}".removeprefix(".") for name in names)
             runs += [Run(paths[:keep], paths[keep:])] if paths[keep:] else []
             for name in names[keep:]:
-                del parent._modules[name]
+                del own_children(parent)[name]
     try:
         yield runs
     finally:
         for parent, modules in before.items():
-            parent._modules.clear()
-            parent._modules.update(modules)
+            own_children(parent).clear()
+            own_children(parent).update(modules)
 
 
 def _shapes(block: nn.Module | None) -> Hashable:

@@ -10,6 +10,7 @@ from torch import nn
 from shoal.utils import placeholders, slices
 from shoal.utils.slices import Slice
 from shoal.utils.tensors import is_base_weight, mark_base_weight
+from shoal.utils.torch_private import own_children, own_parameters, set_own_tables
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -35,7 +36,7 @@ def _copied(module: M, cut: dict[int, tuple[Slice, ...]], made: dict[int, nn.Mod
     made[id(module)] = other
     vars(other).update(vars(module))
     parameters: dict[str, nn.Parameter | None] = {}
-    for leaf, p in module._parameters.items():
+    for leaf, p in own_parameters(module).items():
         if p is None or id(p) not in cut:
             parameters[leaf] = p
             continue
@@ -43,10 +44,10 @@ def _copied(module: M, cut: dict[int, tuple[Slice, ...]], made: dict[int, nn.Mod
         for piece in cut[id(p)]:  # a tied parameter is registered under its first name
             parameters[piece.name.rpartition(".")[2]] = _slice(p, piece)
         cut[id(p)] = ()
-    vars(other)["_parameters"] = parameters
-    vars(other)["_modules"] = {
-        name: None if child is None else _copied(child, cut, made) for name, child in module._modules.items()
+    children = {
+        name: None if child is None else _copied(child, cut, made) for name, child in own_children(module).items()
     }
+    set_own_tables(other, parameters, children)
     return other
 
 

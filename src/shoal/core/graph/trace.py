@@ -20,6 +20,7 @@ from torch.export import ExportedProgram
 from shoal.core.graph.export import PREFIX
 from shoal.core.graph.opaque import Opaque
 from shoal.errors import UserError
+from shoal.utils.torch_private import OpOverload, schema_of
 
 TRAINING_ARGUMENT = {"batch_norm": 5, "instance_norm": 5}
 """Operators that write running statistics (arguments 3 and 4) where this argument is true; no schema says so."""
@@ -217,7 +218,7 @@ def written_by(node: fx.Node) -> list[fx.Node]:
     """The arguments that `node` writes in place."""
     if is_training_norm(node):
         return [a for a in node.args[3:5] if isinstance(a, fx.Node)]
-    schema = getattr(node.target, "_schema", None)
+    schema = schema_of(node.target)
     if schema is None:
         return []
     return [
@@ -248,7 +249,7 @@ def is_random(node: fx.Node) -> bool:
     if name == ATTENTION:
         p = node.args[_ATTENTION_P] if len(node.args) > _ATTENTION_P else node.kwargs.get("dropout_p", 0.0)
         return bool(p != 0.0)
-    if isinstance(node.target, torch._ops.OpOverload):
+    if isinstance(node.target, OpOverload):
         return torch.Tag.nondeterministic_seeded in node.target.tags
     return any(is_random(inner) for module in inner_modules(node) for inner in module.graph.nodes)
 
@@ -264,7 +265,7 @@ def inner_modules(node: fx.Node) -> list[fx.GraphModule]:
 
 def _shows_input(node: fx.Node) -> bool:
     """Whether its value is its first argument or a view of it."""
-    schema = getattr(node.target, "_schema", None)
+    schema = schema_of(node.target)
     if schema is None:
         return base_name(node) == "getitem"
     return (

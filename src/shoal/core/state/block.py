@@ -27,6 +27,7 @@ from shoal.core.state.storage import Home, Vectors, home_of
 from shoal.core.world import Key, Owners, Peer
 from shoal.errors import Race, UserError
 from shoal.utils.tensors import held
+from shoal.utils.torch_private import tensor_version
 
 UPDATE_BYTES_PER_ELEMENT = 32.0
 """Memory traffic of an Adam-like update in float32: it reads four vectors and writes four."""
@@ -170,7 +171,7 @@ class Block:
     def close(self) -> None:
         """Let forward and backward passes read `x`, which must not be written until `seal`."""
         self._open = False
-        self._version = self.x._version
+        self._version = tensor_version(self.x)
 
     def seal(self, weight: float) -> None:
         """Finish the gradient: write the weight and the use counts into `wire`, and open the bucket.
@@ -178,7 +179,7 @@ class Block:
         Raises:
             Race: `x` was written while passes could read it.
         """
-        if not self._open and self.x._version != self._version:
+        if not self._open and tensor_version(self.x) != self._version:
             raise Race(f"{self.spec.name}: parameters were written during a forward or backward pass")
         self.make_room()
         self.count(weight, self._used)

@@ -18,6 +18,7 @@ from shoal.core.state.layout import slice_key
 from shoal.core.state.local_optimizer import Value
 from shoal.errors import UserError
 from shoal.utils.tensors import fill, is_base_weight, is_dense
+from shoal.utils.torch_private import non_persistent_buffers, own_buffers
 
 MODEL = "model"
 
@@ -71,7 +72,7 @@ def restore(
                 fill(tensor, tensors[f"{MODEL}/{name}"])
         for name, value in grown.items():
             path, _, leaf = name.rpartition(".")
-            model.get_submodule(path)._buffers[leaf] = value.to(next(model.parameters()).device, copy=True)
+            own_buffers(model.get_submodule(path))[leaf] = value.to(next(model.parameters()).device, copy=True)
     for block in blocks:
         block.load({slice_key(piece): fields[slice_key(piece)] for piece in block.spec.slices})
 
@@ -81,8 +82,8 @@ def _empty(model: nn.Module) -> list[str]:
     return [
         f"{path}.{leaf}" if path else leaf
         for path, module in model.named_modules()
-        for leaf, buffer in module._buffers.items()
-        if leaf not in module._non_persistent_buffers_set and (buffer is None or not buffer.numel())
+        for leaf, buffer in own_buffers(module).items()
+        if leaf not in non_persistent_buffers(module) and (buffer is None or not buffer.numel())
     ]
 
 

@@ -21,6 +21,7 @@ from shoal.core.state.local_optimizer import Value
 from shoal.core.world import Message, Payload, dense
 from shoal.errors import BadMessage, UserError
 from shoal.utils.tensors import Role, fill, is_dense, plain, role_of
+from shoal.utils.torch_private import own_buffers
 
 OPTIMIZER = "optimizer."
 State = Mapping[str, Value]
@@ -162,7 +163,7 @@ def take_buffers(model: nn.Module, state: State) -> None:
             fill(mine[name], value)
             continue
         path, _, leaf = name.rpartition(".")  # a buffer that grows
-        model.get_submodule(path)._buffers[leaf] = value.to(mine[name].device, copy=True)
+        own_buffers(model.get_submodule(path))[leaf] = value.to(mine[name].device, copy=True)
 
 
 def _own(value: Tensor) -> Tensor:

@@ -8,15 +8,12 @@ from torch import Tensor, nn
 
 from shoal.models.compact import Matrix, is_linear, is_transposed
 from shoal.models.stored import Stored
+from shoal.utils.torch_private import has_global_forward_hooks, has_hooks
 
 
 def is_observed(*modules: nn.Module) -> bool:
     """Whether any of `modules` has a hook or a replaced forward pass, which a fused kernel would bypass."""
-    everywhere: Any = nn.modules.module
-    return bool(everywhere._global_forward_hooks or everywhere._global_forward_pre_hooks) or any(
-        m._forward_hooks or m._forward_pre_hooks or m._backward_hooks or m._backward_pre_hooks or "forward" in vars(m)
-        for m in modules
-    )
+    return has_global_forward_hooks() or any(has_hooks(m) or "forward" in vars(m) for m in modules)
 
 
 def is_plain_linear(module: nn.Module) -> bool:

@@ -14,12 +14,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional as F
 
 from shoal.models.lean import causal
 from shoal.models.lean._common import twin
 from shoal.models.stored import compute_dtype
+from shoal.utils.torch_private import is_fake
 
 _LEAST_MEAN_LENGTH = 16
 """Minimum mean length of a window's samples. Below it, the extra calls cost more than the masked scores."""

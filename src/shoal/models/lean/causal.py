@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import is_fake
 
 from shoal.utils import placeholders
+from shoal.utils.torch_private import SOFTMAX_BACKWARD, is_fake
 
 LONGEST = 1024
 """Maximum segment length. Beyond it the scores do not fit the cache, and torch's kernel is as fast."""
@@ -48,7 +48,7 @@ class _Causal(torch.autograd.Function):
         dq, dk, dv = q.new_empty(q.shape), torch.zeros_like(k), torch.zeros_like(v)
         for rows, keys, weights in _weights(q, k, ctx.lengths):
             dv[:, keys].add_(weights.mT @ dy[:, rows])
-            scores = torch.ops.aten._softmax_backward_data(dy[:, rows] @ v[:, keys].mT, weights, -1, weights.dtype)
+            scores = SOFTMAX_BACKWARD(dy[:, rows] @ v[:, keys].mT, weights, -1, weights.dtype)
             dq[:, rows] = scores @ k[:, keys]
             dk[:, keys].add_(scores.mT @ q[:, rows])
         grouped = (dq, dk.mul_(ctx.scale), dv)

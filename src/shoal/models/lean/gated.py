@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn import functional as F
 
 from shoal.models.lean._common import is_observed, twin
 from shoal.models.swapping import swap
+from shoal.utils.torch_private import own_children, tensor_version, unset_fake_temporarily
 
 _PARTS = ("gate_proj", "up_proj", "down_proj", "act_fn")
 _ACTIVATIONS: dict[str, tuple[Callable[[Tensor], Tensor], Callable[..., Tensor]]] = {
@@ -28,7 +28,7 @@ _ACTIVATIONS: dict[str, tuple[Callable[[Tensor], Tensor], Callable[..., Tensor]]
 
 
 def install(module: Any) -> None:
-    if all(part in module._modules for part in _PARTS) and _is_gated(module):
+    if all(part in own_children(module) for part in _PARTS) and _is_gated(module):
         module.shoal_activation = _name_of(module.act_fn)
         if module.shoal_activation is not None:
             swap(module, _Fused)
@@ -37,7 +37,7 @@ def install(module: Any) -> None:
 def recipe(x: Tensor) -> tuple[Callable[..., Tensor], tuple[Tensor, ...]]:
     """A function and the tensors from which it recomputes `x`. Those of a gated product are saved anyway."""
     version, activation, gate, up = getattr(x, "shoal_gated", (None,) * 4)
-    if version is None or version != x._version:
+    if version is None or version != tensor_version(x):
         return _same, (x,)
     return partial(_product, activation=activation), (gate, up)  # type: ignore[return-value]
 
@@ -48,7 +48,7 @@ class _Fused(nn.Module):
             return super().forward(x)
         gate, up = self.gate_proj(x), self.up_proj(x)
         product: Any = _Gated.apply(gate, up, self.shoal_activation)
-        product.shoal_gated = (product._version, self.shoal_activation, gate, up)
+        product.shoal_gated = (tensor_version(product), self.shoal_activation, gate, up)
         try:
             return self.down_proj(product)
         finally:

@@ -17,7 +17,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import is_fake
 
 from shoal.models import stored
 from shoal.models.lazy import LazyTensor
@@ -25,6 +24,7 @@ from shoal.models.lean._common import is_plain_linear, weight_of
 from shoal.models.stored import accumulate, compute_dtype
 from shoal.models.swapping import swap
 from shoal.utils import placeholders
+from shoal.utils.torch_private import forward_hooks, has_backward_hooks, is_fake
 
 _LEAST_WORDS = 256
 _LEAST_EXPONENT = -50.0
@@ -42,7 +42,7 @@ def install(model: nn.Module, labelled: float) -> None:
 def deferring(model: nn.Module) -> Iterator[None]:
     """While entered, a head patched by `install` returns lazy `Logits` instead of a tensor."""
     head = None if torch.compiler.is_exporting() else _head_of(model)
-    if not isinstance(head, _Deferring) or _is_read(head) or model._forward_hooks or head._backward_hooks:
+    if not isinstance(head, _Deferring) or _is_read(head) or forward_hooks(model) or has_backward_hooks(head):
         yield
         return
     before, head.shoal_deferring = head.shoal_deferring, True  # a local loss calls the loss within the loss
@@ -54,7 +54,7 @@ def deferring(model: nn.Module) -> Iterator[None]:
 
 def _is_read(head: nn.Module) -> bool:
     """Whether a hook reads the logits. The passive hooks of stages and the planner only track calls."""
-    return any(not getattr(hook, "shoal_passive", False) for hook in head._forward_hooks.values())
+    return any(not getattr(hook, "shoal_passive", False) for hook in forward_hooks(head))
 
 
 def _head_of(model: Any) -> Any:

@@ -7,15 +7,15 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn import functional as F
 
 from shoal.models.lean._common import twin
 from shoal.models.swapping import swap
+from shoal.utils.torch_private import own_parameters, unset_fake_temporarily
 
 
 def install(module: Any) -> None:
-    weight = module._parameters.get("weight")
+    weight = own_parameters(module).get("weight")
     if not type(module).__name__.endswith("RMSNorm") or weight is None or weight.ndim != 1:
         return
     eps = getattr(module, "variance_epsilon", getattr(module, "eps", None))

@@ -30,11 +30,8 @@ from shoal.runtime.launch.devices import has_gpu_driver
 from shoal.runtime.launch.signals import FROM_SYSTEM
 from shoal.utils.imports import is_module, run_module
 
-SHARED_MODULES, WORKER_MODULES = (
-    ("torch", "shoal.runtime.launch.prepare", "shoal.runtime.launch.session"),
-    ("torch._dynamo",),
-)
-"""Modules that the launcher and the workers both import, and those that torch imports with the first optimizer."""
+SHARED_MODULES = ("torch", "shoal.runtime.launch.prepare", "shoal.runtime.launch.session")
+"""Modules that the launcher and the workers both import."""
 PRETRAINED_MODULES = ("transformers", "peft")
 _REQUEST_BYTES = 1 << 20
 
@@ -151,13 +148,17 @@ def import_libraries(more: Sequence[str] = ()) -> None:
             _import_without_gc(more)
 
 
-def _import_without_gc(names: Sequence[str]) -> None:
+def _import_without_gc(names: Sequence[str] = (), *, compiler: bool = False) -> None:
     """Import without garbage collection, which takes a fifth of the import time and would later make every forked
     process copy the shared pages."""
     gc.disable()
     try:
         for name in names:
             importlib.import_module(name)
+        if compiler:
+            from shoal.utils.torch_private import import_compiler
+
+            import_compiler()
     finally:
         gc.freeze()
         gc.enable()
@@ -171,7 +172,7 @@ def serve(connection: socket.socket, parent: int) -> NoReturn:
         kernel.end_with_parent()
         if os.getppid() != parent:
             os._exit(0)
-        _import_without_gc(WORKER_MODULES)
+        _import_without_gc(compiler=True)
         while True:
             request, descriptors, _, _ = socket.recv_fds(connection, _REQUEST_BYTES, 3)
             if not request:

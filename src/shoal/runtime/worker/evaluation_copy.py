@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from shoal.utils.copies import deep_copy
 from shoal.utils.gpu import is_graphed
 from shoal.utils.tensors import is_base_weight, is_dense, is_stand_in
+from shoal.utils.torch_private import non_persistent_buffers, own_buffers, set_non_persistent_buffers
 
 _PLAIN = (bool, int, float, complex, str, type(None))
 
@@ -43,13 +44,13 @@ def follow(model: nn.Module, twin: nn.Module) -> None:
         other = others.get(name)
         if other is None:
             continue
-        for key in [key for key in other._buffers if key not in module._buffers]:
-            del other._buffers[key]
-        for key, buffer in module._buffers.items():  # aliased buffers stay aliased
+        for key in [key for key in own_buffers(other) if key not in own_buffers(module)]:
+            del own_buffers(other)[key]
+        for key, buffer in own_buffers(module).items():  # aliased buffers stay aliased
             if buffer is not None and id(buffer) not in made:
-                made[id(buffer)] = copied(buffer, other._buffers.get(key))
-            other._buffers[key] = None if buffer is None else made[id(buffer)]
-        other._non_persistent_buffers_set = set(module._non_persistent_buffers_set)
+                made[id(buffer)] = copied(buffer, own_buffers(other).get(key))
+            own_buffers(other)[key] = None if buffer is None else made[id(buffer)]
+        set_non_persistent_buffers(other, non_persistent_buffers(module))
         theirs = vars(other)
         for key, value in vars(module).items():
             if isinstance(value, Tensor):

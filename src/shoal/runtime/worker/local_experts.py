@@ -17,6 +17,7 @@ from shoal.core.world import Message, Owners, Payload
 from shoal.runtime.experts import Expert
 from shoal.runtime.experts.placement import Name
 from shoal.utils import placeholders
+from shoal.utils.torch_private import own_parameters
 
 Optimizer = Callable[[nn.Parameter, bool], torch.optim.Optimizer]
 """Builds the optimizer of a flat parameter, with or without weight decay."""
@@ -80,7 +81,7 @@ class LocalExperts:
             value = torch.empty(piece.shape, dtype=getattr(torch, piece.dtype), device=device)
             if model is not None:
                 value.copy_(placeholders.values(model.get_parameter(piece.name)))
-            self._model.get_submodule(path)._parameters[leaf] = nn.Parameter(value)
+            own_parameters(self._model.get_submodule(path))[leaf] = nn.Parameter(value)
         blocks = [self._block(spec) for spec in specs]
         for block in blocks if state is not None else ():
             inside = {piece.name for piece in block.spec.slices}
@@ -122,7 +123,7 @@ class LocalExperts:
 def free_parameters(module: nn.Module | None) -> None:
     """Free the parameters of a remote expert."""
     for each in () if module is None else module.modules():
-        each._parameters.update(dict.fromkeys(each._parameters))
+        own_parameters(each).update(dict.fromkeys(own_parameters(each)))
 
 
 def elsewhere(plan: Plan, model: nn.Module, me: str) -> Iterable[nn.Module]:

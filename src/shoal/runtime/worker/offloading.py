@@ -16,6 +16,7 @@ from shoal.core.world import Work, World
 from shoal.job import Job
 from shoal.memory import Keeper
 from shoal.utils.tensors import is_base_weight
+from shoal.utils.torch_private import own_buffers
 
 
 class OffloadManager:
@@ -78,8 +79,8 @@ class OffloadManager:
         for keeper, names in self._names.items():
             keeper.take(model, names)
         for module in model.modules():
-            for name, b in module._buffers.items():
-                module._buffers[name] = None if b is None else b.to(self._device)
+            for name, b in own_buffers(module).items():
+                own_buffers(module)[name] = None if b is None else b.to(self._device)
 
     @contextmanager
     def present(self, model: nn.Module, kind: Hashable) -> Iterator[None]:

@@ -16,6 +16,7 @@ from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan, Segment
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.utils.torch_private import own_buffers, own_parameters
 
 if TYPE_CHECKING:
     from shoal.core.graph.capture import Captured
@@ -55,10 +56,10 @@ def _pruned(model: nn.Module, parameters: set[str], buffers: set[str]) -> nn.Mod
     model = sliced(model, parameters)
     stay = {id(p) for name, p in model.named_parameters() if name in parameters}
     for path, module in model.named_modules():
-        for name, p in list(module._parameters.items()):
+        for name, p in list(own_parameters(module).items()):
             if p is not None and id(p) not in stay:
-                module._parameters[name] = None
-        for name, b in list(module._buffers.items()):
+                own_parameters(module)[name] = None
+        for name, b in list(own_buffers(module).items()):
             if b is not None and f"{path}.{name}".removeprefix(".") not in buffers:
-                module._buffers[name] = None
+                own_buffers(module)[name] = None
     return model

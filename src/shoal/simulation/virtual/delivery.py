@@ -19,6 +19,7 @@ from shoal.runtime.worlds.inbox import Inbox
 from shoal.runtime.worlds.seeds import derive
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.faults import Delay, FullDisk, Partition, Sleep, Strain
+from shoal.utils.torch_private import tensor_version
 from shoal.utils.trace import Span, Trace
 
 
@@ -67,7 +68,7 @@ def version(tensor: Tensor) -> int:
 
     Tensors made in inference mode have no counter.
     """
-    return 0 if tensor.is_inference() else tensor._version
+    return 0 if tensor.is_inference() else tensor_version(tensor)
 
 
 class Delivery:
