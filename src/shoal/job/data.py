@@ -17,13 +17,14 @@ class Data(Table):
     source: str = Field(
         default="stdlib",
         description='Kind of data: "stdlib" (Python\'s own source code), "files" (plain text), "records" (JSON Lines,'
-        ' CSV, Parquet or a datasets folder), "tokens" (a token file written by Shoal), or your own'
-        " package.module:callable.",
+        ' CSV, Parquet or a datasets folder), "images" (a folder with one subfolder per class), "tokens" (a token file'
+        " written by Shoal), or your own package.module:callable.",
     )
     files: list[str] = Field(
         default_factory=list,
         examples=[["corpus/*.txt"]],
-        description='Paths, folders or globs for "files", "records" and "tokens", relative to the job\'s folder.',
+        description='Paths, folders or globs for "files", "records", "images" and "tokens", relative to the job\'s'
+        " folder.",
     )
     encoding: str | None = Field(
         default=None,
@@ -77,7 +78,7 @@ class Data(Table):
 
     @model_validator(mode="after")
     def _files_fit_source(self) -> Data:
-        of_files = ("files", "records", "tokens")
+        of_files = ("files", "records", "images", "tokens")
         if self.source in of_files and not self.files:
             raise WrongValueError("no files", 'write e.g. files = ["corpus/*.txt"]', key="files")
         if self.source not in of_files and self.files:

@@ -12,6 +12,10 @@ from shoal.utils.units import WrongValueError
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
 """The default factory when ``model.pretrained`` is set."""
+NEXT_TOKEN = "shoal.models.losses:next_token"
+"""The default of ``model.loss``, which stands for the task's own loss."""
+
+Task = Literal["causal-lm", "dpo", "classification", "image-classification", "masked-lm", "seq2seq", "custom"]
 
 
 class Adapt(Table):
@@ -112,6 +116,14 @@ class Model(Table):
         description="Branch, tag or commit of a model on the Hub (default: main). A run records the commit and uses it"
         " for resuming and exporting.",
     )
+    task: Literal["auto", Task] = Field(
+        default="auto",
+        description='What the model learns; its class, its head and the loss follow. "causal-lm" continues text and'
+        ' answers prompts, "dpo" learns from chosen and rejected answers, "classification" labels texts,'
+        ' "image-classification" labels images, "masked-lm" fills in masked tokens, and "seq2seq" answers with an'
+        ' encoder-decoder. "custom" uses the saved class and model.loss as they are. "auto" chooses by the saved class'
+        " and the data.",
+    )
     weights: str | None = Field(
         default=None,
         min_length=1,
@@ -125,10 +137,15 @@ class Model(Table):
         description="Parameters to initialise from scratch instead of loading, such as a new head; * is a wildcard.",
     )
     loss: str = Field(
-        default="shoal.models.losses:next_token",
+        default=NEXT_TOKEN,
         pattern=ATTRIBUTE,
         description="Loss function, as package.module:callable. loss(model, batch) returns the summed loss and the"
-        " number of targets.",
+        " number of targets. The default stands for the loss of model.task.",
+    )
+    beta: float = Field(
+        default=0.1,
+        gt=0,
+        description='For task = "dpo": how strongly the model is tied to the reference. Raise it if answers degrade.',
     )
     kernels: Literal["lean", "plain", "legacy"] = Field(
         default="lean",

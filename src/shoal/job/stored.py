@@ -15,6 +15,7 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.job.job import Job, from_source
+from shoal.job.model import NEXT_TOKEN
 from shoal.job.tables import AUTO
 from shoal.utils.files import Source
 
@@ -22,6 +23,7 @@ KEPT: Mapping[str, Any] = {
     "model.revision": None,
     "model.adapt.frozen": None,
     "model.kernels": "legacy",
+    "model.task": "custom",
     "data.encoding": None,
     "batch.micro": None,
     "plan.recompute": None,
@@ -47,6 +49,8 @@ def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
     implied = {key: value for key, value in KEPT.items() if value is not None}
     if source.value(("data", "source")) == "files" and source.value(("data", "pack")) is None:
         implied["data.encoding"] = "bytes"  # versions without data.pack did not decode text
+    if source.value(("model", "loss")) in (None, NEXT_TOKEN):
+        implied["model.task"] = "causal-lm"
     for key, value in implied.items():
         path = tuple(key.split("."))
         if isinstance(source.value(path[:-1]), dict) and source.value(path) is None:

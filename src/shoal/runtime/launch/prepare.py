@@ -16,6 +16,7 @@ from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.state.checkpoint import committed
+from shoal.core.tasks import with_task
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
@@ -127,6 +128,7 @@ def prepare(
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
         gpus = _gpus(cluster, taken, ours=not (slots or names) and _file(asked, cluster_file) is not None)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
+    asked = located(asked, partial(with_task, asked))
     job = with_threads(resources.job(asked), taken)
     if world == "open":
         cluster = offered(job, cluster, resources)

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import checkpoint, merge, snapshot
+from shoal.core.tasks import with_task
 from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.job import Job
@@ -235,7 +236,10 @@ def manifest_meta(job: Job, corpus: str, frozen: Mapping[str, str]) -> dict[str,
 
 def trained_by(job: Job) -> dict[str, Any]:
     """The settings that a run's state depends on. Steps, reports and deadlines may change on a resume."""
+    job = with_task(job)
     tables = job.model_dump(mode="json", include={"model", "data", "batch", "optimizer", "mixing"})
+    if job.model.task != "dpo":
+        del tables["model"]["beta"]
     if job.model.adapt.name == "none":
         del tables["model"]["adapt"]
     else:

@@ -1,0 +1,85 @@
+"""A job's task, from which the model's class, its head, the form of the data and the loss follow."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from shoal.data import task_fields, text
+from shoal.job import Job, published
+from shoal.job.model import NEXT_TOKEN, PRETRAINED, Task
+
+_MASKED_TOKEN, _CLASSIFICATION = "shoal.models.losses:masked_token", "shoal.models.losses:classification"
+
+
+def task_of(job: Job) -> Task:
+    """``model.task``, with ``"auto"`` resolved from the model's saved class and the first records.
+
+    A job that names a loss of its own and no task is ``"custom"``: nothing follows from its task.
+
+    Raises:
+        UserError: the model's configuration cannot be downloaded, or the data cannot be read.
+    """
+    task, loss, source = job.model.task, job.model.loss, job.data.source
+    if task != "auto":
+        return task
+    if source == "images":
+        return "image-classification"
+    if job.model.factory != PRETRAINED or job.model.pretrained is None or source not in published.TEXT_SOURCES:
+        return "causal-lm" if loss == NEXT_TOKEN else "custom"
+    if loss == _CLASSIFICATION and source == "records":
+        return "classification"
+    if loss not in (NEXT_TOKEN, _MASKED_TOKEN):
+        return "custom"
+    saved = _saved_task(_configuration(job))
+    if loss == _MASKED_TOKEN:
+        return "masked-lm" if saved == "masked-lm" else "custom"
+    return _suggested(job, saved) if source == "records" else saved
+
+
+def with_task(job: Job) -> Job:
+    """`job` with its task resolved, as a run stores it. Errors as for `task_of`."""
+    return job.model_copy(update={"model": job.model.model_copy(update={"task": task_of(job)})})
+
+
+def _configuration(job: Job) -> dict[str, Any]:
+    """The model's ``config.json`` with the job's changes. Loading the model reports an unusable one."""
+    try:
+        return {**json.loads((published.model_folder(job) / "config.json").read_bytes()), **job.model.args}
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def _saved_task(config: Mapping[str, Any]) -> Task:
+    """The task of the saved class, or for a class without a head, that of the architecture."""
+    names = config.get("architectures")
+    saved = str(names[0]) if isinstance(names, list) and names else ""
+    if saved.endswith("ForSequenceClassification"):
+        return "classification"
+    if "ForImageClassification" in saved:
+        return "image-classification"
+    if saved.endswith("ForMaskedLM"):
+        return "masked-lm"
+    if saved.endswith("ForCausalLM") or config.get("is_decoder"):
+        return "causal-lm"
+    try:
+        from transformers.models.auto import modeling_auto as known
+    except ImportError:
+        return "causal-lm"
+    kind = str(config.get("model_type"))
+    if config.get("is_encoder_decoder", kind in known.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES):
+        return "seq2seq"
+    if kind in known.MODEL_FOR_MASKED_LM_MAPPING_NAMES and not config.get("causal"):
+        return "masked-lm"
+    return "image-classification" if kind in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES else "causal-lm"
+
+
+def _suggested(job: Job, saved: Task) -> Task:
+    """The task that the fields of the records suggest for a model that was saved for the task `saved`."""
+    if saved in ("classification", "image-classification"):
+        return saved
+    records = task_fields.first_records(text.find_files(job.data.files, job.base), job.data.encoding)
+    if saved == "causal-lm" and task_fields.has_preferences(records, job.data.fields):
+        return "dpo"
+    return "classification" if task_fields.has_labels(records, job.data.fields, encoder=saved == "masked-lm") else saved
