@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
@@ -135,6 +135,12 @@ class Model(Table):
         default=None,
         examples=[["head.*"]],
         description="Parameters to initialise from scratch instead of loading, such as a new head; * is a wildcard.",
+    )
+    add_tokens: list[Annotated[str, Field(min_length=1)]] | None = Field(
+        default=None,
+        examples=[["<tool>", "</tool>"]],
+        description="Tokens to add to the tokenizer. The embeddings of a pretrained model grow to hold them; their rows"
+        " are trained, also with LoRA, and exported with the tokenizer.",
     )
     loss: str = Field(
         default=NEXT_TOKEN,
