@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal import data, memory, models
+from shoal.core import tasks
 from shoal.core.costs import Loss
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
@@ -161,7 +162,13 @@ def _has_weights(job: Job) -> bool:
 
 
 def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> LoadedJob:
-    context: dict[str, Any] = {"vocab": corpus.vocab, "sequence": job.data.sequence}
+    job = tasks.with_task(job)
+    loss = tasks.loss_of(job)
+    context: dict[str, Any] = {
+        "vocab": corpus.vocab,
+        "sequence": job.data.sequence,
+        **tasks.head_arguments(job, corpus),
+    }
     args, begun = dict(job.model.args), job.base / job.model.weights if job.model.weights else None
     if job.model.pretrained is not None:
         _check_tokens(job, corpus)
@@ -185,7 +192,6 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
         )
     model = fake_tensors.cast(model, torch.float64) if job.run.precision == "float64" else model
     model.train()
-    loss = models.load_loss(job.model.loss, base=job.base)
     if loss is masked_token and isinstance(corpus.train, Packed):
         problem = "the masked-token loss needs windows full of text, but records are padded"
         hint = 'write loss = "shoal.models.losses:next_token", or source = "files" for plain texts'
@@ -202,7 +208,9 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
     adapt = job.model.adapt
     if adapt.name == "lora":
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets"})
-        model = lora.adapt(model, **settings, freeze_a=adapt.average == "frozen-a")
+        model = lora.adapt(
+            model, **settings, freeze_a=adapt.average == "frozen-a", whole=tasks.before_adapting(job, model)
+        )
         plain_float = not _has_placeholders(job) or job.run.precision == "float64" or _may_slice(job)
         if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
@@ -239,8 +247,7 @@ def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
         return made
 
     after = asked.after or local.ends(module_layers(model), asked.parts)
-    loss = models.load_loss(job.model.loss, base=job.base)
-    local.attach(model, loss, fake_tensors.like(corpus.train.batch([0]), model), after, head)
+    local.attach(model, tasks.loss_of(job), fake_tensors.like(corpus.train.batch([0]), model), after, head)
 
 
 def _check_tokens(job: Job, corpus: data.Corpus) -> None:

@@ -6,11 +6,23 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from shoal.data import task_fields, text
+from torch import nn
+
+from shoal.data import Corpus, task_fields, text
+from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN, PRETRAINED, Task
+from shoal.models import heads, losses
+from shoal.models.build import Loss, load_loss
+from shoal.models.dpo import PreferenceLoss, remove_dropout
 
 _MASKED_TOKEN, _CLASSIFICATION = "shoal.models.losses:masked_token", "shoal.models.losses:classification"
+_LOSSES: Mapping[str, Loss] = {
+    "classification": losses.classification,
+    "image-classification": losses.classification,
+    "masked-lm": losses.masked_lm,
+    "seq2seq": losses.seq2seq,
+}
 
 
 def task_of(job: Job) -> Task:
@@ -41,6 +53,45 @@ def task_of(job: Job) -> Task:
 def with_task(job: Job) -> Job:
     """`job` with its task resolved, as a run stores it. Errors as for `task_of`."""
     return job.model_copy(update={"model": job.model.model_copy(update={"task": task_of(job)})})
+
+
+def loss_of(job: Job) -> Loss:
+    """The loss that `job` names, or else that of its task.
+
+    Raises:
+        UserError: it cannot be imported, or the job cannot train with it.
+    """
+    task, named = task_of(job), job.model.loss
+    if named == NEXT_TOKEN and task == "dpo":
+        return _preference_loss(job)
+    if named == NEXT_TOKEN or (named, task) == (_MASKED_TOKEN, "masked-lm"):
+        return _LOSSES.get(task, losses.next_token)
+    return load_loss(named, base=job.base)
+
+
+def _preference_loss(job: Job) -> Loss:
+    if job.model.adapt.name == "none":
+        problem = "DPO needs an adapter, because its reference is the model with the adapter switched off"
+        hint = 'write model.adapt.name = "lora"; to learn only the chosen answers, write task = "causal-lm"'
+        raise UserError(problem, key="model.task", value="dpo", hint=f'{hint} and data.fields = ["prompt", "chosen"]')
+    if job.model.local.wanted:
+        raise UserError("DPO cannot train with local losses", key="model.local", hint="leave it out")
+    return PreferenceLoss(job.model.beta)
+
+
+def head_arguments(job: Job, corpus: Corpus) -> dict[str, Any]:
+    """What the task and the data tell the model's factory; see `shoal.models.heads`."""
+    if (task := task_of(job)) not in _LOSSES:
+        return {}
+    return {"task": task, "labels": getattr(corpus, "labels", None), "pad": getattr(corpus, "pad", None)}
+
+
+def before_adapting(job: Job, model: nn.Module) -> list[str]:
+    """Prepare `model` for its adapter, and return the paths of the modules that train in full beside it."""
+    if (task := task_of(job)) == "dpo":
+        remove_dropout(model)
+    fresh = job.model.fresh if job.model.kernels != "legacy" else None  # earlier versions froze them
+    return heads.trained_whole(model, classifier=task in heads.CLASSIFIERS, fresh=fresh or ())
 
 
 def _configuration(job: Job) -> dict[str, Any]:

@@ -25,7 +25,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
-from shoal.models import trained, weight_files
+from shoal.models import heads, trained, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
@@ -64,11 +64,15 @@ def pretrained(
     fresh: Sequence[str] = (),
     as_saved: bool = False,
     skeleton: bool = False,
+    task: str | None = None,
+    labels: Sequence[str] | None = None,
+    pad: int | None = None,
     **config: Any,
 ) -> nn.Module:
     """Load a model written by ``save_pretrained``, in float32.
 
-    The model has the class it was saved with, or is a causal language model if that class has no head.
+    The model has the class of its `task`. Otherwise it has the class it was saved with, or is a causal language model
+    if that class has no head.
 
     Args:
         folder: contains ``config.json`` and safetensors (one file or shards) or a ``pytorch_model.bin``.
@@ -76,6 +80,7 @@ def pretrained(
         fresh: name patterns of parameters to initialise randomly.
         as_saved: keep the checkpoint's dtype.
         skeleton: use placeholders for the weights, whose files need not exist until they are read.
+        task, labels, pad: see `shoal.models.heads`. A classifier gets a new head unless it was saved with `labels`.
         config: configuration keys to override.
 
     Raises:
@@ -101,13 +106,17 @@ def pretrained(
     for name, value in {"use_cache": False, **config}.items():
         setattr(known, name, value)
     _check_limits(known.get_text_config(), vocab, sequence)
+    keeps_head = labels is None or heads.set_labels(known, labels, pad)
     with _no_kernel_downloads(library):
-        made = _class_of(library, known)
+        made = heads.class_for(library, known, task) or _class_of(library, known)
         if isinstance(torch.empty(0), FakeTensor):  # the caller needs only shapes
             return made._from_config(known, dtype=torch.float32).requires_grad_()
         indexed = hub.has_weights(folder) or (folder / MANIFEST).is_file()
         if (indexed or not skeleton) and (sources := sources_in(folder)):
-            model = _with_placeholders(library, made, known, sources, as_saved=as_saved, fresh=fresh, where=where)
+            sources = sources if keeps_head else heads.without_head(sources, made)
+            model = _with_placeholders(
+                library, made, known, sources, as_saved=as_saved, fresh=fresh, task=task, where=where
+            )
         else:
             model = _from_config_alone(made, known, folder)
     model.name_or_path = model.config.name_or_path = str(folder)
@@ -146,6 +155,7 @@ def _with_placeholders(
     *,
     as_saved: bool,
     fresh: Sequence[str],
+    task: str | None,
     where: dict[str, Any],
 ) -> Any:
     """Run ``from_pretrained`` with a placeholder for each parameter in `sources`."""
@@ -169,6 +179,7 @@ def _with_placeholders(
         if shown:
             bars.enable_progress_bar()
     mismatched = {name: (there, here) for name, there, here in report["mismatched_keys"]}
+    fresh = [*fresh, *heads.replaced(model, task, report["unexpected_keys"])]
     trained.check(
         set(report["missing_keys"]) - {*mismatched}, report["unexpected_keys"], mismatched, **where, fresh=fresh
     )
@@ -253,7 +264,7 @@ def _check_limits(config: Any, vocab: int | None, sequence: int | None) -> None:
 
 
 def _refuse_unknown(plain: Any, kind: str, config: dict[str, Any]) -> None:
-    known = {*plain.to_dict(), *plain.attribute_map}
+    known = {*plain.to_dict(), *plain.attribute_map, "num_labels"}
     for key in config:
         if key not in known:
             raise UserError(

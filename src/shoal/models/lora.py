@@ -29,13 +29,21 @@ _NAMES: dict[Factor, tuple[str, ...]] = {
 
 
 def adapt(
-    model: nn.Module, *, rank: int, alpha: float, dropout: float, targets: Sequence[str] | None, freeze_a: bool
+    model: nn.Module,
+    *,
+    rank: int,
+    alpha: float,
+    dropout: float,
+    targets: Sequence[str] | None,
+    freeze_a: bool,
+    whole: Sequence[str] = (),
 ) -> nn.Module:
     """Freeze `model` and add a trainable adapter. B starts at 0, so the outputs are initially unchanged.
 
     Args:
         targets: name suffixes of the modules to adapt; None for all linear layers but a Hugging Face model's head.
         freeze_a: keep A at its initial value.
+        whole: paths of modules that are trained in full and saved with the adapter, such as a new head.
 
     Raises:
         UserError: `peft` is not installed, or no module matches.
@@ -49,6 +57,7 @@ def adapt(
         mark_base_weight(parameter)
     wanted: Any = "all-linear" if targets is None else list(targets)
     config = peft.LoraConfig(r=rank, lora_alpha=alpha, lora_dropout=dropout, target_modules=wanted)  # type: ignore[arg-type]
+    config.modules_to_save = list(whole) or None
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft handles GPT-2's transposed weights itself

@@ -9,6 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from shoal.errors import UserError
+from shoal.models import accuracy
 from shoal.models.lean.head import Logits, deferring
 
 _MASKED_PERCENT = 15
@@ -28,7 +29,7 @@ def next_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
     inputs, targets = batch[:2]
     with deferring(model):
         logits = logits_of(_forward_packed(model, inputs, batch[2]) if len(batch) > 2 else model(inputs))
-    return _of_tokens(logits, targets)
+    return of_tokens(logits, targets)
 
 
 def _forward_packed(model: nn.Module, inputs: Tensor, positions: Tensor) -> Any:
@@ -63,7 +64,39 @@ def masked_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, T
     vocab = vocabulary(model)
     with deferring(model):
         logits = logits_of(model(inputs.masked_fill(chosen, vocab - 1)))
-    return _of_tokens(logits, inputs.masked_fill(~chosen, IGNORE))
+    return of_tokens(logits, inputs.masked_fill(~chosen, IGNORE))
+
+
+def masked_lm(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
+    """Cross entropy in nats of tokens that the data has masked.
+
+    Args:
+        batch: masked inputs, their attention mask and targets, each int64 [B, T]; `IGNORE` where nothing is masked.
+    """
+    inputs, mask, targets = batch
+    with deferring(model):
+        logits = logits_of(model(inputs, attention_mask=mask))
+    return of_tokens(logits, targets)
+
+
+def seq2seq(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
+    """Cross entropy in nats of the answers of a Hugging Face encoder-decoder model.
+
+    Args:
+        batch: the encoder's inputs and their attention mask, int64 [B, S], and targets [B, T] padded with `IGNORE`.
+    """
+    inputs, mask, targets = batch
+    with deferring(model):
+        logits = logits_of(model(inputs, attention_mask=mask, decoder_input_ids=_decoder_inputs(model, targets)))
+    return of_tokens(logits, targets)
+
+
+def _decoder_inputs(model: Any, targets: Tensor) -> Tensor:
+    """The targets, shifted right after the decoder's start token."""
+    if hasattr(model, "prepare_decoder_input_ids_from_labels"):
+        return model.prepare_decoder_input_ids_from_labels(labels=targets)
+    shifted = F.pad(targets[:, :-1], (1, 0), value=model.config.decoder_start_token_id)
+    return shifted.masked_fill(shifted == IGNORE, model.config.pad_token_id)
 
 
 def vocabulary(model: nn.Module) -> int:
@@ -86,9 +119,16 @@ def classification(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor,
     Args:
         model: maps inputs [B, …] to logits [B, C], or [B, C, d₁, …] for a label per position.
         batch: inputs [B, …] and labels, int64 [B] or [B, d₁, …]; labels of `IGNORE` are not counted.
+            Between them, padded texts have an attention mask, and pairs of texts may add token type ids.
     """
-    inputs, labels = batch
-    return _cross_entropy(logits_of(model(inputs)), labels)
+    inputs, *more, labels = batch
+    logits = logits_of(model(inputs, **dict(zip(("attention_mask", "token_type_ids")[: len(more)], more, strict=True))))
+    if accuracy.is_counting():
+        accuracy.note(logits.argmax(1) == labels, labels != IGNORE)
+    return _cross_entropy(logits, labels)
+
+
+classification.reports_accuracy = True  # type: ignore[attr-defined]
 
 
 def regression(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
@@ -115,7 +155,8 @@ def regression(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
     return error.square().sum(), valid.sum()
 
 
-def _of_tokens(logits: Tensor | Logits, targets: Tensor) -> tuple[Tensor, Tensor]:
+def of_tokens(logits: Tensor | Logits, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """The summed cross entropy of logits […, V] for targets […], and the number of those that are not `IGNORE`."""
     if isinstance(logits, Logits) and not logits.is_computed:
         return logits.cross_entropy(targets, IGNORE), (targets != IGNORE).sum()
     return _cross_entropy(logits.flatten(0, -2), targets.flatten())

@@ -29,6 +29,7 @@ def merged(model: Any) -> nn.Module:
     A tied weight with an adapter is untied: `peft` would add the adapter to every use of it.
     """
     from peft.tuners.lora import LoraLayer
+    from peft.utils import ModulesToSaveWrapper
 
     layers: list[Any] = [module for module in model.modules() if isinstance(module, LoraLayer)]
     uses = Counter[Any](parameter for _, parameter in model.named_parameters(remove_duplicate=False))
@@ -41,6 +42,8 @@ def merged(model: Any) -> nn.Module:
         weight = layer.base_layer.weight
         read = partial(_with_adapter, weight, layer)
         layer.base_layer.weight = placeholders.placeholder(weight.shape, weight.dtype, read)
+    for wrapper in [module for module in model.modules() if isinstance(module, ModulesToSaveWrapper)]:
+        wrapper.original_module = wrapper.modules_to_save[wrapper.active_adapters[0]]  # `unload` keeps the original
     return model.unload()
 
 

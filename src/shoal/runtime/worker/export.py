@@ -109,7 +109,8 @@ def export(
 def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
     """The model with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
     adapt = job.model.adapt.model_copy(update={"frozen": "float32"})  # merge into the unquantised base weights
-    plain = job.model.model_copy(update={"adapt": adapt, "kernels": "plain"})
+    kernels = "legacy" if job.model.kernels == "legacy" else "plain"  # under "legacy" an adapter has no fresh modules
+    plain = job.model.model_copy(update={"adapt": adapt, "kernels": kernels})
     loaded = loading.unloaded(job.model_copy(update={"model": plain}), weights=False)
     refuse_other_base(found.meta, loaded.frozen, job)
     model, saved = loaded.model, merge.model_placeholders(found, peers)

@@ -1,0 +1,108 @@
+"""The class and the head that a task gives a pretrained Hugging Face model."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+
+from shoal.errors import UserError
+from shoal.utils import placeholders
+
+T = TypeVar("T")
+
+CLASSIFIERS = ("classification", "image-classification")
+_AUTO_CLASSES = {
+    "classification": "AutoModelForSequenceClassification",
+    "image-classification": "AutoModelForImageClassification",
+    "masked-lm": "AutoModelForMaskedLM",
+    "seq2seq": "AutoModelForSeq2SeqLM",
+}
+_IN_A_LAYER = re.compile(r"\.\d+\.")
+
+
+def class_for(library: Any, config: Any, task: str | None) -> Any:
+    """The transformers class for `task`; None if the task keeps the saved class.
+
+    Raises:
+        UserError: the architecture has no class for it.
+    """
+    if task not in _AUTO_CLASSES:
+        return None
+    try:
+        found = getattr(library, _AUTO_CLASSES[task])._model_mapping[type(config)]
+    except KeyError:
+        problem = f"transformers has no {config.model_type} model for this task"
+        raise UserError(problem, key="model.task", value=task, hint="name another task or another model") from None
+    return found[0] if isinstance(found, tuple | list) else found
+
+
+def set_labels(config: Any, labels: Sequence[str], pad: int | None) -> bool:
+    """Make `config` that of a classifier for `labels`, and return whether a saved head has learned these labels.
+
+    Args:
+        pad: the id that pads a batch. A decoder classifies a text by the last token that is not padding.
+    """
+    saved = [str(name) for _, name in sorted(config.id2label.items())]
+    known = saved in (list(labels), [f"LABEL_{number}" for number in range(len(labels))])
+    config.id2label, config.label2id = dict(enumerate(labels)), {name: number for number, name in enumerate(labels)}
+    config.problem_type = "single_label_classification"
+    if pad is not None:
+        config.pad_token_id = config.get_text_config().pad_token_id = pad
+    return known
+
+
+def without_head(sources: Mapping[str, T], made: Any) -> dict[str, T]:
+    """The saved tensors of the backbone of the class `made`. A model that was saved without a head has no others."""
+    return {name: s for name, s in sources.items() if name.startswith(f"{made.base_model_prefix}.")} or dict(sources)
+
+
+def replaced(model: Any, task: str | None, unexpected: Collection[str]) -> list[str]:
+    """Name patterns of the tensors in which a checkpoint may differ from the model for `task`: both their heads."""
+    if task not in _AUTO_CLASSES:
+        return []
+    new = [f"{path}.*" for path in _head(model)] if task in CLASSIFIERS else []
+    return [*new, *(name for name in unexpected if not _IN_A_LAYER.search(name))]
+
+
+def trained_whole(model: nn.Module, *, classifier: bool, fresh: Sequence[str]) -> list[str]:
+    """Paths of the modules that train beside an adapter and are saved with it. Their weights are loaded.
+
+    These are the modules with `fresh` parameters, and a classifier's head and batch normalisation, whose statistics
+    change in training.
+    """
+    paths = _head(model) if classifier else []
+    for path, module in model.named_modules():
+        own = [f"{path}.{name}" for name, _ in module.named_parameters(recurse=False)]
+        new = any(fnmatchcase(name, pattern) for name in own for pattern in fresh)
+        changes = classifier and getattr(module, "track_running_stats", False)
+        if path and (new or changes) and not any(f"{path}.".startswith(f"{outer}.") for outer in paths):
+            paths.append(path)
+    loaded = {p for path in paths for p in model.get_submodule(path).parameters() if placeholders.is_placeholder(p)}
+    placeholders.replace(model, lambda p: _loaded(p) if p in loaded else p)
+    return paths
+
+
+def _loaded(placeholder: nn.Parameter) -> nn.Parameter:
+    """Zeros in a model that was built from its configuration alone, for planning or to be filled from a checkpoint."""
+    if placeholders.sources(placeholder):
+        return nn.Parameter(placeholders.values(placeholder), placeholder.requires_grad)
+    return nn.Parameter(torch.zeros(placeholder.shape, dtype=placeholder.dtype), placeholder.requires_grad)
+
+
+def _head(model: Any) -> list[str]:
+    """Paths of the modules after the backbone, and of its pooler, which a language model's checkpoint may lack."""
+    backbone = getattr(model, "base_model", model)
+    if backbone is model:
+        return []
+    found = {name: child for name, child in model.named_children() if child is not backbone}
+    found[f"{model.base_model_prefix}.pooler"] = getattr(backbone, "pooler", None)
+    return [
+        path
+        for path, module in found.items()
+        if isinstance(module, nn.Module) and any(True for _ in module.parameters())
+    ]
