@@ -1,0 +1,190 @@
+"""The device layer, part one: which GPUs this machine has, and what each can do. `shoal.utils.gpu` computes on them.
+
+A torch build has at most one accelerator, which `torch.accelerator` names: "cuda" (NVIDIA, and AMD through ROCm), "mps"
+(Apple), "xpu" (Intel), or a backend that another package has registered. Only these two modules know their differences.
+Importing this one does not import torch.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from shoal.errors import UserError
+
+KINDS = ("cpu", "cuda", "mps", "xpu")
+"""The torch device types that Shoal knows."""
+CHOICE = "SHOAL_DEVICE"
+"""Environment variable that limits a process and its workers to "cpu", to one kind of GPU, or to one GPU ("xpu:1")."""
+DEVICE_HINT = 'write "cpu", "cuda", "mps" or "xpu", or with an index, "cuda:1"'
+
+_DRIVERS = ("/dev/nvidiactl", "/dev/dxg", "/dev/nvmap", "/dev/kfd")  # NVIDIA, in WSL, on Jetson; AMD
+_AMD_WITH_BFLOAT16 = re.compile(r"gfx(908|90a|9[45]\w|1[1-9]\w\w)")  # CDNA, and RDNA 3 or later
+
+
+@dataclass(frozen=True, slots=True)
+class GpuInfo:
+    """A GPU that torch lists. `name` is unique on its machine and independent of its index in a process.
+
+    Args:
+        bfloat16: it supports bfloat16 natively.
+        kind, index: its torch device in this process.
+        model: the product's name.
+        problem, fix: why the installed torch cannot compute on it, and what to do; empty if it can.
+    """
+
+    name: str
+    memory_bytes: float
+    bfloat16: bool = False
+    float64: bool = True
+    kind: str = "cuda"
+    index: int = 0
+    model: str = ""
+    problem: str = ""
+    fix: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.kind}:{self.index} ({self.model})"
+
+
+def kinds() -> tuple[str, ...]:
+    """`KINDS`, and the type of a backend that is registered with torch in this process."""
+    kind = _accelerator() if "torch" in sys.modules else None
+    return KINDS if kind is None or kind in KINDS else (*KINDS, kind)
+
+
+def shares_host_memory(kind: str) -> bool:
+    """Whether GPUs of this kind compute in main memory, so that offloading to the host frees nothing."""
+    return kind == "mps"
+
+
+def has_gpu_driver() -> bool:
+    """Whether torch might find a GPU here."""
+    if sys.platform == "darwin":
+        return platform.machine() == "arm64"
+    if any(map(os.path.exists, _DRIVERS)):
+        return True
+    spec = find_spec("torch")  # Intel's driver is on most laptops, so the build decides
+    return spec is not None and Path(spec.origin or "").with_name("lib").joinpath("libtorch_xpu.so").exists()
+
+
+def listed_gpus() -> tuple[GpuInfo, ...]:
+    """The GPUs that torch lists and `CHOICE` allows, usable or not. Does not import torch if there is no driver."""
+    chosen, index = parse_device(os.environ.get(CHOICE) or None, key=CHOICE)
+    if chosen == "cpu" or ("torch" not in sys.modules and not has_gpu_driver()):
+        return ()
+    import torch
+
+    kind = _accelerator()
+    if kind is None or chosen not in (None, kind) or not torch.accelerator.is_available():
+        return ()
+    return tuple(describe(kind, n) for n in range(torch.accelerator.device_count()) if index in (None, n))
+
+
+def gpus() -> tuple[GpuInfo, ...]:
+    """The GPUs on which this process can compute."""
+    return tuple(gpu for gpu in listed_gpus() if not gpu.problem)
+
+
+def parse_device(text: str | None, *, key: str) -> tuple[str | None, int | None]:
+    """The kind and index in a text such as "cuda:1"; None for what it leaves out.
+
+    Raises:
+        UserError: it names no device.
+    """
+    if text is None:
+        return None, None
+    found = re.fullmatch(r"cpu|([a-z_]+)(?::(\d{1,3}))?", text)
+    if found is None or (found[1] or "cpu") not in kinds() or text.startswith("cpu:"):
+        raise UserError("no such device", key=key, value=text, hint=DEVICE_HINT)
+    return found[1] or "cpu", None if found[2] is None else int(found[2])
+
+
+def use_only(text: str, *, key: str) -> None:
+    """Hide all other devices from this process and its workers. Call it before torch is loaded.
+
+    Raises:
+        UserError: `text` names no device.
+    """
+    kind, index = parse_device(text, key=key)
+    if kind == "cpu":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    elif kind == "cuda" and index is not None:  # hidden from CUDA too, which then creates no context on the others
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        os.environ["CUDA_VISIBLE_DEVICES"] = str(index) if visible is None else "".join(visible.split(",")[index:][:1])
+        text = kind
+    os.environ[CHOICE] = text
+
+
+def describe(kind: str, index: int) -> GpuInfo:
+    """What torch knows about one of its GPUs."""
+    import torch
+
+    if kind == "mps":  # every macOS that torch runs on has bfloat16
+        memory = float(torch.mps.recommended_max_memory())
+        return GpuInfo("mps", memory, bfloat16=True, float64=False, kind=kind, model="Apple GPU")
+    found: Any = torch.get_device_module(kind).get_device_properties(index)
+    problem = fix = ""
+    if kind != "cuda":  # the names of XPU's properties
+        bfloat16, float64 = getattr(found, "has_bfloat16_conversions", False), getattr(found, "has_fp64", False)
+    elif torch.version.hip is None:
+        bfloat16, float64 = found.major >= 8, True
+        problem, fix = _missing_cuda_kernels((found.major, found.minor), torch.cuda.get_arch_list())
+    else:
+        target = found.gcnArchName.partition(":")[0]
+        bfloat16, float64 = _AMD_WITH_BFLOAT16.fullmatch(target) is not None, True
+        problem, fix = _missing_rocm_kernels(target, torch.cuda.get_arch_list())
+    return GpuInfo(
+        name=str(getattr(found, "uuid", index)),
+        memory_bytes=float(found.total_memory),
+        bfloat16=bool(bfloat16),
+        float64=bool(float64),
+        kind=kind,
+        index=index,
+        model=found.name,
+        problem=problem,
+        fix=fix,
+    )
+
+
+def torch_build() -> str | None:
+    """The accelerator that torch was built for, such as "CUDA 13.0"; None for a CPU build."""
+    import torch
+
+    versions = {"ROCm": torch.version.hip, "CUDA": torch.version.cuda, "XPU": getattr(torch.version, "xpu", None)}
+    return next((f"{name} {version}" for name, version in versions.items() if version), _accelerator())
+
+
+def _accelerator() -> str | None:
+    import torch
+
+    found = torch.accelerator.current_accelerator()
+    return None if found is None else found.type
+
+
+def _missing_cuda_kernels(capability: tuple[int, int], built_for: Sequence[str]) -> tuple[str, str]:
+    """Machine code ("sm_86") runs on later minor versions of its major version, PTX ("compute_86") on all later ones."""
+    parsed = (re.match(r"(sm|compute)_(\d+)(\d)", name) for name in built_for)
+    built = [(found[1], (int(found[2]), int(found[3]))) for found in parsed if found]
+    if not built or any(v <= capability and (form == "compute" or v[0] == capability[0]) for form, v in built):
+        return "", ""
+    problem = f"this torch has no kernels for compute capability {capability[0]}.{capability[1]}"
+    if capability < (5, 0):
+        return problem, "no current torch has any; train on the CPU"
+    needed = "CUDA 12.6" if capability < min(version for _, version in built) else "the newest CUDA"
+    return problem, f"install torch's build for {needed} (pytorch.org says how)"
+
+
+def _missing_rocm_kernels(target: str, built_for: Sequence[str]) -> tuple[str, str]:
+    built = {name.partition(":")[0] for name in built_for}
+    if not built or target in built or any("generic" in name for name in built):
+        return "", ""
+    fix = f"install a ROCm build for it, or set HSA_OVERRIDE_GFX_VERSION to a related one of {', '.join(sorted(built))}"
+    return f"this torch has no kernels for {target}", fix
