@@ -406,4 +406,4 @@ def test_kinds_of_device(written: str, kind: str) -> None:
     """What nothing trains on is not offered, and can be planned with all the same."""
     text = f'[[device]]\nname = "a"\nkind = "{written}"\nspeed = "1 TFLOP/s"\nmemory = "1 GiB"\n'
     assert cluster.parse(text).devices[0].kind == kind
-    assert schema.choices(schema.fields(DeviceTable)["kind"]) == ["cpu", "cuda"]
+    assert schema.choices(schema.fields(DeviceTable)["kind"]) == ["cpu", "cuda", "mps", "xpu"]

@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import count
 from types import FrameType, SimpleNamespace
@@ -165,6 +165,9 @@ class WatchedGpu:
             self._here.stream = before
             if not watches:
                 self.leave()
+
+    def computing(self) -> nullcontext[None]:
+        return nullcontext()
 
     def leave(self) -> None:
         self._here.places.__exit__(None, None, None)

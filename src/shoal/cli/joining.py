@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import sys
 from contextlib import suppress
@@ -18,6 +17,7 @@ from shoal.cli.options import JobFile, Overrides, Recipe, all_overrides, read
 from shoal.cli.training import AsJson, Runs, Steps
 from shoal.cli.waiting import PLANNING, starting, waiting
 from shoal.errors import UserError
+from shoal.utils.devices import gpus, listed_gpus, use_only
 from shoal.utils.units import byte_count, seconds
 
 if TYPE_CHECKING:
@@ -71,7 +71,8 @@ Threads = Annotated[
     int | None, typer.Option("--threads", min=1, help="CPU threads per worker (default: its share of the cores).")
 ]
 Device = Annotated[
-    str | None, typer.Option("--device", help='Train on "cpu", "cuda" or "cuda:1" (default: all GPUs, else the CPU).')
+    str | None,
+    typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: all GPUs, else the CPU).'),
 ]
 
 
@@ -113,7 +114,8 @@ def host(
     """
     lasting = read("--invite-for", invite_for, seconds)
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
-    _use_only(device)
+    if device is not None:
+        use_only(device, key="--device")
     from shoal.runtime.launch.forkserver import ForkServer, modules_for
 
     server = ForkServer.start(starting(silent=as_json), modules_for(job, overrides))
@@ -173,7 +175,8 @@ def join(
     from shoal.transport.peering.invitation import Invitation
 
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
-    _use_only(device)
+    if device is not None:
+        use_only(device, key="--device")
     if invitation and os.path.isdir(invitation[0]):  # Path.is_dir would raise: an invitation is too long for a path
         found = Path(invitation[0])
     else:
@@ -217,24 +220,12 @@ def join(
     raise typer.Exit(elastic.in_open_run(prepared, shown, server=server))
 
 
-def _use_only(device: str | None) -> None:
-    """Hide the other GPUs from this process and its workers, before torch is loaded."""
-    if device is None or device == "cuda":
-        return
-    if not (found := re.fullmatch(r"cpu|cuda:(\d{1,3})", device)):
-        raise UserError("no such device", key="--device", value=device, hint='write "cpu", "cuda" or "cuda:1"')
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if found[1] is None or visible is None:
-        os.environ["CUDA_VISIBLE_DEVICES"] = found[1] or ""
-    else:
-        os.environ["CUDA_VISIBLE_DEVICES"] = "".join(visible.split(",")[int(found[1]) :][:1])
-
-
 def _resources(memory_bytes: float | None, threads: int | None, device: str | None) -> Resources:
-    from shoal.runtime.launch.devices import gpus
     from shoal.runtime.launch.resources import Resources
 
     if device not in (None, "cpu") and not gpus():
+        for gpu in listed_gpus():
+            raise UserError(f"{gpu}: {gpu.problem}", key="--device", value=device, hint=gpu.fix)
         raise UserError("this machine has no such GPU", key="--device", value=device, hint='write "cpu"')
     if memory_bytes is not None and memory_bytes <= 0:
         raise UserError("a worker needs memory", key="--memory", value=memory_bytes, hint='write "4 GB"')

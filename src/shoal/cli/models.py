@@ -14,6 +14,7 @@ import typer
 from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides, check_target
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
+from shoal.utils.devices import DEVICE_HINT, parse_device
 from shoal.utils.text import plural
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def profile(
         Path | None, typer.Option("--out", help="Profile to create or extend (default: profile.json next to the job).")
     ] = None,
     device: Annotated[
-        str | None, typer.Option("--device", help='Measure "cpu", "cuda" or "cuda:1" (default: a GPU if there is one).')
+        str | None, typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: a GPU if any).')
     ] = None,
     repeats: Annotated[int, typer.Option("--repeats", min=1, help="Timings per layer; the median is used.")] = 7,
     overrides: Overrides = None,
@@ -132,13 +133,11 @@ def named_device(said: str | None) -> torch.device:
 
     from shoal.analysis.probe.host_facts import find_device
 
-    kind, colon, number = (said or "").partition(":")
-    if colon and not number.isdecimal():
-        raise UserError("no such device", key="--device", value=said, hint='write "cpu", "cuda" or "cuda:1"')
+    kind, index = parse_device(said, key="--device")
     try:
-        return find_device(kind or None, int(number or 0))
+        return find_device(kind, index or 0)
     except UserError as error:
-        raise UserError(error.problem, key="--device", value=said, hint='write "cpu", "cuda" or "cuda:1"') from None
+        raise UserError(error.problem, key="--device", value=said, hint=DEVICE_HINT) from None
 
 
 def _table(timings: Sequence[Timing]) -> list[str]:

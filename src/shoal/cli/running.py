@@ -261,7 +261,7 @@ def _opening_line(prepared: Prepared) -> str:
     said = f"run in {prepared.folder.root}: {mixing}, {plural(threads, 'thread')} per worker"
     if prepared.job.model.pretrained is not None:
         said += f", {prepared.job.run.precision}"
-    workers = sum(device.kind == "cuda" for device in prepared.cluster.devices)
+    workers = sum(device.kind != "cpu" for device in prepared.cluster.devices)
     if not prepared.gpus:
         return said
     gpus = plural(prepared.gpus, "GPU")

@@ -41,7 +41,7 @@ def operators(
         Path, typer.Option("--out", help="Profile to create or extend (default: profile.json).", show_default=False)
     ] = Path(NAME),
     device: Annotated[
-        str | None, typer.Option("--device", help='Measure "cpu", "cuda" or "cuda:1" (default: a GPU if there is one).')
+        str | None, typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: a GPU if any).')
     ] = None,
     precision: Annotated[str, typer.Option("--precision", help="float32 or bfloat16, as run.precision.")] = "float32",
     threads: Annotated[int, typer.Option("--threads", min=1, help="CPU threads; use as many as a worker will.")] = 1,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidatorFunctionWrapHandler, WrapValidator
 
+from shoal.utils.devices import kinds
 from shoal.utils.units import (
     Bandwidth,
     ByteCount,
@@ -21,15 +22,12 @@ _NAME = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 _NAME_MEANING = "letters, digits, dots, dashes and underscores."
 
 
-Kind = Literal["cpu", "cuda"]
-KINDS: tuple[str, ...] = get_args(Kind)
-"""The torch device types that Shoal trains on."""
-_ONLY_PLANNED = ("xpu", "mps")
+Kind = Literal["cpu", "cuda", "mps", "xpu"]
 
 
 def _kind(value: Any, check: ValidatorFunctionWrapHandler) -> Any:
-    """Also accept the undocumented kinds that can be planned and simulated, but not trained on."""
-    return value if value in _ONLY_PLANNED else check("cuda" if value == "gpu" else value)
+    """Also accept the type of a backend that is registered with torch."""
+    return value if value in kinds() else check("cuda" if value == "gpu" else value)
 
 
 class _Table(BaseModel):
@@ -161,7 +159,9 @@ class DeviceTable(_Table):
         description="Number of devices over all hosts, which are named gpu-00, gpu-01, … (default: 1 per host).",
     )
     per_host: int | None = Field(default=None, ge=1, examples=[4], description="Devices per host (default: 1).")
-    kind: Annotated[Kind, WrapValidator(_kind)] = Field(default="cpu", description="The torch device type.")
+    kind: Annotated[Kind, WrapValidator(_kind)] = Field(
+        default="cpu", description='The torch device type: "cuda" is NVIDIA or AMD, "mps" Apple, and "xpu" Intel.'
+    )
     speed: FlopsPerS = Field(
         gt=0,
         examples=["10 TFLOP/s"],

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from shoal.cluster.build import OTHER_MEMORY_BANDWIDTH, expand
 from shoal.cluster.cluster import Cluster, Device, Host, Island, Links, Rule
 from shoal.errors import UserError
+from shoal.utils.devices import GpuInfo, shares_host_memory
 
 FLOPS = 20e9
 MEMORY_BYTES = 4 * 1024.0**3
@@ -36,22 +37,22 @@ def local(count: int, *, islands: int = 1) -> Cluster:
     return _cluster(places, [None] * count, expand("island", islands), LOOPBACK if islands > 1 else None)
 
 
-def gathered(machines: Sequence[int], gpu_bytes: Sequence[float | None], *, main_bytes: float = 0.0) -> Cluster:
+def gathered(machines: Sequence[int], gpus: Sequence[GpuInfo | None], *, main_bytes: float = 0.0) -> Cluster:
     """A single-island cluster with one worker per entry of `machines`, named ``worker-0`` ….
 
     The assumptions of `local` apply, plus 10 TFLOP/s per GPU, and 1 Gbps and 0.5 ms between machines.
 
     Args:
         machines: each worker's machine, numbered from 0 without gaps.
-        gpu_bytes: each worker's GPU memory; None for a CPU worker.
+        gpus: each worker's GPU, with its share of the memory; None for a CPU worker.
         main_bytes: main memory per worker, if known. A CPU worker gets at least the default.
     """
-    return _cluster(machines, gpu_bytes, ["island"], None, main_bytes)
+    return _cluster(machines, gpus, ["island"], None, main_bytes)
 
 
 def _cluster(
     machines: Sequence[int],
-    gpu_bytes: Sequence[float | None],
+    gpus: Sequence[GpuInfo | None],
     islands: Sequence[str],
     between: Rule | None,
     main_bytes: float = 0.0,
@@ -61,7 +62,7 @@ def _cluster(
     width = len(str(len(machines) - 1))
     devices = [
         _worker(f"worker-{n:0{width}d}", hosts[machine], gpu, float(int(main_bytes) >> 20 << 20))
-        for n, (machine, gpu) in enumerate(zip(machines, gpu_bytes, strict=True))
+        for n, (machine, gpu) in enumerate(zip(machines, gpus, strict=True))
     ]
     network = NETWORK if len(hosts) > len(islands) else LOOPBACK
     return Cluster(
@@ -88,13 +89,13 @@ def _cluster(
     )
 
 
-def _worker(name: str, host: str, gpu_bytes: float | None, main_bytes: float) -> Device:
+def _worker(name: str, host: str, gpu: GpuInfo | None, main_bytes: float) -> Device:
     return Device(
         name=name,
         host=host,
-        kind="cpu" if gpu_bytes is None else "cuda",
-        flops=FLOPS if gpu_bytes is None else GPU_FLOPS,
-        memory_bytes=max(MEMORY_BYTES, main_bytes) if gpu_bytes is None else gpu_bytes,
-        below_bytes=0.0 if gpu_bytes is None else main_bytes,
-        memory_bandwidth_bytes_per_s=MEMORY_BANDWIDTH if gpu_bytes is None else OTHER_MEMORY_BANDWIDTH,
+        kind="cpu" if gpu is None else gpu.kind,
+        flops=FLOPS if gpu is None else GPU_FLOPS,
+        memory_bytes=max(MEMORY_BYTES, main_bytes) if gpu is None else gpu.memory_bytes,
+        below_bytes=0.0 if gpu is None or shares_host_memory(gpu.kind) else main_bytes,
+        memory_bandwidth_bytes_per_s=MEMORY_BANDWIDTH if gpu is None else OTHER_MEMORY_BANDWIDTH,
     )

@@ -10,6 +10,7 @@ import torch
 from torch import Generator, Tensor
 
 from shoal.utils.finite import finite
+from shoal.utils.gpu import has_streams, to_device
 
 
 def at_hand(x: Tensor) -> bool:
@@ -44,7 +45,9 @@ def seed_of(generator: Generator) -> int:
 
 
 def uniform(like: Tensor, generator: Generator) -> Tensor:
-    """Uniform samples in [0, 1) with the shape and device of `like`. A GPU draws other values from the same seed."""
+    """Uniform samples in [0, 1) with the shape and device of `like`. A GPU may draw other values from the seed."""
+    if not has_streams(like.device):
+        return torch.rand(like.shape, dtype=like.dtype, generator=generator).to(like.device)
     if generator.device.type != like.device.type:
         generator = Generator(like.device).manual_seed(seed_of(generator))
     return torch.rand(like.shape, dtype=like.dtype, device=like.device, generator=generator)
@@ -52,4 +55,4 @@ def uniform(like: Tensor, generator: Generator) -> Tensor:
 
 def sent(x: Tensor, device: torch.device) -> Tensor:
     """Copy the host tensor `x` to `device` without blocking."""
-    return x if device.type == "cpu" else x.pin_memory().to(device, non_blocking=True)
+    return to_device(x, device)

@@ -10,6 +10,8 @@ from shoal.core.plan import Page, Plan, Segment
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.memory import Below, Move, Part
+from shoal.utils import registry
+from shoal.utils.devices import shares_host_memory
 from shoal.utils.registry import Chosen
 
 FORWARD, BACKWARD = 1, 2
@@ -31,7 +33,10 @@ def offloading_devices(plan: Plan) -> frozenset[str]:
 
 def refusal(job: Job, chosen: Chosen, kind: str) -> UserError | None:
     """The error for a memory strategy that a device of this `kind` cannot use, if any. Planners check this too."""
-    if kind == "cuda" and job.run.collective == "engine" and memory.make(chosen).updates_below:
+    if shares_host_memory(kind) and registry.split(chosen)[0] != "resident":
+        hint = 'write "resident", or train on the CPU, which offloads to disk'
+        return job.error("memory.name", f"{kind} computes in main memory, so offloading to it frees nothing", hint=hint)
+    if kind != "cpu" and job.run.collective == "engine" and memory.make(chosen).updates_below:
         problem = "the collective engine reduces on GPUs, but the parameter buckets are offloaded to host memory"
         return job.error("run.collective", problem, hint='write "ring", or memory.name = "offload"')
     return None

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from shoal.memory._types import Beside
+from shoal.utils.gpu import to_host
 
 AHEAD = 4
 """Gradient transfers that may be pending before the backward pass waits."""
@@ -40,6 +41,4 @@ class Gradients:
 
 @torch.no_grad()
 def _add(total: Tensor, found: Tensor) -> None:
-    if found.is_cuda:
-        found = torch.empty_like(found, device="cpu", pin_memory=True).copy_(found)
-    total.add_(found)
+    total.add_(to_host(found))

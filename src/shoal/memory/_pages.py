@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from shoal.errors import Race
 from shoal.memory._order import Order
 from shoal.memory._types import Beside
+from shoal.utils.gpu import synchronize_stream, use_on_current_stream
 from shoal.utils.torch_private import DispatchMode, schema_of, storage_id
 
 
@@ -52,8 +53,7 @@ class Page:
 
     def fetch(self) -> None:
         """Copy the page to the device. Runs in the background."""
-        if self.device.is_cuda:  # let kernels on evicted pages finish, so that their memory is free
-            torch.cuda.current_stream(self.device.device).synchronize()
+        synchronize_stream(self.device.device)  # let kernels on evicted pages finish, so that their memory is free
         self.device.untyped_storage().resize_(self.below.numel())
         self.device.copy_(self.below, non_blocking=True)
 
@@ -62,8 +62,7 @@ class Page:
         if self.arriving is not None:
             wait, self.arriving = self.arriving, None
             wait()
-            if self.device.is_cuda:
-                self.device.record_stream(torch.cuda.current_stream(self.device.device))
+            use_on_current_stream(self.device)
 
     def leave(self) -> None:
         self.wait()

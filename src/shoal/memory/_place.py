@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import sys
 import tempfile
 import weakref
 from abc import ABC, abstractmethod
@@ -52,6 +53,10 @@ class Place(ABC):
     def keep(self, tensor: Tensor) -> Tensor:
         """`tensor` if it is already offloaded, else an offloaded copy."""
         return tensor if self.holds(tensor) else self.copy(tensor)
+
+    def keep_for_transfers(self, tensor: Tensor) -> Tensor:
+        """As `keep`, for a tensor that stays for the whole run and is copied to the device in every pass."""
+        return self.keep(tensor)
 
     def take(self, nbytes: int) -> Tensor:
         """Borrow an uninitialised buffer; return it with `give`."""
@@ -120,6 +125,11 @@ class Host(Place):
     def holds(self, tensor: Tensor) -> bool:
         return tensor.device.type == "cpu"
 
+    def keep_for_transfers(self, tensor: Tensor) -> Tensor:
+        """Other host memory is not pinned, so the driver would copy it twice, and synchronously."""
+        address = tensor.untyped_storage().data_ptr()
+        return tensor if any(each.data_ptr() == address for each in self._locked) else self.copy(tensor)
+
 
 def in_file(folder: Path, nbytes: int) -> Tensor:
     """`nbytes` zero bytes, mapped from a temporary file.
@@ -130,7 +140,7 @@ def in_file(folder: Path, nbytes: int) -> Tensor:
     try:
         number, name = tempfile.mkstemp(prefix=".shoal-", dir=folder)
         try:
-            os.posix_fallocate(number, 0, max(nbytes, 1))  # else a full disk kills the process, later
+            _reserve(number, max(nbytes, 1))
             return torch.from_file(name, shared=True, size=nbytes, dtype=torch.uint8)
         finally:
             os.close(number)
@@ -143,6 +153,16 @@ def in_file(folder: Path, nbytes: int) -> Tensor:
             value=str(folder),
             hint="choose a writable folder on a disk with more free space",
         ) from error
+
+
+def _reserve(descriptor: int, nbytes: int) -> None:
+    """Allocate disk space for an empty file. A full disk would otherwise kill the process when it writes to the map."""
+    if sys.platform == "linux":
+        os.posix_fallocate(descriptor, 0, nbytes)
+        return
+    zeros = memoryview(bytes(min(nbytes, 1 << 20)))
+    while nbytes:
+        nbytes -= os.write(descriptor, zeros[:nbytes])
 
 
 def is_large(parameter: Tensor) -> bool:

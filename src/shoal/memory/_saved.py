@@ -19,6 +19,7 @@ from torch import Tensor
 
 from shoal.memory._place import Place
 from shoal.memory._types import Beside
+from shoal.utils.gpu import use_on_current_stream
 from shoal.utils.tensors import is_dense
 from shoal.utils.torch_private import storage_id, tensor_version
 
@@ -54,8 +55,7 @@ class Piece:
         self.prefetch()
         if self._arriving is not None:
             self.whole, self._arriving = self._arriving(), None
-            if self.whole.is_cuda:
-                self.whole.record_stream(torch.cuda.current_stream(self._device))
+            use_on_current_stream(self.whole)
         piece: Piece | None = self
         for _ in range(AHEAD):
             piece = None if piece is None or piece._before is None else piece._before()

@@ -38,9 +38,13 @@ class Merge:
         total = weighted_mean(moved, shares) if moved else torch.zeros_like(block.g)
         if self._rda and len(moved) > 1:
             pieces = [block.pieces(vector) for vector in moved]
-            for (name, piece), *of_each in zip(block.pieces(total), *pieces, strict=True):
-                if not any(fnmatchcase(name, pattern) for pattern in self._plain):
-                    piece.copy_(rda([vector for _, vector in of_each], shares))
+            chosen = [
+                (piece, [vector for _, vector in of_each])
+                for (name, piece), *of_each in zip(block.pieces(total), *pieces, strict=True)
+                if not any(fnmatchcase(name, pattern) for pattern in self._plain)
+            ]
+            for (piece, _), mean in zip(chosen, _rda_of_each([vectors for _, vectors in chosen], shares), strict=True):
+                piece.copy_(mean)
         return block.layout.clear_padding(total)
 
     def _numbers(self, message: Message) -> tuple[float, float]:
@@ -75,10 +79,22 @@ def weighted_mean(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor
 
 def rda(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     """Radial-directional averaging: the mean direction, scaled to the mean norm; zero if the directions cancel."""
-    lengths = [float(torch.linalg.vector_norm(vector)) for vector in vectors]
-    units = [vector / length if length else vector for vector, length in zip(vectors, lengths, strict=True)]
-    direction = weighted_mean(units, weights)
-    length = float(torch.linalg.vector_norm(direction))
-    if not length:
-        return direction
-    return direction.mul_(sum(w * each for w, each in zip(weights, lengths, strict=True)) / sum(weights) / length)
+    return _rda_of_each([vectors], weights)[0]
+
+
+def _rda_of_each(groups: Sequence[Sequence[Tensor]], weights: Sequence[float]) -> list[Tensor]:
+    """`rda` of each group. It reads all norms in two batches, because on a GPU each read waits for the device."""
+    norms = iter(_norms([vector for vectors in groups for vector in vectors]))
+    lengths = [[next(norms) for _ in vectors] for vectors in groups]
+    directions = [
+        weighted_mean([vector / n if n else vector for vector, n in zip(vectors, each, strict=True)], weights)
+        for vectors, each in zip(groups, lengths, strict=True)
+    ]
+    for direction, length, each in zip(directions, _norms(directions), lengths, strict=True):
+        if length:
+            direction.mul_(sum(w * n for w, n in zip(weights, each, strict=True)) / sum(weights) / length)
+    return directions
+
+
+def _norms(vectors: Sequence[Tensor]) -> list[float]:
+    return torch.stack([torch.linalg.vector_norm(vector) for vector in vectors]).tolist() if vectors else []

@@ -114,7 +114,7 @@ class ZeroOneAdam(BuiltInAdam):
         state = block.mixing_state
         if START not in state:
             state[START] = block.x.to(block.g.dtype, copy=True)
-            state[RATES] = torch.zeros((), dtype=torch.float64, device=block.g.device)
+            state[RATES] = torch.zeros((), dtype=torch.float64)
         m = self.moment(block, M).copy_(self.momentum(block, scale))
         state[RATES] += block.lr
         return self.moment(block, U).add_(m, alpha=block.lr).clone()

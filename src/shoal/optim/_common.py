@@ -9,6 +9,7 @@ from typing import Annotated
 from pydantic import Field
 from torch import nn, optim
 
+from shoal.utils.gpu import has_fused_optimizers
 from shoal.utils.registry import Options
 
 Decay = Annotated[float, Field(ge=0, lt=1)]
@@ -54,7 +55,7 @@ def fused(params: Sequence[nn.Parameter]) -> bool:
     On a CPU, trailing elements that do not fill 64 bytes go through scalar code whose last bit may differ. Buckets are
     padded to 64 bytes, so their results do not depend on the layout.
     """
-    return all(p.is_floating_point() and p.device.type in ("cpu", "cuda") for p in params)
+    return all(p.is_floating_point() and has_fused_optimizers(p.device) for p in params)
 
 
 def strategy_of(kind: Callable[..., optim.Optimizer]) -> Callable[..., optim.Optimizer]:

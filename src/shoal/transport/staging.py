@@ -1,6 +1,6 @@
 """Copies between GPU memory and the page-locked host memory that transports send from and receive into.
 
-Each direction has a CUDA stream, whose copies are asynchronous, and a thread that waits for them. Both directions
+Each direction has a stream, whose copies are asynchronous, and a thread that waits for them. Both directions
 overlap with computation and with each other.
 """
 
@@ -19,7 +19,7 @@ from torch import Tensor
 
 from shoal.core.world import Peer
 from shoal.transport.lane import Lane
-from shoal.utils.gpu import Event, Gpu
+from shoal.utils.gpu import Event, Gpu, device_for
 
 T = TypeVar("T")
 
@@ -64,11 +64,11 @@ class Staging:
                 self._buffers.give(buffer, event)
 
     def to_device(self, tensors: Sequence[Tensor]) -> asyncio.Future[tuple[Tensor, ...]]:
-        """Copy page-locked `tensors` to the GPU. The futures complete in the order of the calls."""
+        """Copy page-locked `tensors` to the GPU, if it has their dtype. The futures complete in call order."""
         if not tensors:
             return self._arriving.submit(tuple)
-        copies = tuple(torch.empty_like(tensor, device=self._gpu.device) for tensor in tensors)
-        self._gpu.share(copies)
+        copies = tuple(torch.empty_like(each, device=device_for(each.dtype, self._gpu.device)) for each in tensors)
+        self._gpu.share(filter(self._gpu.holds, copies))
         event = self._gpu.copy(list(zip(tensors, copies, strict=True)), self._in)
 
         def arrive() -> tuple[Tensor, ...]:

@@ -170,7 +170,7 @@ def _accelerator() -> str | None:
 
 
 def _missing_cuda_kernels(capability: tuple[int, int], built_for: Sequence[str]) -> tuple[str, str]:
-    """Machine code ("sm_86") runs on later minor versions of its major version, PTX ("compute_86") on all later ones."""
+    """Machine code ("sm_86") runs on later minor versions only, PTX ("compute_86") on all later ones."""
     parsed = (re.match(r"(sm|compute)_(\d+)(\d)", name) for name in built_for)
     built = [(found[1], (int(found[2]), int(found[3]))) for found in parsed if found]
     if not built or any(v <= capability and (form == "compute" or v[0] == capability[0]) for form, v in built):

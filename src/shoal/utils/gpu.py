@@ -14,7 +14,7 @@ CUDA, ROCm and XPU have streams. Any other accelerator is a `SerialGpu`, of whic
 from __future__ import annotations
 
 import platform
-import threading
+import threading  # noqa: TID251 - a lock around the driver; it starts no thread
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, reduce
@@ -24,9 +24,9 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from shoal.utils.devices import describe
+from shoal.utils.torch_private import DispatchMode
 
 THREADS = 8
 """Streams for compute threads: one for the event loop, one for each lane of a world, and one for collectives."""
@@ -188,7 +188,7 @@ _TURN = threading.RLock()
 """Held during each call into a `SerialGpu`."""
 
 
-class _OneOperatorAtATime(TorchDispatchMode):
+class _OneOperatorAtATime(DispatchMode):
     """Holds `_TURN` during each operator on a device of this `kind`. Autograd's threads inherit the mode."""
 
     supports_higher_order_operators = True
@@ -196,10 +196,6 @@ class _OneOperatorAtATime(TorchDispatchMode):
     def __init__(self, kind: str) -> None:
         super().__init__()
         self._kind = kind
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # nothing here is compiled, and the guard would double the overhead
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -275,7 +271,7 @@ def has_fused_rms_norm(device: torch.device) -> bool:
 
 
 def fuses_grouped_attention(device: torch.device, dtype: torch.dtype, head_width: int) -> bool:
-    """Whether ``enable_gqa`` keeps attention on its fastest kernel. On CUDA only the 16-bit flash kernel supports it."""
+    """Whether ``enable_gqa`` keeps attention on a fused kernel. On CUDA only the 16-bit flash kernel has it."""
     if device.type != "cuda":
         return True
     has_flash = torch.backends.cuda.is_flash_attention_available() and torch.backends.cuda.flash_sdp_enabled()

@@ -164,7 +164,7 @@ def sketch(tensor: Tensor) -> str:
     values = real(once(tensor)).reshape(-1)
     signs = _signs(min(max(len(values), 1), _SKETCH_PERIOD))
     for chunk in values.split(_SKETCH_PERIOD):
-        x = chunk.to("cpu", torch.float64).nan_to_num(0.0, 0.0, 0.0)
+        x = chunk.cpu().double().nan_to_num(0.0, 0.0, 0.0)
         projection, square = projection + float(x @ signs[: len(x)]), square + float(x @ x)
     tolerance = max(ROUNDING, torch.finfo(tensor.dtype).eps / 4) * math.sqrt(square)
     return f"~{projection:.9g}±{tolerance:.2g}" if math.isfinite(tolerance) else ""

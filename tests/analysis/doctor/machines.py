@@ -9,6 +9,7 @@ from shoal.analysis.doctor import Finding
 from shoal.analysis.doctor.devices import Machine
 from shoal.analysis.doctor.network import Network
 from shoal.analysis.doctor.system import Lab, System
+from shoal.utils.devices import GpuInfo
 
 MACHINE = Machine(
     torch="2.13.0+cpu",
@@ -24,7 +25,8 @@ MACHINE = Machine(
     threads=8,
     memory_bytes=32e9,
 )
-GPU = replace(MACHINE, build="12.8", gpus=(("cuda", "H200", 140e9),), nvidia=True, driver=True, nccl=True)
+H200 = GpuInfo("GPU-a", 140e9, bfloat16=True, model="H200")
+GPU = replace(MACHINE, build="12.8", gpus=(H200,), nvidia=True, driver=True, nccl=True)
 NETWORK = Network(
     interfaces={"lo": ["127.0.0.1", "::1"], "eth0": ["192.168.1.7", "fd00::7"], "docker0": ["172.17.0.1"]},
     routes=["192.168.1.7", "fd00::7"],

@@ -7,6 +7,7 @@ import pytest
 from analysis.doctor.machines import GPU, MACHINE, by_check
 from shoal.analysis.doctor import check_devices
 from shoal.analysis.doctor.devices import Machine, has_nvidia
+from shoal.utils.devices import GpuInfo
 
 
 @pytest.mark.parametrize("machine", [MACHINE, GPU])
@@ -25,7 +26,7 @@ def test_a_healthy_machine_has_nothing_to_mend(machine: Machine) -> None:
         (replace(MACHINE, nvidia=True, driver=True), "device", "warn", "this torch is a CPU build"),
         (replace(MACHINE, nvidia=True, build="12.8"), "device", "warn", "no driver"),
         (replace(MACHINE, nvidia=True, driver=True, build="12.8"), "device", "warn", "torch cannot use it"),
-        (replace(MACHINE, gpus=(("xpu", "Arc", 16e9),), build="2025"), "device", "ok", "xpu: Arc, 16 GB"),
+        (replace(MACHINE, gpus=(GpuInfo("a", 16e9, kind="xpu", model="Arc"),)), "device", "ok", "xpu: Arc, 16 GB"),
         (replace(MACHINE, gloo=False), "collectives", "warn", "no Gloo"),
         (replace(GPU, nccl=False), "collectives", "warn", "no NCCL"),
         (replace(MACHINE, allowed=2, threads=2), "processors", "note", "2 of 8"),

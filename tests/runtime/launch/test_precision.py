@@ -10,11 +10,11 @@ import pytest
 
 from miniatures import miniature
 from shoal.job import Job
-from shoal.runtime.launch.devices import GpuInfo
 from shoal.runtime.launch.precision import with_precision
 from shoal.runtime.launch.prepare import prepare, read
 from shoal.runtime.launch.processes import launch
 from shoal.runtime.launch.slots import Slot, cluster_for
+from shoal.utils.devices import GpuInfo
 
 OLD = Slot(machine="a", local=0, processors=(0,))
 NEW = replace(OLD, machine="b", bfloat16=True)

@@ -7,11 +7,11 @@ import pytest
 from shoal.core.state import checkpoint
 from shoal.errors import UserError
 from shoal.runtime.launch import devices, slots
-from shoal.runtime.launch.devices import GpuInfo
 from shoal.runtime.launch.prepare import interrupted_step, prepare, read
 from shoal.runtime.launch.slots import DEFAULT_WORKERS, on_this_machine
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cgroups
+from shoal.utils.devices import GpuInfo
 
 JOB = """
 name = "tiny"
@@ -207,7 +207,7 @@ def test_devices_that_are_not_here_are_named_before_anything_starts(
     file = tmp_path / "cluster.toml"
     for kind, said in {
         "cuda": "device 'fast-2' is of kind 'cuda', and this machine has 2 of those",
-        "mps": "no worker trains on device 'fast-0', got 'mps'; write cpu or cuda",
+        "mps": "device 'fast-0' is of kind 'mps', and this machine has 0 of those",
     }.items():
         file.write_text(CLUSTER.replace("count = 3", f'count = 3\nkind = "{kind}"'))
         with pytest.raises(UserError, match=said):

@@ -12,10 +12,12 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core.plan import Costs, Plan
 from shoal.errors import UserError
+from shoal.runtime.launch import devices
 from shoal.runtime.launch.devices import torch_device
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.processes import launch, log_path
 from shoal.runtime.worker import RunFolder
+from shoal.utils.devices import GpuInfo
 
 pytestmark = pytest.mark.system
 
@@ -49,8 +51,7 @@ def test_cpu_workers_compute_on_the_cpu(mixed: Prepared) -> None:
 
 
 def test_gpu_workers_get_one_each(mixed: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    monkeypatch.setattr(devices, "gpus", lambda: (GpuInfo("a", 8e9), GpuInfo("b", 8e9, index=1)))
     first, second = torch.device("cuda", 0), torch.device("cuda", 1)
     assert [torch_device(mixed.cluster, f"fast-{n}") for n in (0, 1)] == [first, second]
     assert torch_device(mixed.cluster, "fast-1", number=0) == first  # the first of another machine
@@ -58,14 +59,13 @@ def test_gpu_workers_get_one_each(mixed: Prepared, monkeypatch: pytest.MonkeyPat
 
 def test_a_worker_takes_its_gpu_among_those_that_it_sees(mixed: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
     """With Slurm's --gpus-per-task, or CUDA_VISIBLE_DEVICES set for each process, the only one has number 0."""
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(devices, "gpus", lambda: (GpuInfo("a", 8e9),))
     assert torch_device(mixed.cluster, "fast-1", number=3) == torch.device("cuda", 0)
     assert torch_device(mixed.cluster, "fast-1", played=True) == torch.device("cpu")  # in a lab, which has more hosts
 
 
 def test_missing_gpu_is_said(mixed: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(devices, "gpus", tuple)
     with pytest.raises(UserError, match="'fast-0' is of kind 'cuda', and this machine has 0"):
         torch_device(mixed.cluster, "fast-0")
 

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.runtime.launch.devices import GpuInfo
 from shoal.runtime.launch.slots import DEFAULT_WORKERS, Slot, cluster_for, numbered, on_this_machine, threads_each
 from shoal.utils import cgroups
+from shoal.utils.devices import GpuInfo
 
 
 def slots(count: int, machine: str = "a", *, of: int = 8, **more: object) -> list[Slot]:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
 from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
+from shoal.errors import UserError
+from shoal.runtime.launch.self_test import self_test
 from shoal.utils.cgroups import grant, memory_bytes, processors, read_file
+from shoal.utils.devices import GpuInfo, gpus, listed_gpus, torch_build
 from shoal.utils.units import show_bytes
 
 OLDEST_TORCH, NEWEST_TESTED_TORCH = (2, 10), (2, 14)
@@ -26,8 +29,9 @@ class Machine:
     """Facts about this machine's hardware and torch build.
 
     Args:
-        build: CUDA or ROCm version that torch was built for; None for a CPU build.
-        gpus: kind, name and memory bytes of each device that torch can use.
+        build: the accelerator that torch was built for; None for a CPU build.
+        gpus: those that torch lists.
+        failures: GPU → why it failed the self-test.
         nvidia: whether the machine has an NVIDIA GPU, even one that torch cannot use.
         driver: whether NVIDIA's driver is loaded.
         allowed: processors that this process may run on.
@@ -38,7 +42,8 @@ class Machine:
 
     torch: str
     build: str | None
-    gpus: tuple[tuple[str, str, float], ...]
+    gpus: tuple[GpuInfo, ...]
+    failures: Mapping[GpuInfo, UserError] = field(default_factory=dict)
     nvidia: bool
     driver: bool
     gloo: bool
@@ -59,8 +64,9 @@ class Machine:
         driver = Path("/proc/driver/nvidia/version").exists() or Path("/dev/nvidiactl").exists()
         return cls(
             torch=torch.__version__,
-            build=torch.version.cuda or getattr(torch.version, "hip", None) or getattr(torch.version, "xpu", None),
-            gpus=tuple(_gpus()),
+            build=torch_build(),
+            gpus=listed_gpus(),
+            failures=dict(_self_tests()),
             nvidia=driver or has_nvidia(_pci()),
             driver=driver,
             gloo=dist.is_available() and dist.is_gloo_available(),
@@ -76,9 +82,9 @@ class Machine:
 def check_devices(machine: Machine) -> Iterator[Finding]:
     """Check torch, GPUs, collective backends, processors and memory."""
     yield _torch(machine)
-    for kind, name, memory in machine.gpus:
-        yield ok("device", f"{kind}: {name}, {show_bytes(memory)}")
-    has_cuda = any(kind == "cuda" for kind, _, _ in machine.gpus)
+    for gpu in machine.gpus:
+        yield _gpu(gpu, machine.failures.get(gpu))
+    has_cuda = any(gpu.kind == "cuda" for gpu in machine.gpus)
     if machine.nvidia and not has_cuda:
         yield _unused(machine)
     elif not machine.gpus:
@@ -107,6 +113,23 @@ def _torch(machine: Machine) -> Finding:
     if version > NEWEST_TESTED_TORCH:
         return note("torch", f"{text}: newer than {newest}, the newest that Shoal was tested with")
     return ok("torch", text)
+
+
+def _gpu(gpu: GpuInfo, failure: UserError | None) -> Finding:
+    text = f"{gpu.kind}: {gpu.model}, {show_bytes(gpu.memory_bytes)}"
+    if gpu.problem:
+        return warn("device", f"{text}, is not used: {gpu.problem}", gpu.fix)
+    if failure is not None:
+        return fail("device", failure.problem, failure.hint or "")
+    return ok("device", f"{text}, {'bfloat16' if gpu.bfloat16 else 'float16'}, agrees with the CPU")
+
+
+def _self_tests() -> Iterator[tuple[GpuInfo, UserError]]:
+    for gpu in gpus():
+        try:
+            self_test(torch.device(gpu.kind, gpu.index), "bfloat16" if gpu.bfloat16 else "float16")
+        except UserError as error:
+            yield gpu, error
 
 
 def _unused(machine: Machine) -> Finding:
@@ -143,19 +166,6 @@ def _processors(machine: Machine) -> Iterator[Finding]:
         yield note("threads", text, "set run.threads; for other programs OMP_NUM_THREADS")
     else:
         yield ok("threads", f"torch uses {machine.threads} by default")
-
-
-def _gpus() -> Iterator[tuple[str, str, float]]:
-    if torch.cuda.is_available():
-        for n in range(torch.cuda.device_count()):
-            seen = torch.cuda.get_device_properties(n)
-            yield "cuda", seen.name, float(seen.total_memory)
-    if hasattr(torch, "xpu") and torch.xpu.is_available():
-        for n in range(torch.xpu.device_count()):
-            seen = torch.xpu.get_device_properties(n)
-            yield "xpu", seen.name, float(seen.total_memory)
-    if torch.backends.mps.is_available():
-        yield "mps", "Apple GPU", float(torch.mps.recommended_max_memory())
 
 
 def _pci() -> Iterator[tuple[str, str]]:

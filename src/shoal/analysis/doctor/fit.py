@@ -33,7 +33,7 @@ def check_job(
     yield ok("job", f"{name}: {', '.join(f'{count} x {kind}' for kind, count in counts.items())} {where}")
     yield from _started(cluster, world_size)
     for kind, count in counts.items():
-        have = [memory for found, _, memory in machine.gpus if found == kind]
+        have = [gpu.memory_bytes for gpu in machine.gpus if gpu.kind == kind and not gpu.problem]
         if kind != "cpu" and count > len(have):
             hint = "start the workers where the devices are (torchrun), or try --world lab or shoal simulate"
             yield warn("job", f"{plural(count, 'device')} of kind {kind}, and this machine has {len(have)}", hint)

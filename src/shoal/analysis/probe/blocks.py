@@ -29,6 +29,7 @@ from shoal.planners._protocol import Took
 from shoal.runtime.worker.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
 from shoal.utils import placeholders
+from shoal.utils.gpu import is_out_of_memory, synchronize
 from shoal.utils.torch_private import tree_leaves
 
 KEPT = 2
@@ -83,7 +84,9 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
             placeholders.replace(model, partial(_with_values, world.device))
             model.to(world.device)
             passes = _passes(world, job, loaded, watch, repeats, seconds)
-        except torch.OutOfMemoryError:
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
             problem = f"a block and the head do not fit into this device with {micro} samples"
             raise job.error("batch.micro", problem, hint="reduce it", shown=False) from None
         except (IndexError, KeyError, AttributeError, ValueError) as error:
@@ -170,6 +173,5 @@ class _Stopwatch:
         self._layer = layer
 
     def _now(self) -> float:
-        if self._device.type != "cpu":
-            torch.get_device_module(self._device).synchronize(self._device)
+        synchronize(self._device)
         return self._world.now()

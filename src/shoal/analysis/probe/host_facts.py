@@ -15,6 +15,7 @@ from shoal.analysis.probe.figures import About
 from shoal.analysis.probe.places import allowed_name
 from shoal.errors import UserError
 from shoal.runtime.worlds.process_addresses import machine_name
+from shoal.utils import devices
 from shoal.utils.cgroups import memory_bytes
 
 LAB_HOST = "SHOAL_LAB_HOST"
@@ -23,7 +24,7 @@ LAB_HOST = "SHOAL_LAB_HOST"
 
 def gpus() -> int:
     """The number of GPUs that torch can use."""
-    return torch.cuda.device_count() if torch.cuda.is_available() else 0
+    return len(devices.gpus())
 
 
 def find_device(kind: str | None, number: int) -> torch.device:
@@ -32,21 +33,24 @@ def find_device(kind: str | None, number: int) -> torch.device:
     Raises:
         UserError: this machine has no such device.
     """
-    available = gpus()
+    available = [gpu for gpu in devices.gpus() if kind in (None, gpu.kind)]
     if kind == "cpu" or (kind is None and not available):
         return torch.device("cpu")
-    if kind not in (None, "cuda"):
-        raise UserError("cannot be measured", key="device.kind", value=kind, hint='write "cpu" or "cuda"')
-    if number >= available:
-        hint = f"start at most {available} on this machine" if available else 'write kind = "cpu"'
-        raise UserError(f"this machine has {available} GPUs", key="device.kind", value=f"cuda:{number}", hint=hint)
-    return torch.device("cuda", number)
+    if number >= len(available):
+        hint = f"start at most {len(available)} on this machine" if available else 'write kind = "cpu"'
+        problem = f"this machine has {len(available)} GPUs of that kind"
+        raise UserError(problem, key="device.kind", value=f"{kind or available[0].kind}:{number}", hint=hint)
+    return torch.device(available[number].kind, available[number].index)
 
 
 def about_me(device: torch.device, environment: Mapping[str, str] = os.environ) -> About:
     """Describe this process."""
     lab = environment.get(LAB_HOST)
-    memory = float(torch.cuda.get_device_properties(device).total_memory) if device.type == "cuda" else None
+    if device.type == "cpu":
+        memory, below = None, float(shutil.disk_usage(Path.cwd()).free)
+    else:
+        memory = devices.describe(device.type, device.index or 0).memory_bytes
+        below = 0.0 if devices.shares_host_memory(device.type) else memory_bytes()
     return About(
         host=lab or platform.node(),
         machine=lab or machine_name(),
@@ -55,7 +59,7 @@ def about_me(device: torch.device, environment: Mapping[str, str] = os.environ) 
         named=lab is not None,
         memory_bytes=memory,
         host_memory_bytes=memory_bytes(),
-        below_bytes=memory_bytes() if device.type == "cuda" else float(shutil.disk_usage(Path.cwd()).free),
+        below_bytes=below,
     )
 
 

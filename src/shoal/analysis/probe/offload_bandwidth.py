@@ -15,6 +15,7 @@ from shoal.analysis.probe.device import figure, timed
 from shoal.analysis.probe.figures import Figure, Settings
 from shoal.core.world import Work, World
 from shoal.memory import Move
+from shoal.utils.gpu import to_host
 
 SMALLEST, LARGEST, STEP = 1 << 24, 1 << 28, 4
 """Range and growth factor of the transfer size, in bytes."""
@@ -67,7 +68,8 @@ async def measure_below(world: World, room: float, settings: Settings) -> Figure
 def _open_link(size: int, device: torch.device) -> OffloadLink:
     if device.type == "cpu":
         return _disk(size, Path.cwd())
-    here, below = torch.ones(size, dtype=torch.uint8, device=device), torch.ones(size, dtype=torch.uint8).pin_memory()
+    here = torch.ones(size, dtype=torch.uint8, device=device)
+    below = to_host(here)
     return OffloadLink(partial(below.copy_, here), partial(here.copy_, below))
 
 

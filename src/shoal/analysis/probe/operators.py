@@ -7,7 +7,6 @@ backward pass covers them all.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -24,6 +23,7 @@ from shoal.core.durations.curve import expected_s
 from shoal.core.durations.sizes import spread
 from shoal.core.world import Work, World
 from shoal.runtime.worlds.process import run_process
+from shoal.utils.gpu import autocast, has_streams, synchronize, timing_events
 
 POINTS = 40
 """Sizes timed per operator."""
@@ -65,7 +65,7 @@ def profile_operators(
     """Time operators on `device`, and fit a duration curve to each.
 
     Args:
-        dtype: as ``run.precision``; bfloat16 uses autocast.
+        dtype: as ``run.precision``; 16-bit ones use autocast.
         repeats: runs per call; the fastest is used.
         seconds: approximate time budget for all operators.
         points: sizes per operator.
@@ -157,30 +157,28 @@ def _run(
             out = example.call()
             made.extend([out] if isinstance(out, Tensor) else out)
 
-    with _precision(device, dtype):
+    with autocast(device, dtype):
         forward_s = clock(forward)
     gradients = [torch.ones_like(value) for value in made]
     return forward_s, clock(lambda: torch.autograd.backward(made, gradients))
 
 
-def _precision(device: torch.device, dtype: str) -> AbstractContextManager[object]:
-    return torch.autocast(device.type, torch.bfloat16) if dtype == "bfloat16" else nullcontext()
-
-
 def _stopwatch(world: World) -> Callable[[Callable[[], object]], float]:
-    """A function that times a call's device work; on a GPU with CUDA events."""
-    if world.device.type != "cuda":
+    """A function that times a call's device work; with events if the device has streams."""
+    if not has_streams(world.device):
 
         def by_clock(go: Callable[[], object]) -> float:
+            synchronize(world.device)
             began = world.now()
             go()
+            synchronize(world.device)
             return world.now() - began
 
         return by_clock
 
     def by_events(go: Callable[[], object]) -> float:
-        began, ended = (torch.cuda.Event(enable_timing=True) for _ in range(2))
-        torch.cuda.synchronize(world.device)
+        began, ended = timing_events(world.device)
+        synchronize(world.device)
         began.record()
         go()
         ended.record()

@@ -35,6 +35,7 @@ from shoal.planners._profile import Profile, Timing, read, shapes_of
 from shoal.runtime.worker.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
 from shoal.utils.files import write_whole
+from shoal.utils.gpu import is_out_of_memory, seed_generators, synchronize
 from shoal.utils.placeholders import values as values_of
 
 SECONDS = 120.0
@@ -204,7 +205,9 @@ class _Chain:
             runs = [self._run(program, taken)[1]]
             while len(runs) < self._asked.repeats and self._world.now() < until:
                 runs.append(self._run(program, taken)[1])
-        except torch.OutOfMemoryError:
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
             micro = self._asked.job.batch.micro
             problem = f"layer {layer.name!r} does not fit into this device with {micro} samples"
             raise self._asked.job.error("batch.micro", problem, hint="reduce it", shown=False) from None
@@ -246,12 +249,9 @@ class _Chain:
 
     def _seed(self, op: str) -> None:
         """Seed the generators with a constant, to include the cost that training pays for random operators."""
-        torch.default_generator.manual_seed(0)
-        if self._world.device.type != "cpu":
-            torch.get_device_module(self._world.device).manual_seed(0)
+        seed_generators(0, self._world.device)
 
     def _clock(self) -> float:
         """The time after synchronising the device."""
-        if self._world.device.type != "cpu":
-            torch.get_device_module(self._world.device).synchronize(self._world.device)
+        synchronize(self._world.device)
         return self._world.now()

@@ -26,6 +26,7 @@ from shoal.core.state.matrices import as_matrix
 from shoal.core.state.storage import Home, Vectors, home_of
 from shoal.core.world import Key, Owners, Peer
 from shoal.errors import Race, UserError
+from shoal.utils.gpu import device_for, norm_in_float64
 from shoal.utils.tensors import held
 from shoal.utils.torch_private import tensor_version
 
@@ -201,12 +202,11 @@ class Block:
 
     def square_norm(self) -> float:
         """Sum of squares of the mean gradient ``g / weight()``; NaN or infinite exactly if the gradient is."""
-        weight = self.weight()
+        weight, norm = torch.stack([self.wire[self.numel], torch.linalg.vector_norm(self.g)]).tolist()  # one wait
         if weight == 0.0:
             return 0.0
-        norm = float(torch.linalg.vector_norm(self.g))
         if norm == float("inf"):  # the squares may have overflowed in float32
-            norm = float(torch.linalg.vector_norm(self.g, dtype=torch.float64))
+            norm = norm_in_float64(self.g)
         mean = norm / weight
         return mean * mean
 
@@ -333,7 +333,7 @@ class Block:
                         self._write(mixing[name], k, value)
                     elif kind == "mixing-number" and name:
                         assert isinstance(value, Tensor)
-                        mixing[name] = value.to(self.x.device, copy=True)
+                        mixing[name] = value.to(device_for(value.dtype, self.x.device), copy=True)
                     elif field == "model":
                         self._write(self.x, k, value)
                     else:

@@ -20,6 +20,7 @@ from shoal.core.state.layout import slice_key
 from shoal.core.state.local_optimizer import Value
 from shoal.core.world import Message, Payload, dense
 from shoal.errors import BadMessage, UserError
+from shoal.utils.gpu import device_for
 from shoal.utils.tensors import Role, fill, is_dense, plain, role_of
 from shoal.utils.torch_private import own_buffers
 
@@ -118,9 +119,10 @@ def _mean(key: str, values: Sequence[Value], weights: Sequence[float]) -> Value:
         return torch.stack([part.to(like) for part in parts]).amax(0)
     if role_of(like) is not Role.AVERAGED:
         return parts[weights.index(max(weights))]
-    total = torch.zeros_like(like, dtype=torch.complex128 if like.is_complex() else torch.float64)
+    wide = torch.complex128 if like.is_complex() else torch.float64
+    total = torch.zeros_like(like, dtype=wide, device=device_for(wide, like.device))
     for weight, part in zip(weights, parts, strict=True):
-        total.add_(part.to(total), alpha=weight)
+        total.add_(part.to(total.device).to(wide), alpha=weight)
     return total.to(like.dtype)
 
 

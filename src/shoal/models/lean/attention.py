@@ -19,6 +19,7 @@ from torch.nn import functional as F
 from shoal.models.lean import causal
 from shoal.models.lean._common import twin
 from shoal.models.stored import compute_dtype
+from shoal.utils.gpu import fuses_grouped_attention
 from shoal.utils.torch_private import is_fake
 
 _LEAST_MEAN_LENGTH = 16
@@ -77,13 +78,7 @@ def _is_causal(module: nn.Module, query: Tensor, key: Tensor, kwargs: dict[str, 
 
 def shares_keys(query: Tensor) -> bool:
     """Whether a fused kernel supports grouped-query attention for `query`."""
-    if not query.is_cuda:
-        return True
-    in_16_bits = compute_dtype(query) in (torch.bfloat16, torch.float16)
-    has_flash = torch.backends.cuda.is_flash_attention_available() and torch.backends.cuda.flash_sdp_enabled()
-    return (
-        in_16_bits and has_flash and query.shape[-1] <= 192 and torch.cuda.get_device_capability(query.device)[0] >= 8
-    )
+    return fuses_grouped_attention(query.device, compute_dtype(query), query.shape[-1])
 
 
 def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], scale: float | None) -> Tensor:

@@ -11,6 +11,7 @@ from torch.nn import functional as F
 
 from shoal.models.lean._common import twin
 from shoal.models.swapping import swap
+from shoal.utils.gpu import has_fused_rms_norm
 from shoal.utils.torch_private import own_parameters, unset_fake_temporarily
 
 
@@ -52,7 +53,7 @@ class _Fused(nn.Module):
             return super().forward(x)
         eps, offset = self.shoal_norm
         weight = self.weight + offset if offset else self.weight
-        if x.is_cuda:
+        if has_fused_rms_norm(x.device):
             return F.rms_norm(x, weight.shape, weight, eps)
         return _Norm.apply(x, weight, eps)  # type: ignore[return-value]
 

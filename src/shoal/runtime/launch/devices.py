@@ -1,55 +1,19 @@
-"""Detects this machine's GPUs and assigns a torch device to each worker."""
+"""Assigns a torch device to each worker, and says why a device of this machine cannot be used."""
 
 from __future__ import annotations
 
 import os
-import sys
-from dataclasses import dataclass
+import warnings
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shoal.cluster import Cluster, Device
-from shoal.cluster.file import KINDS
-from shoal.errors import UserError
-from shoal.utils.schema import one_of
+from shoal.errors import Notice, UserError
+from shoal.utils.devices import GpuInfo, gpus, listed_gpus
 
 if TYPE_CHECKING:
     import torch
-
-_DRIVERS = ("/dev/nvidiactl", "/dev/dxg", "/dev/nvmap", "/dev/kfd")  # NVIDIA, in WSL, on Jetson; AMD
-
-
-@dataclass(frozen=True, slots=True)
-class GpuInfo:
-    """A GPU that torch can use. `name` is unique and independent of its index in a process.
-
-    Args:
-        bfloat16: it supports bfloat16 natively.
-    """
-
-    name: str
-    memory_bytes: float
-    bfloat16: bool = False
-
-
-def has_gpu_driver() -> bool:
-    return any(map(os.path.exists, _DRIVERS))
-
-
-def gpus() -> tuple[GpuInfo, ...]:
-    """The GPUs that this process can use. Avoids importing torch when there is no driver."""
-    if "torch" not in sys.modules and not has_gpu_driver():
-        return ()
-    import torch
-
-    if not torch.cuda.is_available():
-        return ()
-    found = [torch.cuda.get_device_properties(n) for n in range(torch.cuda.device_count())]
-    nvidia = torch.version.hip is None  # AMD numbers its generations differently
-    return tuple(
-        GpuInfo(str(getattr(gpu, "uuid", n)), float(gpu.total_memory), nvidia and getattr(gpu, "major", 0) >= 8)
-        for n, gpu in enumerate(found)
-    )
 
 
 def cpu_has_bfloat16() -> bool:
@@ -78,31 +42,40 @@ def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, play
     device = cluster.device(peer)
     if device.kind == "cpu":
         return torch.device("cpu")
-    available = torch.cuda.device_count() if device.kind == "cuda" and torch.cuda.is_available() else 0
+    available = _of_kind(device.kind)
     if number is None:
         number = [each.name for each in cluster.devices if each.kind == device.kind].index(peer)
-    if number >= available and played:
+    if number >= len(available) and played:
         return torch.device("cpu")
     if not available:
-        raise _missing(device, available)
-    return torch.device(device.kind, number % available)
+        raise _missing(device, 0)
+    return torch.device(device.kind, available[number % len(available)].index)
 
 
 def check_devices(cluster: Cluster) -> None:
     """Raise a `UserError` for the first device of `cluster` that this machine lacks."""
-    wanted = [device for device in cluster.devices if device.kind != "cpu"]
-    available = len(gpus()) if any(device.kind == "cuda" for device in wanted) else 0
-    for device in [device for device in wanted if device.kind != "cuda"] + wanted[available:]:
-        raise _missing(device, available)
+    needed = Counter[str]()
+    for device in cluster.devices:
+        needed[device.kind] += 1
+        if device.kind != "cpu" and needed[device.kind] > (available := len(_of_kind(device.kind))):
+            raise _missing(device, available)
+
+
+def warn_of_unusable_gpus() -> None:
+    """Name each GPU that gets no worker because the installed torch cannot compute on it."""
+    for gpu in listed_gpus():
+        if gpu.problem:
+            instead = "the other GPUs" if gpus() else "the CPU"
+            warnings.warn(f"training on {instead}, not on {gpu}: {gpu.problem}; {gpu.fix}", Notice, stacklevel=2)
+
+
+def _of_kind(kind: str) -> list[GpuInfo]:
+    return [gpu for gpu in gpus() if gpu.kind == kind]
 
 
 def _missing(device: Device, available: int) -> UserError:
-    if device.kind not in KINDS:
-        hint = f"write {one_of(KINDS)}, or simulate it with shoal simulate"
-        return UserError(f"no worker trains on device {device.name!r}", key="device.kind", value=device.kind, hint=hint)
-    return UserError(
-        f"device {device.name!r} is of kind {device.kind!r}, and this machine has {available} of those",
-        key="device.kind",
-        value=device.kind,
-        hint='write kind = "cpu", or start the workers where the devices are',
-    )
+    problem = f"device {device.name!r} is of kind {device.kind!r}, and this machine has {available} of those"
+    hint = 'write kind = "cpu", or start the workers where the devices are'
+    if gpu := next((gpu for gpu in listed_gpus() if gpu.problem and gpu.kind == device.kind), None):
+        problem, hint = f"{problem}, besides {gpu}: {gpu.problem}", gpu.fix
+    return UserError(problem, key="device.kind", value=device.kind, hint=hint)

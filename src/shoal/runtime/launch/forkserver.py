@@ -26,8 +26,8 @@ from types import TracebackType
 from typing import BinaryIO, NoReturn
 
 from shoal.runtime.launch import kernel
-from shoal.runtime.launch.devices import has_gpu_driver
 from shoal.runtime.launch.signals import FROM_SYSTEM
+from shoal.utils.devices import has_gpu_driver
 from shoal.utils.imports import is_module, run_module
 
 SHARED_MODULES = ("torch", "shoal.runtime.launch.prepare", "shoal.runtime.launch.session")

@@ -21,9 +21,10 @@ from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
-from shoal.runtime.launch.devices import gpus
+from shoal.runtime.launch.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.fitting import fitted
 from shoal.runtime.launch.manifest import DownloadedRun, Progress, keep, shelf
+from shoal.runtime.launch.precision import check_precision
 from shoal.runtime.launch.prepare import Prepared, here, offered, read, texts, with_threads, write
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.resources import Resources
@@ -34,6 +35,7 @@ from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
+from shoal.utils.devices import gpus
 
 RETURN_S = 6.0
 """How long a returning machine looks for members before it continues alone."""
@@ -194,6 +196,8 @@ def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ..
         resources = replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
     slots, cluster = on_this_machine(len(names)), resources.cluster(here(names))
     cluster = offered(job, cluster, resources) if is_pooled(job) else cluster
+    warn_of_unusable_gpus()
+    check_precision(job, cluster, slots)
     return Prepared(
         job=with_threads(resources.job(job), slots),
         cluster=cluster,

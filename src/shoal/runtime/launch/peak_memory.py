@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 
+from shoal.utils.gpu import peak_bytes
 from shoal.utils.trace import Event
 
 EVERY_S = 10.0
@@ -41,7 +42,7 @@ class PeakMemory:
     def news(self) -> Event | None:
         """An event with the last event's time, if a peak has grown since it was last logged."""
         host = resident(most=True)
-        device = torch.cuda.max_memory_allocated(self._device) if self._device.type == "cuda" else 0
+        device = peak_bytes(self._device)
         if host <= MIN_GROWTH * self._logged[0] and device <= MIN_GROWTH * self._logged[1]:
             return None
         self._logged = host, device

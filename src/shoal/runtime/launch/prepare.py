@@ -24,8 +24,8 @@ from shoal.planners import planning, sync
 from shoal.runtime.launch import heap
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.defaults import ample_pool, open_defaults, whole_or_pooled
-from shoal.runtime.launch.devices import check_devices
-from shoal.runtime.launch.precision import with_precision
+from shoal.runtime.launch.devices import check_devices, warn_of_unusable_gpus
+from shoal.runtime.launch.precision import check_precision, with_precision
 from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.runtime.worker import RunFolder
@@ -135,6 +135,9 @@ def prepare(
     if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
         job = with_precision(job, cluster, taken)
         cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
+    if world in ("processes", "open"):
+        warn_of_unusable_gpus()
+        check_precision(job, cluster, taken)
 
     def fit(job: Job) -> planning.Fitted:
         job = settle(open_defaults(job) if elastic else job, cluster)
@@ -292,7 +295,7 @@ def _gpus(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
     """
     if ours:
         check_devices(cluster)
-    return len(sharers([slot for slot, device in zip(slots, cluster.devices, strict=True) if device.kind == "cuda"]))
+    return len(sharers([slot for slot, device in zip(slots, cluster.devices, strict=True) if device.kind != "cpu"]))
 
 
 def here(names: Sequence[str]) -> Cluster:

@@ -12,7 +12,7 @@ from shoal.cluster import Cluster
 from shoal.job import Job
 from shoal.runtime.launch.heap import MEMBER_BYTES
 
-SIZES = {"cpu": 512, "cuda": 4096}
+CPU_SIZE, GPU_SIZE = 512, 4096
 """Side of the square matrices whose product is timed."""
 MEASURE_S = 0.5
 """For which the product is repeated. A shorter time could fall entirely into a burst of other work on the machine."""
@@ -44,7 +44,7 @@ def less_overhead(cluster: Cluster) -> Cluster:
 
 def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) -> Cluster:
     """`cluster` with the FLOP/s of `peer`'s best matrix product, rounded so that equal machines are equal."""
-    size, seconds = SIZES.get(device.type, SIZES["cuda"]), math.inf
+    size, seconds = CPU_SIZE if device.type == "cpu" else GPU_SIZE, math.inf
     torch.set_num_threads(threads)
     matrix = torch.ones(size, size, device=device)
     float((matrix @ matrix)[0, 0])  # initialises the libraries

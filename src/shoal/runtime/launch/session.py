@@ -24,6 +24,7 @@ from shoal.runtime.launch.member_logs import MemberLogs
 from shoal.runtime.launch.peak_memory import PeakMemory
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.resources import less_overhead, with_speed
+from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worlds.process import run_open, run_process
@@ -57,12 +58,13 @@ def run_session(
 
     Raises:
         ShoalError: what the worker or its world raised.
-        UserError: the members of an elastic run have rejected this machine.
+        UserError: the GPU fails its self-test, or the members of an elastic run have rejected this machine.
     """
     job, plan, mine = prepared.job, prepared.plan, prepared.cluster.device(peer)
     member = None if isinstance(through, Coordinator) else through
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
+    self_test(device, job.run.precision)
     pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1)

@@ -11,9 +11,10 @@ from dataclasses import asdict, dataclass, replace
 
 from shoal.cluster import Cluster
 from shoal.cluster.local import gathered
-from shoal.runtime.launch.devices import GpuInfo, cpu_has_bfloat16, gpus
+from shoal.runtime.launch.devices import cpu_has_bfloat16
 from shoal.runtime.worlds.process_addresses import machine_name
 from shoal.utils import cgroups
+from shoal.utils.devices import GpuInfo, gpus
 
 DEFAULT_WORKERS = 2
 """Workers on a machine without GPUs. A fixed number: what a job computes must not depend on its processors."""
@@ -93,10 +94,13 @@ def cluster_for(slots: Sequence[Slot]) -> Cluster:
     slots = numbered(slots, [""] * len(slots))
     machines = list(dict.fromkeys(slot.machine for slot in slots))
     sharing = sharers(slots)
-    memory = [slot.gpu.memory_bytes / sharing[slot.machine, slot.gpu.name] if slot.gpu else None for slot in slots]
+    shares = [
+        slot.gpu and replace(slot.gpu, memory_bytes=slot.gpu.memory_bytes / sharing[slot.machine, slot.gpu.name])
+        for slot in slots
+    ]
     workers = Counter(slot.machine for slot in slots)
     least = min(slot.memory_bytes / workers[slot.machine] for slot in slots)
-    return gathered([machines.index(slot.machine) for slot in slots], memory, main_bytes=least)
+    return gathered([machines.index(slot.machine) for slot in slots], shares, main_bytes=least)
 
 
 def sharers(slots: Sequence[Slot]) -> Counter[tuple[str, str]]:

@@ -8,13 +8,14 @@ of their union and the weights are about 1.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 
 import torch
 from torch import Tensor
 
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.job import Job
+from shoal.utils.gpu import autocast
 
 
 def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
@@ -32,7 +33,5 @@ def fetch(
 
 
 def precision(job: Job, device: torch.device) -> AbstractContextManager[object]:
-    """bfloat16 autocast, if the job asks for it."""
-    if job.run.precision == "bfloat16":
-        return torch.autocast(device.type, torch.bfloat16)
-    return nullcontext()
+    """Autocast, if the job asks for a 16-bit precision."""
+    return autocast(device, job.run.precision)

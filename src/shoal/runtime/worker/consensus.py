@@ -19,6 +19,7 @@ from shoal.core.state import Block
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.runtime.worker.evaluation_copy import copied, follow, make_evaluation_copy
+from shoal.utils.gpu import device_for, in_float64, norm_in_float64
 from shoal.utils.tensors import Role, held, is_base_weight, is_dense, real, roles, write_real
 
 AVERAGED = (Role.AVERAGED, Role.STATISTIC)
@@ -133,9 +134,9 @@ class MeanValues:
         """
         if not mine:
             return
-        work, device = Work("mean", lane="serve"), self._world.device  # some buffers may be on the host all the time
+        work, device = Work("mean", lane="serve"), device_for(dtype, self._world.device)  # some may be on the host
         flat = await self._world.run(
-            lambda: torch.cat([real(b).to(device, dtype).reshape(-1) for b in mine.values()]), work
+            lambda: torch.cat([real(b).to(device).to(dtype).reshape(-1) for b in mine.values()]), work
         )
         try:
             flat = await agree(flat)
@@ -165,7 +166,7 @@ class MeanValues:
         """Find those of `counted` that are further from their mean than rounding moves them."""
         distance = norm = 0.0
         for name, buffer in counted.items():
-            mine, mean = real(buffer).double(), real(self.buffers[name]).double()
+            mine, mean = in_float64(real(buffer)), in_float64(real(self.buffers[name]))
             apart = torch.where(mine == mean, 0.0, mine - mean)  # a mask's infinities are equal
             square, size = _square(apart), _square(mean)
             if square > torch.finfo(buffer.dtype).eps * size and math.isfinite(square):
@@ -267,4 +268,5 @@ def drifted(share: float, unlike: Mapping[str, float], *, alarm: float) -> str |
 
 
 def _square(x: torch.Tensor) -> float:
-    return float(torch.linalg.vector_norm(x, dtype=torch.float64).square())
+    norm = norm_in_float64(x)
+    return norm * norm

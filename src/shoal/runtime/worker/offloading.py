@@ -72,7 +72,7 @@ class OffloadManager:
         there, (first, place) = set[str]().union(*self._names.values()), self._offloaded[0]
         for name, p in model.named_parameters():
             if not p.requires_grad and memory.is_large(p):
-                p.data = place.keep(p.data)
+                p.data = place.keep_for_transfers(p.data)
                 self._names[first].add(name)
             elif name not in there:
                 p.data = p.data.to(self._device)

@@ -31,7 +31,7 @@ from shoal.runtime.worker.stage import Inputs, Stage, Whole
 from shoal.runtime.worker.wire import Mask, Wire
 from shoal.schedule import Action, Stages
 from shoal.utils import registry
-from shoal.utils.gpu import Number
+from shoal.utils.gpu import Number, seed_generators
 
 LABELS = {"F": "forward", "B": "backward", "I": "backward-input", "W": "backward-weight"}
 
@@ -172,9 +172,7 @@ class Pipeline:
     def _seed(self, t: int, m: int, op: str) -> None:
         """Seed the device's default generator for one random operator of one micro-batch."""
         number = self.world.rng("compute", self._draws, t, m, op).initial_seed()
-        torch.default_generator.manual_seed(number)
-        if self.world.device.type != "cpu":
-            torch.get_device_module(self.world.device).manual_seed(number)
+        seed_generators(number, self.world.device)
 
     def work(self, stage: Stage, kind: str, samples: int, t: int, m: int) -> Work:
         """The label and cost of an action."""

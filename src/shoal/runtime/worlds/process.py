@@ -17,7 +17,6 @@ from typing import Any, TypeVar, Unpack
 import torch
 from torch import Tensor
 
-from shoal.cluster.file import KINDS
 from shoal.core.world import Key, Link, Members, Message, Payload, Peer, Tag, Work
 from shoal.errors import PeerLost, UserError
 from shoal.runtime.worlds.ballot import first_members
@@ -34,7 +33,8 @@ from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
 from shoal.transport import Frame, Meeting
 from shoal.transport.peering import Links
 from shoal.utils import registry
-from shoal.utils.gpu import gpu_of
+from shoal.utils.devices import kinds
+from shoal.utils.gpu import gpu_of, has_streams
 from shoal.utils.schema import one_of
 from shoal.utils.trace import Span, Trace
 
@@ -378,9 +378,9 @@ def run_process(
     """
     settings = replace(settings or WorldSettings(), **chosen)
     device = device or torch.device("cpu")
-    if device.type not in KINDS:
+    if device.type not in kinds():
         raise UserError(
-            "not a supported device kind", key="device.kind", value=device.type, hint=f"write {one_of(KINDS)}"
+            "not a supported device kind", key="device.kind", value=device.type, hint=f"write {one_of(kinds())}"
         )
     if me not in peers or len(set(peers)) != len(peers):
         raise ValueError(f"{me!r} must be one of distinct peers, got {list(peers)}")
@@ -388,7 +388,7 @@ def run_process(
     async def live() -> T:
         with closing(await meet(where, me=me, peers=peers, digest=digest, deadline=settings.start_deadline)) as meeting:
             transport = registry.strategy("transport", settings.transport)()
-            mesh = Mesh(meeting, transport, pin=gpu_of(device) is not None)
+            mesh = Mesh(meeting, transport, pin=has_streams(device))
             more: dict[str, Any] = {"device": device, "trace": trace, "predicted": links, "seconds": seconds}
             return await take_part(program, settings, links=mesh, elastic=elastic, **more)
 

@@ -1,6 +1,6 @@
 """The compute threads of one peer: one per lane, created on first use.
 
-Grad mode, the number of intra-op threads, the current device and the current CUDA stream are thread-local in torch, so
+Grad mode, the number of intra-op threads, the current device and the current stream are thread-local in torch, so
 every lane sets its own. On a GPU each lane has its own stream, which waits for the work that the event loop queued
 earlier. Computations finish, and marks are reached, when the GPU gets there, not when the host does.
 """
@@ -217,7 +217,11 @@ class Lanes:
         start = monotonic()
         if self._gpu is not None and asked is not None:
             self._gpu.follow(asked)
-        with self._rng_lock if work.seed else nullcontext(), seeded(self._seed, work.seed, self._device):
+        with (
+            self._rng_lock if work.seed else nullcontext(),
+            seeded(self._seed, work.seed, self._device),
+            nullcontext() if self._gpu is None else self._gpu.computing(),
+        ):
             result = fn()
         self.until_done()
         if self._pace is not None:

@@ -13,6 +13,7 @@ from hashlib import blake2b
 import torch
 
 from shoal.core.world import Key
+from shoal.utils.gpu import generators_restored, seed_generators
 
 
 def derive(seed: int, *key: Hashable) -> int:
@@ -46,21 +47,11 @@ def _encode(value: Hashable) -> bytes:
 def seeded(seed: int, key: Key, device: torch.device) -> Iterator[None]:
     """Seed the default generators of CPU and `device` inside, and restore them afterwards.
 
-    An empty key leaves them alone. `torch.manual_seed` visits every backend and takes a hundred times longer.
+    An empty key leaves them alone.
     """
-    states = [(each, each.get_state()) for each in _generators(device)] if key else []
-    for each, _ in states:
-        each.manual_seed(derive(seed, *key))
-    try:
+    if not key:
         yield
-    finally:
-        for each, state in states:
-            each.set_state(state)
-
-
-def _generators(device: torch.device) -> list[torch.Generator]:
-    if device.type == "cuda":
-        torch.cuda.init()
-        index = torch.cuda.current_device() if device.index is None else device.index
-        return [torch.default_generator, torch.cuda.default_generators[index]]
-    return [torch.default_generator]
+        return
+    with generators_restored(device):
+        seed_generators(derive(seed, *key), device)
+        yield

@@ -1,0 +1,85 @@
+"""Before a GPU trains, compare it with the CPU on the operators of a transformer, forward and backward.
+
+Drivers and young backends have returned wrong values without an error. A worker that did so would spoil the model of
+every peer. The inputs are tiny, so the test takes about as long as loading the kernels, which training needs anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from shoal.errors import UserError
+from shoal.utils.devices import CHOICE, describe
+from shoal.utils.gpu import autocast, is_gpu, is_out_of_memory
+
+TOLERANCES = {"float64": 1e-9, "float32": 5e-3, "float16": 1e-2, "bfloat16": 5e-2}
+"""Precision → the largest relative error. That of float32 allows for TF32, which has the mantissa of float16."""
+TOKENS, WIDTH = 32, 64
+
+
+def _tokens(like: Tensor) -> Tensor:
+    return (torch.arange(TOKENS) * 7 % 24).to(like.device)  # some twice, so that gradients accumulate
+
+
+OPERATORS: dict[str, tuple[Callable[..., Tensor], Sequence[tuple[int, ...]]]] = {
+    "matrix product": (F.linear, [(TOKENS, WIDTH), (WIDTH, WIDTH)]),
+    "embedding": (lambda table: F.embedding(_tokens(table), table), [(TOKENS, WIDTH)]),
+    "layer norm": (lambda x, weight: F.layer_norm(x, (WIDTH,), weight), [(TOKENS, WIDTH), (WIDTH,)]),
+    "RMS norm": (lambda x, weight: F.rms_norm(x, (WIDTH,), weight, 1e-6), [(TOKENS, WIDTH), (WIDTH,)]),
+    "SiLU": (F.silu, [(TOKENS, WIDTH)]),
+    "cross entropy": (lambda x: F.cross_entropy(x, _tokens(x), reduction="none"), [(TOKENS, WIDTH)]),
+    "attention": (lambda *qkv: F.scaled_dot_product_attention(*qkv, is_causal=True), [(1, 2, TOKENS, WIDTH)] * 3),
+}
+"""Name → the operator and the shapes of its inputs."""
+
+
+def self_test(device: torch.device, precision: str) -> None:
+    """Check a GPU in float32 and at this value of ``run.precision``. Leaves the default generators alone.
+
+    Raises:
+        UserError: an operator fails or differs from the CPU's; names the first.
+    """
+    if not is_gpu(device):
+        return
+    for each in dict.fromkeys(["float32", precision]):
+        for name, (operator, shapes) in OPERATORS.items():
+            if problem := _compare(operator, shapes, device, each):
+                gpu = describe(device.type, device.index or 0)
+                other = "" if each == "float32" else 'write run.precision = "float32", '
+                raise UserError(
+                    f"{gpu} failed the self-test: {name} in {each} {problem}",
+                    hint=f"{other}update the driver and torch, or train on the CPU with {CHOICE}=cpu",
+                )
+
+
+def _compare(
+    operator: Callable[..., Tensor], shapes: Sequence[tuple[int, ...]], device: torch.device, precision: str
+) -> str:
+    """What is wrong with `operator` on `device`; empty if nothing is."""
+    generator, dtype = torch.Generator().manual_seed(0), torch.float64 if precision == "float64" else torch.float32
+    inputs = [torch.randn(shape, dtype=dtype, generator=generator) for shape in shapes]
+    expected = _passes(operator, [x.double() for x in inputs], "float64")
+    try:
+        found = _passes(operator, [x.to(device) for x in inputs], precision)
+    except RuntimeError as error:
+        if is_out_of_memory(error):
+            return "ran out of memory, which other programs hold"
+        return f"raised {type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
+    for k, (got, wanted) in enumerate(zip(found, expected, strict=True)):
+        error = float(torch.linalg.vector_norm(got - wanted) / torch.linalg.vector_norm(wanted))
+        if not error <= TOLERANCES[precision]:
+            return f"has a relative error of {error:.2g} in the {'backward' if k else 'forward'} pass"
+    return ""
+
+
+def _passes(operator: Callable[..., Tensor], inputs: list[Tensor], precision: str) -> list[Tensor]:
+    """The output and the gradients of the inputs, in float64 on the host."""
+    inputs = [x.detach().requires_grad_() for x in inputs]
+    with torch.enable_grad(), autocast(inputs[0].device, precision):
+        output = operator(*inputs)
+    upstream = torch.randn(output.shape, generator=torch.Generator().manual_seed(1)).to(output.dtype).to(output.device)
+    return [x.detach().cpu().double() for x in (output, *torch.autograd.grad(output, inputs, upstream))]
