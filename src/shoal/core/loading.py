@@ -207,7 +207,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
         models.load_into(model, job.base / job.model.weights, fresh=job.model.fresh or ())
     adapt = job.model.adapt
     if adapt.name == "lora":
-        settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets"})
+        settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets", "routers"})
         model = lora.adapt(
             model, **settings, freeze_a=adapt.average == "frozen-a", whole=tasks.before_adapting(job, model)
         )

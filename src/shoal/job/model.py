@@ -33,6 +33,11 @@ class Adapt(Table):
         examples=[["q_proj", "v_proj"]],
         description="Name suffixes of the modules that get adapters (default: all linear layers except the last).",
     )
+    routers: bool = Field(
+        default=False,
+        description="Whether the default targets include the routers of a mixture of experts. Training them without a"
+        " balancing loss can send all tokens to a few experts.",
+    )
     frozen: Literal["published", "float32", "bfloat16", "int8", "nf4"] = Field(
         default="published",
         description='Storage format of the frozen weights. "published" keeps the dtype of the pretrained files and'

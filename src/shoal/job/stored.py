@@ -22,9 +22,11 @@ from shoal.utils.files import Source
 KEPT: Mapping[str, Any] = {
     "model.revision": None,
     "model.adapt.frozen": None,
+    "model.adapt.routers": True,
     "model.kernels": "legacy",
     "model.task": "custom",
     "data.encoding": None,
+    "data.pack": None,
     "batch.micro": None,
     "plan.recompute": None,
     "plan.execution": "graph",

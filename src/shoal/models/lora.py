@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
+from shoal.models import lora_targets
 from shoal.utils.tensors import mark_base_weight
 
 Factor = Literal["A", "B"]
@@ -37,6 +38,7 @@ def adapt(
     targets: Sequence[str] | None,
     freeze_a: bool,
     whole: Sequence[str] = (),
+    routers: bool = False,
 ) -> nn.Module:
     """Freeze `model` and add a trainable adapter. B starts at 0, so the outputs are initially unchanged.
 
@@ -44,6 +46,7 @@ def adapt(
         targets: name suffixes of the modules to adapt; None for all linear layers but a Hugging Face model's head.
         freeze_a: keep A at its initial value.
         whole: paths of modules that are trained in full and saved with the adapter, such as a new head.
+        routers: the default targets include the routers of a mixture of experts.
 
     Raises:
         UserError: `peft` is not installed, or no module matches.
@@ -56,17 +59,22 @@ def adapt(
     for parameter in model.parameters():
         mark_base_weight(parameter)
     wanted: Any = "all-linear" if targets is None else list(targets)
-    config = peft.LoraConfig(r=rank, lora_alpha=alpha, lora_dropout=dropout, target_modules=wanted)  # type: ignore[arg-type]
+    config = peft.LoraConfig(r=rank, lora_alpha=alpha, target_modules=wanted)  # type: ignore[arg-type]
     config.modules_to_save = list(whole) or None
+    config.exclude_modules = lora_targets.excluded(model) if targets is None else None
+    spared = [] if routers or targets is not None else lora_targets.routers(model)
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft handles GPT-2's transposed weights itself
             adapted: Any = peft.get_peft_model(model, config)  # type: ignore[arg-type]
     except ValueError as error:
-        leaves = sorted({name.rpartition(".")[2] for name, m in model.named_modules() if isinstance(m, nn.Linear)})
-        hint = f"linear layers end with {', '.join(leaves[:12])}" if leaves else "name some of its modules"
         why = str(error).strip().partition("\n")[0]
-        raise UserError(why, key="model.adapt.targets", value=targets, hint=hint) from error
+        raise UserError(why, key="model.adapt.targets", value=targets, hint=lora_targets.linear_names(model)) from error
+    config = adapted.active_peft_config
+    lora_targets.remove_adapters(model, config, spared)
+    lora_targets.report_unmatched(model, config, targets or ())
+    if dropout:
+        lora_targets.add_dropout(model, config, dropout)
     torch.backends.mha.set_fastpath_enabled(False)  # in evaluation mode the fast path would bypass adapters
     if freeze_a:
         for parameter in factors(adapted)["A"]:
