@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -44,7 +43,7 @@ def task_of(job: Job) -> Task:
         return "classification"
     if loss not in (NEXT_TOKEN, _MASKED_TOKEN):
         return "custom"
-    saved = _saved_task(_configuration(job))
+    saved = _saved_task(published.configuration(job))
     if loss == _MASKED_TOKEN:
         return "masked-lm" if saved == "masked-lm" else "custom"
     return _suggested(job, saved) if source == "records" else saved
@@ -92,14 +91,6 @@ def before_adapting(job: Job, model: nn.Module) -> list[str]:
         remove_dropout(model)
     fresh = job.model.fresh if job.model.kernels != "legacy" else None  # earlier versions froze them
     return heads.trained_whole(model, classifier=task in heads.CLASSIFIERS, fresh=fresh or ())
-
-
-def _configuration(job: Job) -> dict[str, Any]:
-    """The model's ``config.json`` with the job's changes. Loading the model reports an unusable one."""
-    try:
-        return {**json.loads((published.model_folder(job) / "config.json").read_bytes()), **job.model.args}
-    except (OSError, ValueError, TypeError):
-        return {}
 
 
 def _saved_task(config: Mapping[str, Any]) -> Task:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+from typing import Any
 
 from shoal.job.job import Job
 from shoal.utils import hub
@@ -25,6 +27,16 @@ def model_folder(job: Job, *, weights: bool = False) -> Path:
     if not hub.is_name(name, job.base):
         return job.base / name
     return hub.snapshot(name, job.model.revision, "weights" if weights else "config", key="model.pretrained")
+
+
+def configuration(job: Job) -> dict[str, Any]:
+    """The model's ``config.json`` with the job's changes; empty if it has none. Loading reports an unusable one."""
+    if job.model.pretrained is None:
+        return {}
+    try:
+        return {**json.loads((model_folder(job) / "config.json").read_bytes()), **job.model.args}
+    except (OSError, ValueError, TypeError):
+        return {}
 
 
 def tokenizer(job: Job) -> str:

@@ -109,8 +109,8 @@ def pretrained(
     keeps_head = labels is None or heads.set_labels(known, labels, pad)
     with _no_kernel_downloads(library):
         made = heads.class_for(library, known, task) or _class_of(library, known)
-        if isinstance(torch.empty(0), FakeTensor):  # the caller needs only shapes
-            return made._from_config(known, dtype=torch.float32).requires_grad_()
+        if isinstance(empty := torch.empty(0), FakeTensor) or empty.is_meta:  # the caller needs only shapes
+            return from_config(made, known)
         indexed = hub.has_weights(folder) or (folder / MANIFEST).is_file()
         if (indexed or not skeleton) and (sources := sources_in(folder)):
             sources = sources if keeps_head else heads.without_head(sources, made)
@@ -126,6 +126,26 @@ def pretrained(
     if not skeleton:
         placeholders.materialize(model)
     return model
+
+
+def from_config(kind: Any, config: Any) -> nn.Module:
+    """A randomly initialised model of the transformers class `kind`, in float32 and with nothing frozen."""
+    model = kind._from_config(config, dtype=torch.float32)
+    for parameter in model.parameters():
+        parameter.requires_grad_(parameter.is_floating_point())
+    return model
+
+
+@contextmanager
+def quiet() -> Iterator[None]:
+    """Silence the log of transformers."""
+    log = _library().utils.logging
+    before = log.get_verbosity()
+    log.set_verbosity_error()
+    try:
+        yield
+    finally:
+        log.set_verbosity(before)
 
 
 def sources_in(folder: Path) -> dict[str, weight_files.Source]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from copy import copy as shallow_copy
 from typing import Any
 
 import torch
@@ -99,6 +100,12 @@ class Runner:
         self._span, self._signatures = span, dict[str, int | None]()
         self._kinds: dict[Hashable, int] = {}
         self._outputs: dict[Hashable, Any] = {}
+
+    def for_span(self, span: Span) -> Runner:
+        """A runner of another span of the same model, which shares the known output shapes of skipped layers."""
+        other = shallow_copy(self)
+        other._span = span
+        return other
 
     def __call__(
         self,

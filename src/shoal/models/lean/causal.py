@@ -38,7 +38,7 @@ class _Causal(torch.autograd.Function):
         y = q.new_empty((*q.shape[:2], v.shape[-1]))
         for rows, keys, weights in _weights(q, k, lengths):
             y[:, rows] = weights @ v[:, keys]
-        return _ungrouped(y, ctx.batch, k.shape[1])
+        return _ungrouped(y, ctx.batch, k.shape[1]).contiguous()  # models take views of it
 
     @staticmethod
     @torch.autograd.function.once_differentiable

@@ -14,6 +14,7 @@ from typing import Any, Literal, TypeVar
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
+from shoal.core.checks import with_checked_execution, with_checked_model
 from shoal.core.plan import Plan
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import with_task
@@ -129,7 +130,10 @@ def prepare(
         gpus = _gpus(cluster, taken, ours=not (slots or names) and _file(asked, cluster_file) is not None)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
     asked = located(asked, partial(with_task, asked))
-    job = with_threads(resources.job(asked), taken)
+    progress("checking the model")
+    earlier = _resumed_job(asked, runs=runs, world=world) if resume else None
+    job = located(asked, partial(with_checked_model, asked, stored=earlier))
+    job = with_threads(resources.job(job), taken)
     if world == "open":
         cluster = offered(job, cluster, resources)
     if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
@@ -145,7 +149,14 @@ def prepare(
             _check_survivable(job)
         nominal = world == "open" and is_pooled(job)
         devices = ample_pool(job) if nominal else cluster
-        return located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
+        fitted = located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
+        if not (fitted.plan.pipelined or (nominal and job.plan.name != "data-parallel")):
+            return fitted
+        progress("checking that the stages equal the whole model")
+        checked = located(job, partial(with_checked_execution, job, _execution(fitted.plan)))
+        if checked is job:
+            return fitted
+        return located(job, partial(planning.fit, checked, devices, judge=judge, progress=progress))
 
     if world == "open":
         stored = saved(runs, _run_name(job, world)) if resume else None
@@ -187,6 +198,12 @@ def prepare(
     except OSError as error:
         raise _cannot_write(error, folder.root) from error
     return prepared
+
+
+def _execution(plan: Plan) -> Literal["modules", "graph"]:
+    """How the stages of `plan` run."""
+    segments = [segment for route in plan.routes for segment in route.segments]
+    return "graph" if any(segment.ops and segment.span is None for segment in segments) else "modules"
 
 
 def _check_survivable(job: Job) -> None:
@@ -346,13 +363,18 @@ def _last_job(folder: RunFolder) -> Job | None:
 
 
 def _as_stored(job: Job, *, runs: Path, world: World, elastic: bool) -> Job:
-    """`job` with the resumed run's original defaults. A fixed-membership run without a checkpoint starts over."""
+    """`job` with the resumed run's original defaults."""
+    stored = _resumed_job(job, runs=runs, world=world)
+    return job if stored is None else resumed(job, stored, open=elastic)
+
+
+def _resumed_job(job: Job, *, runs: Path, world: World) -> Job | None:
+    """The stored job of the run that `job` resumes. A fixed-membership run without a checkpoint starts over."""
     try:
         found = saved(runs, _run_name(job, world))
     except OSError as error:
         raise _cannot_write(error, runs) from error
-    stored = _last_job(found) if found and (world == "open" or committed(found.checkpoints)) else None
-    return job if stored is None else resumed(job, stored, open=elastic)
+    return _last_job(found) if found and (world == "open" or committed(found.checkpoints)) else None
 
 
 def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:

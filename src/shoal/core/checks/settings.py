@@ -1,0 +1,136 @@
+"""Changes a job's settings to those that its model was shown to train correctly with, and says so.
+
+The changed job is the one that the run stores, so workers, members and resumed runs do not check again.
+"""
+
+from __future__ import annotations
+
+import warnings
+from contextlib import suppress
+from typing import Any
+
+from shoal.core.checks.trials import LANGUAGE_TASKS, Execution
+from shoal.core.checks.verdicts import Verdicts
+from shoal.core.tasks import task_of
+from shoal.errors import Notice
+from shoal.job import Job, published
+from shoal.job.model import NEXT_TOKEN, PRETRAINED
+from shoal.models.miniature import NoMiniature
+
+_FACTORIES = (PRETRAINED, "shoal.models.hugging_face:causal")
+_OTHER: dict[Execution, Execution] = {"modules": "graph", "graph": "modules"}
+_WHOLE = 'train it whole: plan.name = "data-parallel"'
+
+
+def with_checked_model(job: Job, *, stored: Job | None = None) -> Job:
+    """`job` with padding instead of packing, and with the model's own operators, where the model needs them.
+
+    Args:
+        stored: the job of the run that is resumed. Its packing stays, because it defines the order of the samples.
+
+    Raises:
+        UserError: the model can see the tokens that it is to predict, or cannot be loaded.
+    """
+    if not _is_checked(job) or (task_of(job) == "custom" and not _is_packed(job)):
+        return job
+    verdicts, may_pad = Verdicts(job), stored is None or not stored.data.pack
+    try:
+        if task_of(job) == "causal-lm" and job.model.loss == NEXT_TOKEN:
+            _refuse_unless_causal(job, verdicts)
+        if _is_packed(job) and (cause := verdicts.failure("packing")):
+            action = "each record is padded instead (data.pack = false)" if may_pad else "start a fresh run to pad them"
+            _notify(f"this architecture does not keep packed records apart: in a miniature, {cause}; {action}")
+            job = _with(job, "data", pack=False) if may_pad else job
+        return job if task_of(job) == "custom" else _with_checked_kernels(job, verdicts)
+    except NoMiniature as error:
+        return _with_safe_settings(job, str(error), may_pad=may_pad)
+
+
+def with_checked_execution(job: Job, planned: Execution) -> Job:
+    """`job` if its stages compute what the whole model does when they run as `planned`; else with the other mode.
+
+    Raises:
+        UserError: neither mode reproduces the whole model, or the job insists on one that does not.
+    """
+    if not _is_checked(job) or task_of(job) == "custom" or job.plan.layers is not None or job.model.local.wanted:
+        return job
+    verdicts, other = Verdicts(job), _OTHER[planned]
+    try:
+        cause = verdicts.failure("stages", planned, **_operators(job))
+    except NoMiniature as error:
+        _notify(f"it was not checked that the stages equal the whole model, for lack of a miniature ({error})")
+        return job
+    if not cause:
+        return job
+    problem, works = f"stages of this architecture differ from the whole model: in a miniature, {cause}", False
+    with suppress(NoMiniature):
+        works = not verdicts.failure("stages", other, **_operators(job))
+    if not works:
+        raise job.error("plan.name", problem, hint=_WHOLE)
+    if job.plan.execution != "auto":
+        raise job.error("plan.execution", problem, hint=f'write "{other}"')
+    _notify(f'{problem}; using plan.execution = "{other}", which equals it')
+    return _with(job, "plan", execution=other)
+
+
+def _is_checked(job: Job) -> bool:
+    """Whether Shoal builds the model from a Hugging Face configuration. It cannot shrink what another factory makes."""
+    return job.model.factory in _FACTORIES and (job.model.factory == PRETRAINED) == (job.model.pretrained is not None)
+
+
+def _is_packed(job: Job) -> bool:
+    return job.data.pack and job.data.source in ("records", "tokens") and task_of(job) in LANGUAGE_TASKS
+
+
+def _operators(job: Job) -> dict[str, bool]:
+    """The arguments with which a trial computes as the job does."""
+    adapt, dtype = job.model.adapt, (config := published.configuration(job)).get("dtype", config.get("torch_dtype"))
+    halves = adapt.name == "lora" and adapt.frozen == "published" and dtype in ("bfloat16", "float16")
+    fused = job.model.pretrained is not None and job.model.kernels == "lean"
+    return {"fused": fused, "narrow": halves, "packed": _is_packed(job)}
+
+
+def _refuse_unless_causal(job: Job, verdicts: Verdicts) -> None:
+    key = "model.args.kind" if job.model.pretrained is None else "model.pretrained"
+    if cause := verdicts.failure("causality"):
+        problem = f"the model can see the tokens that it is to predict: in a miniature, {cause}"
+        hint = 'for an encoder write model.task = "masked-lm", or model.args.is_decoder = true; else use another model'
+        raise job.error(key, problem, hint=hint)
+    if job.data.source == "records" and (cause := verdicts.failure("padding")):
+        problem = f"the model's predictions depend on the length of the window: in a miniature, {cause}"
+        raise job.error(key, problem, hint='train it on plain text (data.source = "files"), which is not padded')
+
+
+def _with_checked_kernels(job: Job, verdicts: Verdicts) -> Job:
+    asked = _operators(job)
+    if not (asked["fused"] or asked["narrow"]) or not (cause := verdicts.failure("kernels", **asked)):
+        return job
+    plain, wide = _with(job, "model", kernels="plain") if asked["fused"] else job, {"frozen": "float32"}
+    adapt = job.model.adapt.model_copy(update=wide) if asked["narrow"] else job.model.adapt
+    candidates = {
+        'model.kernels = "plain"': plain,
+        'model.adapt.frozen = "float32"': _with(job, "model", adapt=adapt),
+    }
+    working = (name for name, each in candidates.items() if not verdicts.failure("kernels", **_operators(each)))
+    chosen = next(working, " and ".join(candidates))
+    _notify(f"Shoal's operators do not suit this architecture: in a miniature, {cause}; using {chosen}")
+    return candidates.get(chosen) or _with(plain, "model", adapt=adapt)
+
+
+def _with_safe_settings(job: Job, cause: str, *, may_pad: bool) -> Job:
+    changes = list[str]()
+    if _is_packed(job) and may_pad:
+        job, changes = _with(job, "data", pack=False), ["data.pack = false"]
+    if _operators(job)["fused"]:
+        job, changes = _with(job, "model", kernels="plain"), [*changes, 'model.kernels = "plain"']
+    using = f"; using {' and '.join(changes)}" if changes else ""
+    _notify(f"this architecture was not checked, because no miniature of it could be built ({cause}){using}")
+    return job
+
+
+def _with(job: Job, table: str, **values: Any) -> Job:
+    return job.model_copy(update={table: getattr(job, table).model_copy(update=values)})
+
+
+def _notify(text: str) -> None:
+    warnings.warn(text, Notice, stacklevel=3)

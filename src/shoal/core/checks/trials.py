@@ -1,0 +1,223 @@
+"""Experiments on a miniature of a job's model. Each returns what went wrong, or an empty string."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from typing import Any, Literal
+
+import torch
+from torch import Tensor, nn
+
+from shoal import models
+from shoal.core import loading
+from shoal.core.graph.eager import Runner
+from shoal.core.graph.loss import Loss
+from shoal.core.tasks import task_of
+from shoal.errors import UserError
+from shoal.job import Job, published
+from shoal.models import hugging_face, lean, lora, miniature
+from shoal.models.compact import compact
+from shoal.models.losses import IGNORE, logits_of, next_token
+from shoal.models.miniature import TOKENS, NoMiniature, describe
+from shoal.utils.tensors import is_base_weight, mark_base_weight
+
+Execution = Literal["modules", "graph"]
+Result = tuple[Tensor, Tensor]
+"""A loss, and all gradients as one vector."""
+
+TOLERANCE = 1e-3
+"""Relative difference that counts as rounding. Real defects are tens to thousands of times larger."""
+LENGTHS = (19, 21)
+"""Of the two records in the trial window: longer than `miniature.WINDOW`, and enough for attention by segments."""
+LANGUAGE_TASKS = ("causal-lm", "custom")
+
+
+class Trials:
+    """A miniature of the model of `job`, with the job's adapter. Use it with a forked random generator.
+
+    Raises:
+        NoMiniature: it cannot be built, or fails in its plain form.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self._results: dict[bool, Result] = {}
+        real, self._loss, self._data = _architecture(job)
+        build = partial(hugging_face.from_config, type(real))
+        config = miniature.configuration(real.config, build, sequence=job.data.sequence)
+        self._ids = torch.randint(4, TOKENS, (1, sum(LENGTHS)))
+        try:
+            self._plain = _trainable(job, build(config))
+            self._expected(packed=False)
+        except Exception as error:
+            raise NoMiniature(describe(error)) from error
+
+    def causality(self) -> str:
+        """Whether later tokens change the logits of earlier ones."""
+        first, other = LENGTHS[0], self._ids.clone()
+        other[:, first:] = other[:, first:].flip(1) % (TOKENS - 5) + 5
+        before = self._logits(self._ids)[:, :first]
+        return _difference("changing later tokens", lambda: (self._logits(other)[:, :first],), (before,))
+
+    def padding(self) -> str:
+        """Whether the padding after a record changes its logits."""
+        padded = self._ids.clone()
+        padded[:, LENGTHS[0] :] = 0
+        return _difference("padding", lambda: (self._logits(padded)[:, : LENGTHS[0]],), self._alone[:1])
+
+    def packing(self) -> str:
+        """Whether records in one window have other logits than alone."""
+        packed = partial(self._logits, self._ids, position_ids=_positions())
+        return _difference("packing", lambda: packed().split(LENGTHS, 1), self._alone)
+
+    def kernels(self, *, fused: bool, narrow: bool, packed: bool) -> str:
+        """Whether Shoal's operators change the loss or the gradients.
+
+        Args:
+            fused: use `shoal.models.lean`.
+            narrow: keep the frozen weights in 16 bits.
+        """
+
+        def run() -> Result:
+            return _result(model := self._variant(fused, narrow), self._loss(model, self._batch(packed)))
+
+        return _difference("using them", run, self._expected(packed=packed))
+
+    def stages(self, execution: Execution, *, fused: bool, narrow: bool, packed: bool) -> str:
+        """Whether cutting the model wherever a planner may cut it changes the loss or the gradients.
+
+        Raises:
+            NoMiniature: the miniature cannot be cut in this way.
+        """
+        from shoal.core.graph.choice import graph_of  # torch.export takes a second to import
+
+        model, batch = self._variant(fused, narrow), self._batch(packed)
+        twice = tuple(torch.cat([tensor, tensor]) for tensor in batch)
+        try:
+            found = graph_of(
+                model, self._loss, twice, prefer="only modules" if execution == "modules" else "only operators"
+            )
+        except Exception as error:
+            raise NoMiniature(error.problem if isinstance(error, UserError) else describe(error)) from error
+        run = partial(_by_modules, loss=self._loss) if execution == "modules" else _by_operators
+        return _difference(
+            "cutting it", lambda: _result(model, run(found, model, batch)), self._expected(packed=packed)
+        )
+
+    @cached_property
+    def _alone(self) -> tuple[Tensor, ...]:
+        return tuple(self._logits(record) for record in self._ids.split(LENGTHS, 1))
+
+    @torch.no_grad()
+    def _logits(self, ids: Tensor, **inputs: Tensor) -> Tensor:
+        torch.default_generator.manual_seed(0)
+        return logits_of(self._plain(ids, **inputs))
+
+    def _batch(self, packed: bool) -> tuple[Tensor, ...]:
+        if self._data is not None:
+            return self._data
+        targets = self._ids.roll(-1, 1)
+        targets[:, :3] = IGNORE
+        return (self._ids, targets, _positions()) if packed else (self._ids, targets)
+
+    def _expected(self, *, packed: bool) -> Result:
+        if packed not in self._results:
+            torch.default_generator.manual_seed(0)
+            self._results[packed] = _result(self._plain, self._loss(self._plain, self._batch(packed)))
+        return self._results[packed]
+
+    def _variant(self, fused: bool, narrow: bool) -> nn.Module:
+        model = copy.deepcopy(self._plain)
+        if narrow:
+            for weight, original in zip(model.parameters(), self._plain.parameters(), strict=True):
+                if is_base_weight(original) and weight.is_floating_point():
+                    mark_base_weight(weight)
+                    weight.data = weight.data.bfloat16()
+            model = compact(model, "published")
+        lean.apply(model, fused=fused)
+        torch.default_generator.manual_seed(0)
+        return model
+
+
+def _architecture(job: Job) -> tuple[Any, Loss, tuple[Tensor, ...] | None]:
+    """The job's model without memory, and its loss; and unless it is a language model, a batch with small token ids."""
+    if task_of(job) in LANGUAGE_TASKS:
+        folder = {} if job.model.pretrained is None else {"folder": published.model_folder(job)}
+        args, context = {**job.model.args, **folder}, {"sequence": job.data.sequence}
+        return (
+            models.build(job.model.factory, args, seed=0, context=context, within=torch.device("meta")),
+            next_token,
+            None,
+        )
+    loaded = loading.skeleton(job, weights=False)
+    batch = loaded.corpus.train.batch([0])
+    small = tuple(
+        t.float() if t.is_floating_point() else torch.where(t < TOKENS, t, t % TOKENS).to(t.dtype) for t in batch
+    )
+    return getattr(loaded.model, "get_base_model", lambda: loaded.model)(), loaded.loss, small
+
+
+def _trainable(job: Job, model: nn.Module) -> nn.Module:
+    """`model` with random weights that 16 bits hold exactly, and the job's adapter as if it had been trained."""
+    miniature.randomise(model)
+    for weight in model.parameters():
+        weight.data = weight.data.bfloat16().float() if weight.is_floating_point() else weight.data
+    if (adapt := job.model.adapt).name == "lora":
+        names = [f".{name}" for name, _ in model.named_modules()]
+        targets = [target for target in adapt.targets or () if any(name.endswith(f".{target}") for name in names)]
+        model = lora.adapt(
+            model, rank=2, alpha=2.0, dropout=0.0, targets=targets or None, freeze_a=False, routers=adapt.routers
+        )
+        for factor in lora.factors(model)["B"]:
+            nn.init.normal_(factor, std=0.05)
+    return model.train()
+
+
+def _positions() -> Tensor:
+    return torch.cat([torch.arange(length) for length in LENGTHS])[None]
+
+
+def _result(model: nn.Module, loss: Sequence[Any]) -> Result:
+    trained = [p for _, p in sorted(model.named_parameters(), key=lambda named: named[0]) if p.requires_grad]
+    gradients = torch.autograd.grad(loss[0], trained, materialize_grads=True)
+    return loss[0].detach().reshape(()), torch.cat([gradient.flatten() for gradient in gradients])
+
+
+def _difference(action: str, run: Callable[[], Sequence[Tensor]], expected: Sequence[Tensor]) -> str:
+    """How the results of `run`, which does `action`, differ from `expected`."""
+    try:
+        errors = [
+            (got - wanted).norm() / wanted.norm().clamp(min=1e-12) for got, wanted in zip(run(), expected, strict=True)
+        ]
+    except Exception as error:
+        return f"{action} fails ({error.problem if isinstance(error, UserError) else describe(error)})"
+    worst = float(torch.stack(errors).max())
+    if worst <= TOLERANCE:
+        return ""
+    return f"{action} changes the results by {100 * worst:.2g} %" if worst < 1 else f"{action} gives other results"
+
+
+def _by_modules(found: Any, model: nn.Module, batch: tuple[Tensor, ...], *, loss: Loss) -> Any:
+    """The loss of a pipeline with one stage for each interval of the module graph `found`."""
+    cuts, passed = found.graph.cuts, list[Tensor]()
+    spans = [cuts.span(k, k + 1, parameters=(), borrowed=(), by_block=False) for k in range(len(cuts.intervals))]
+    runner = Runner(spans[0])
+    for span in spans:
+        torch.default_generator.manual_seed(0)
+        passed = runner.for_span(span)(model, lambda: loss(model, batch), passed, lambda name: None)
+    return passed
+
+
+def _by_operators(found: Any, model: nn.Module, batch: tuple[Tensor, ...]) -> Any:
+    """The loss of a pipeline with one stage for each layer of the operator graph `found`."""
+    from shoal.core.graph.program import Pass
+
+    graph, parameters, buffers = found.graph, dict(model.named_parameters()), dict(model.named_buffers())
+    values: dict[str, Tensor] = dict(parameters)
+    how = Pass(samples=len(batch[0]), seed=lambda name: None)
+    for layer in graph.layers:
+        own = [name for name in layer.ops if graph.by_name[name].kind not in ("placeholder", "variable")]
+        program = found.program(own, own, device=torch.device("cpu"))
+        values |= program(how, values=values, parameters=parameters, buffers=buffers, batch=batch)
+    return values[graph.loss], values[graph.weight]

@@ -1,0 +1,82 @@
+"""The results of the trials of one architecture, cached on disk by its configuration and the libraries' versions."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import warnings
+from contextlib import suppress
+from functools import cache, cached_property
+from importlib import metadata
+from typing import Any
+
+import torch
+
+import shoal
+from shoal.core.checks.trials import Trials
+from shoal.core.tasks import task_of
+from shoal.data.tokens import cache_folder
+from shoal.job import Job, published
+from shoal.models import hugging_face
+from shoal.models.miniature import NoMiniature
+from shoal.utils.files import write_whole
+
+_FORMAT = 1
+"""Raise it when a trial changes."""
+
+
+class Verdicts:
+    """Runs the trials of `job` that the cache lacks. The miniature is built for the first of them."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._file = cache_folder() / "checks" / f"{_key(job)}.json"
+        self._known: dict[str, tuple[bool, str]] = {}
+        with suppress(OSError, ValueError, TypeError, AttributeError):
+            stored = json.loads(self._file.read_bytes())
+            self._known = {question: (bool(ran), str(cause)) for question, (ran, cause) in stored.items()}
+
+    def failure(self, trial: str, *args: Any, **settings: Any) -> str:
+        """The result of the method of `Trials` with this name: what went wrong, or an empty string.
+
+        Raises:
+            NoMiniature: the trial cannot be run.
+            UserError: the job's model cannot be used at all.
+        """
+        question = json.dumps([trial, args, settings], sort_keys=True)
+        if question not in self._known:
+            with torch.random.fork_rng(devices=[]), warnings.catch_warnings(), hugging_face.quiet():
+                warnings.simplefilter("ignore")  # the real model repeats those that matter
+                torch.default_generator.manual_seed(0)
+                try:
+                    self._known[question] = True, getattr(self._trials, trial)(*args, **settings)
+                except NoMiniature as error:
+                    self._known[question] = False, str(error)
+            with suppress(OSError):
+                self._file.parent.mkdir(parents=True, exist_ok=True)
+                write_whole(self._file, json.dumps(self._known))
+        ran, cause = self._known[question]
+        if not ran:
+            raise NoMiniature(cause)
+        return cause
+
+    @cached_property
+    def _trials(self) -> Trials:
+        return Trials(self._job)
+
+
+def _key(job: Job) -> str:
+    model = job.model.model_dump(
+        mode="json", include={"factory": True, "args": True, "adapt": {"name", "targets", "routers"}}
+    )
+    described = [_FORMAT, _versions(), published.configuration(job), model, task_of(job), job.data.sequence]
+    return hashlib.sha256(json.dumps(described, sort_keys=True, default=str).encode()).hexdigest()[:32]
+
+
+@cache
+def _versions() -> list[str]:
+    found = [shoal.__version__, str(torch.__version__)]
+    for library in ("transformers", "peft"):
+        with suppress(metadata.PackageNotFoundError):
+            found.append(metadata.version(library))
+    return found
