@@ -55,7 +55,7 @@ class Watching:
     def __init__(self, prepared: Prepared, shown: Shown) -> None:
         self._prepared, self._shown = prepared, shown
         model = prepared.job.model
-        self._progress = Progress(pretrained=bool(model.pretrained or model.weights))
+        self._progress = Progress(pretrained=bool(model.pretrained or model.weights), task=model.task)
         self._metrics = Metrics(prepared.folder, tensorboard=prepared.job.run.tensorboard, resume=prepared.resume)
         self._display = display(self._progress, as_json=shown.as_json)
         self._heartbeat = Heartbeat(lambda: self._progress.activity, self._display.note)

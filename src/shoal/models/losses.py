@@ -123,8 +123,7 @@ def classification(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor,
     """
     inputs, *more, labels = batch
     logits = logits_of(model(inputs, **dict(zip(("attention_mask", "token_type_ids")[: len(more)], more, strict=True))))
-    if accuracy.is_counting():
-        accuracy.note(logits.argmax(1) == labels, labels != IGNORE)
+    accuracy.note_classes(logits, labels)
     return _cross_entropy(logits, labels)
 
 

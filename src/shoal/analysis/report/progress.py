@@ -25,6 +25,8 @@ from shoal.utils.units import show_seconds
 
 UNPRINTED = ("sample", "done", "members", "refused")
 """Reports that may print no line."""
+SAMPLE_NAMES = {"classification": "text", "image-classification": "image", "dpo": "pair"}
+"""Task → what its loss and its throughput count, where that is not tokens."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -36,6 +38,7 @@ class Progress:
         parameters: the trainable ones.
         tokens_per_step: all input tokens, including padding and prompts.
         tokens_per_s: labelled tokens only, since the previous report.
+        accuracy: of a classifier or of DPO's rewards, since the previous report.
         pretrained: training began with trained weights, so n-gram baselines say nothing about its progress.
     """
 
@@ -45,8 +48,12 @@ class Progress:
     first_step: int = 0
     step: int = 0
     parameters: int = 0
+    task: str = ""
+    samples_per_step: int = 0
     tokens_per_step: int = 0
     loss: float | None = None
+    accuracy: float | None = None
+    held_out_accuracy: float | None = None
     held_out: float | None = None
     held_out_step: int | None = None
     baselines: Mapping[str, float] = field(default_factory=dict)
@@ -84,14 +91,16 @@ class Progress:
                 self.peers = tuple(fields["peers"])
                 self.steps, self.first_step, self.step = fields["steps"], fields["first_step"], fields["first_step"]
                 self.parameters, self.tokens_per_step = fields["parameters"], fields["tokens_per_step"]
+                self.task, self.samples_per_step = fields.get("task", self.task), fields.get("samples_per_step", 0)
                 self.baselines = fields.get("baselines") or {}
             case "step":
                 self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
                 self.sent_bytes, self.received_bytes = fields["sent_bytes"], fields["received_bytes"]
-                self.seconds = fields["seconds"]
+                self.seconds, self.accuracy = fields["seconds"], fields.get("accuracy")
                 self._timed_from = self._timed_from or (self.step, self.clock())
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
+                self.held_out_accuracy = fields.get("accuracy")
                 if not fields["step"]:
                     self.held_out_before, self.pretrained = fields["loss"], True
                 self.baselines = fields.get("baselines") or self.baselines
@@ -229,6 +238,9 @@ class Live(Plain):
         )
         figures = Table.grid(padding=(0, 2))
         figures.add_row("loss", Text(nats(p.loss), style="bold"), "held-out", nats(p.held_out), p.reference)
+        if p.accuracy is not None or p.held_out_accuracy is not None:
+            shares = ["–" if share is None else f"{share:.1%}" for share in (p.accuracy, p.held_out_accuracy)]
+            figures.add_row(accuracy_name(p.task), Text(shares[0], style="bold"), "held-out", shares[1])
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         return Group(head, figures)
 
@@ -241,10 +253,18 @@ def display(progress: Progress, *, as_json: bool = False, console: Console | Non
     return Live(progress, console) if console.is_terminal else Plain(progress, console)
 
 
+def accuracy_name(task: str) -> str:
+    return "reward accuracy" if task == "dpo" else "accuracy"
+
+
+def _accuracy(share: float | None, task: str) -> str:
+    return "" if share is None else f"  {accuracy_name(task)} {share:.1%}"
+
+
 def _speed(p: Progress) -> str:
     """The throughput, or the step time where no tokens are counted (timing mode)."""
     if p.tokens_per_s:
-        return f"{count(p.tokens_per_s)} labelled tokens/s"
+        return f"{count(p.tokens_per_s)} {SAMPLE_NAMES.get(p.task, 'labelled token')}s/s"
     return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
@@ -254,15 +274,18 @@ def _line(report: Report, p: Progress) -> str:
     match report.kind:
         case "start":
             where = f", from step {p.first_step}" if p.first_step else ""
-            steps = f"{plural(p.steps, 'step')} of {plural(p.tokens_per_step, 'input token')}"
+            name = SAMPLE_NAMES.get(p.task)
+            each = plural(p.samples_per_step, name) if name else plural(p.tokens_per_step, "input token")
+            steps = f"{plural(p.steps, 'step')} of {each}"
             return f"{plural(len(p.peers), 'worker')}, {plural(p.parameters, 'trainable parameter')}, {steps}{where}"
         case "step":
             left = f"  {clock(p.time_left)} left" if p.time_left is not None else ""
             moved = f"sent {size(p.sent_bytes)}  received {size(p.received_bytes)}"
-            loss = f"loss {nats(p.loss)}  " if p.loss is not None else ""
+            loss = f"loss {nats(p.loss)}{_accuracy(p.accuracy, p.task)}  " if p.loss is not None else ""
             return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}"
         case "eval":
             more = f"  ({p.reference})" if p.reference else ""
+            more += _accuracy(p.held_out_accuracy, p.task)
             if fields.get("consensus"):
                 more += f"  consensus distance {fields['consensus']:.3g} ({fields['drift']:.2%})"
             return f"step {fields['step']}/{p.steps}  held-out loss {nats(fields['loss'])}{more}"

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Literal
 
 from shoal.analysis.report.metrics import reported
-from shoal.analysis.report.progress import Progress
+from shoal.analysis.report.progress import SAMPLE_NAMES, Progress
 from shoal.runtime.launch.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
@@ -33,6 +33,7 @@ class Summary:
         again: samples that were lost with a failed worker and drawn again.
         twice: samples that both sides of a network partition trained on.
         held_out_before, sample_before: from a pretrained model, before the first step. Samples begin with `prompt`.
+        task: for classifiers and DPO, losses are per sample, and there are accuracies from 0 to 1.
     """
 
     name: str
@@ -64,6 +65,10 @@ class Summary:
     held_out_before: float | None = None
     sample_before: str | None = None
     prompt: str = ""
+    task: str = ""
+    train_accuracy: float | None = None
+    held_out_accuracy: float | None = None
+    samples_per_s: float | None = None
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -100,11 +105,16 @@ class Summary:
     def _learned(self) -> list[tuple[str, str]]:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]
         text = ", ".join(f"{name} {value:.4f}" for name, value in losses if value is not None)
-        texts = [f"{text} nats per token"] if text else []
+        texts = [f"{text} nats per {SAMPLE_NAMES.get(self.task, 'token')}"] if text else []
         if self.held_out_before is not None and self.step:
             after = "" if self.held_out_loss is None else f", {self.held_out_loss:.4f} after"
             texts.append(f"held-out {self.held_out_before:.4f} before training{after}")
         rows = [("" if n else "loss", text) for n, text in enumerate(filter(None, [*texts, self.verdict]))]
+        shares = [("held-out", self.held_out_accuracy), ("training", self.train_accuracy)]
+        if text := ", ".join(f"{name} {share:.1%}" for name, share in shares if share is not None):
+            rows += [
+                ("accuracy", text + " of pairs have the higher reward for the chosen answer" * (self.task == "dpo"))
+            ]
         counts = {"drawn again after a failure": self.again, "trained twice during a network partition": self.twice}
         if text := ", ".join(f"{number:,} {what}" for what, number in counts.items() if number):
             rows += [("samples", text)]
@@ -121,7 +131,9 @@ class Summary:
 
     def _speed(self) -> list[tuple[str, str]]:
         moved = f"{size(self.sent_bytes)} sent, {size(self.received_bytes)} received"
-        speed = "" if self.tokens_per_s is None else f"{count(self.tokens_per_s)} input tokens/s including start-up, "
+        name = SAMPLE_NAMES.get(self.task)
+        rate = self.samples_per_s if name else self.tokens_per_s
+        speed = "" if rate is None else f"{count(rate)} {name or 'input token'}s/s including start-up, "
         return [("speed", f"{speed}{moved}"), *self._pace()]
 
     def _pace(self) -> list[tuple[str, str]]:
@@ -176,7 +188,7 @@ def summarize(
     train_loss = next((e.train_loss for e in ends if e.train_loss is not None), progress.loss)
     step = max([progress.step, *(e.step for e in ends)])
     seconds = max([progress.seconds, *(e.seconds for e in ends)])
-    done = (step - progress.first_step) * progress.tokens_per_step
+    steps_per_s = max(0, step - progress.first_step) / seconds if seconds > 0 else 0.0
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
     before = progress.held_out_before or reported(folder)[0].get(0)  # a resumed run has it from an earlier session
     compared = status != "failed" and before is None and not progress.pretrained
@@ -194,7 +206,11 @@ def summarize(
         held_out_loss=held_out,
         baselines=dict(progress.baselines),
         verdict=verdict(train_loss if held_out is None else held_out, progress.baselines) if compared else "",
-        tokens_per_s=done / seconds if seconds > 0 and done > 0 else None,
+        tokens_per_s=steps_per_s * progress.tokens_per_step or None,
+        samples_per_s=steps_per_s * progress.samples_per_step or None,
+        task=progress.task,
+        train_accuracy=progress.accuracy,
+        held_out_accuracy=progress.held_out_accuracy,
         sent_bytes=sum(e.sent_bytes for e in ends) or progress.sent_bytes,
         received_bytes=sum(e.received_bytes for e in ends) or progress.received_bytes,
         checkpoint=kept,

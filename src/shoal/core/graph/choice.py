@@ -48,6 +48,13 @@ def graph_of(
     Raises:
         UserError: no graph reproduces the model; names the cause.
     """
+    if hasattr(loss, "reference"):
+        if in_a_row is not None or prefer == "only operators":
+            key = "plan.execution" if in_a_row is None else "plan.layers"
+            raise UserError("DPO runs the model's own modules in each stage", key=key, hint="leave it out")
+        against = loss.against  # type: ignore[attr-defined]
+        trace = partial(boundaries.trace, model, against, batch, autocast=autocast, most_flops=most_flops)
+        return module_graph(_with_reference(traced_quickly(model, trace)), model)
     like = fake_tensors.like(batch, model)
     if in_a_row is not None or hasattr(loss, "apart"):
         return capture(model, loss, like, autocast=autocast, in_a_row=in_a_row)
@@ -74,6 +81,13 @@ def graph_of(
             warnings.warn(f"the model is cut between its layers only: {why}", Notice, stacklevel=2)
         return modules
     return captured if traced is None else replace(captured, graph=replace(captured.graph, cuts=traced.cuts))
+
+
+def _with_reference(traced: boundaries.Traced) -> boundaries.Traced:
+    """Add a second forward pass, whose activations cross each cut without a gradient."""
+    crossing = tuple((*cut, *(replace(argument, gradient=False) for argument in cut)) for cut in traced.crossing)
+    sections = tuple(tuple(replace(s, forward_flops=2 * s.forward_flops) for s in part) for part in traced.sections)
+    return replace(traced, crossing=crossing, sections=sections)
 
 
 def _check_fidelity(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], *, lenient: bool) -> None:

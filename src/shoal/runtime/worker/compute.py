@@ -24,12 +24,17 @@ def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
 
 
 def fetch(
-    loaded: LoadedJob, job: Job, device: torch.device, samples: Sequence[int], *, train: bool
+    loaded: LoadedJob, job: Job, device: torch.device, samples: Sequence[int], *, train: bool, tight: bool = False
 ) -> tuple[Tensor, ...]:
-    """The batch of these samples on `device`, floating-point inputs in the parameters' dtype."""
+    """The batch of these samples on `device`, floating-point inputs in the parameters' dtype.
+
+    Args:
+        tight: the batch may have any shape, so a dataset that pads its samples pads them only to the longest of these.
+    """
     source = loaded.corpus.train if train else loaded.corpus.held_out
     dtype = DTYPES[job.run.precision]
-    return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in source.batch(samples))
+    batch = getattr(source, "tight_batch", source.batch)(samples) if tight else source.batch(samples)
+    return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in batch)
 
 
 def precision(job: Job, device: torch.device) -> AbstractContextManager[object]:

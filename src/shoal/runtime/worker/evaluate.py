@@ -7,6 +7,7 @@ elastic run batches are assigned in proportion to the replicas' shares. The lead
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -61,7 +62,8 @@ async def forward_loss(
     """
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        with precision(pipeline.job, pipeline.world.device):
+        counting = pipeline.evaluated.counting(stage) if tag.kind == EVALUATED else nullcontext()
+        with precision(pipeline.job, pipeline.world.device), counting:
             return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
 
     made = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)

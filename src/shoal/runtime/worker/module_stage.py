@@ -16,7 +16,7 @@ from shoal.core.graph.export import weight_tensor
 from shoal.core.graph.loss import total_and_weight
 from shoal.core.graph.recomputing import own_statistics, recomputing
 from shoal.core.loading import LoadedJob
-from shoal.core.plan import Plan, Route
+from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
 from shoal.errors import BadMessage
 from shoal.runtime.worker.offloading import OffloadManager
@@ -51,14 +51,16 @@ class ModuleStage(Stage):
             return super().backward(m, gradients, inputs)
 
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
-        return self.infer(values, inputs, model, partial(self._losses, model, inputs))
+        with self._present("evaluate", model), torch.no_grad():
+            return self._loss_pass(values, inputs, model)
 
     def infer(
         self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, compute: Callable[[], dict[str, Tensor]]
     ) -> dict[str, Tensor]:
         """This stage's part of `compute`, which calls `model` once: its outputs, or the result at the last stage."""
         with self._present("evaluate", model), torch.no_grad():
-            return self._pass(values, inputs, model, compute)
+            made = self._pass(values, self.takes[: len(self._span.takes)], inputs, model, compute)
+        return made if self.last else self._given(made * (2 if hasattr(self._loss, "reference") else 1))
 
     def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         model, by_block = self._own, self.segment.recompute and self._span.by_block
@@ -68,20 +70,37 @@ class ModuleStage(Stage):
             nullcontext() if kept.later is None else Deferring(kept.later),
         ]
         with contexts[0], contexts[1], contexts[2]:
-            return self._pass(kept.leaves, inputs, model, partial(self._losses, model, inputs))
+            return self._loss_pass(kept.leaves, inputs, model)
 
-    def _losses(self, model: nn.Module, inputs: Inputs) -> dict[str, Tensor]:
-        total, weight = total_and_weight(self._loss, model, tuple(inputs.batch), gradient=False)
-        return {self.loss: total.reshape(()), self.weight: weight_tensor(weight)}
+    def _loss_pass(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
+        """A loss with a reference runs the model twice. The reference's activations follow the others in the edges."""
+        loss: Any = self._loss
+        batch, count, reference = tuple(inputs.batch), len(self._span.takes), []
+        if hasattr(loss, "reference"):
+            reference = self._pass(values, self.takes[count:], inputs, model, partial(loss.reference, model, batch))
+            loss = partial(loss.against, reference=reference) if self.last else loss.against
+        compute = partial(total_and_weight, loss, model, batch, gradient=False)
+        made = self._pass(values, self.takes[:count], inputs, model, compute)
+        if not self.last:
+            return self._given([*made, *reference])
+        return {self.loss: made[0].reshape(()), self.weight: weight_tensor(made[1])}
+
+    def _given(self, activations: Sequence[Tensor]) -> dict[str, Tensor]:
+        return {edge.value: value for edge, value in zip(self.gives, activations, strict=True)}
 
     def _pass(
-        self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, compute: Callable[[], Any]
-    ) -> dict[str, Tensor]:
+        self,
+        values: Mapping[str, Tensor],
+        takes: Sequence[Edge],
+        inputs: Inputs,
+        model: nn.Module,
+        compute: Callable[[], Any],
+    ) -> Any:
+        """The activations for the next stage, or at the last stage the result of `compute`."""
         try:
             with eager.borrowing(model, self._span, values):
-                made = self._runner(model, compute, [values[edge.value] for edge in self.takes], inputs.seed)
+                return self._runner(model, compute, [values[edge.value] for edge in takes], inputs.seed)
         except eager.WrongShape as wrong:
-            edge = self.takes[wrong.position]
+            edge = takes[wrong.position]
             source = self.route.segments[edge.source].device
             raise BadMessage(source, inputs.step, f"value of {edge.value}: {wrong}") from None
-        return made if self.last else {edge.value: value for edge, value in zip(self.gives, made, strict=True)}

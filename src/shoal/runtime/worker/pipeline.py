@@ -26,6 +26,7 @@ from shoal.runtime.worker.drop_compute import DropCompute
 from shoal.runtime.worker.module_stage import ModuleStage
 from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.paths import Paths
+from shoal.runtime.worker.predictions import Predictions
 from shoal.runtime.worker.queues import Queues
 from shoal.runtime.worker.stage import Inputs, Stage, Whole
 from shoal.runtime.worker.wire import Mask, Wire
@@ -73,6 +74,8 @@ class Pipeline:
         """Time spent waiting for samples since the last reset."""
         self.first_evaluated: tuple[int, Sequence[int], tuple[Number, Number] | None] | None = None
         """Step, samples and local result of the latest evaluation's first micro-batch, for the codec check."""
+        self.trained, self.evaluated = Predictions(loaded), Predictions(loaded)
+        """The predictions in training, and on held-out samples."""
         self.queues = Queues(world, self.devices, job.plan.queue)
         tokens = 1 if loaded is None else loaded.corpus.tokens_per_sample
         self.norm = job.batch.size * tokens / (1 if plan.flows else len(plan.routes))
@@ -142,7 +145,7 @@ class Pipeline:
         self, stage: Stage, t: int, m: int, samples: Sequence[int], values: Mapping[str, Tensor], *, split: bool = False
     ) -> dict[str, Tensor]:
         """The forward pass of micro-batch `m` of step `t` on the activations `values`. Call it inside a computation."""
-        with precision(self.job, self.world.device):
+        with precision(self.job, self.world.device), self.trained.counting(stage):
             return stage.forward(m, values, self.inputs(stage, samples, t, m), split=split)
 
     def backward(
@@ -163,7 +166,7 @@ class Pipeline:
         if stage.reads_batch:
             assert self.loaded is not None
             began = self.world.now()
-            batch = fetch(self.loaded, self.job, self.world.device, samples, train=train)
+            batch = fetch(self.loaded, self.job, self.world.device, samples, train=train, tight=not stage.runs_graph)
             self.fetching_s += self.world.now() - began
             if self.captured is not None and not self.any_shape:
                 self.captured.check_batch(batch)

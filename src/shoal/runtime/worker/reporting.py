@@ -32,12 +32,13 @@ class Report:
     ============  ===================================================================================
     kind          fields
     ============  ===================================================================================
-    start         peers, steps, first_step, parameters, tokens_per_step, baselines {"bigram": nats};
-                  notes (warnings about the checkpoint that is resumed), if there are any
+    start         peers, steps, first_step, parameters, task, samples_per_step, tokens_per_step, baselines
+                  {"bigram": nats}; notes (warnings about the checkpoint that is resumed), if there are any
     step          step, loss (mean over all workers' tokens since the last report), tokens_per_s,
-                  sent_bytes, received_bytes (all workers, so far), seconds (world time)
+                  sent_bytes, received_bytes (all workers, so far), seconds (world time); for classifiers and DPO
+                  accuracy (0 to 1), and loss and tokens_per_s count samples instead of tokens
     eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),
-                  drift (the same, as a share of the mean's norm)
+                  drift (the same, as a share of the mean's norm); accuracy as for step
     compression   step, exact, compressed (loss of one micro-batch without and with lossy activations), codecs,
                   harmful, text
     drifting      step, drift, text (workers are further apart than the job's `drift_alarm`)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from shoal.core.plan import Plan
+from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
@@ -142,6 +143,7 @@ class Run:
 
     def _start_fields(self, epoch: Epoch) -> dict[str, Any]:
         job, plan, loaded = self._job, epoch.plan, epoch.parts.loaded
+        task = task_of(job)
         tokens = plan.tokens_per_sample if loaded is None else loaded.corpus.tokens_per_sample
         return {
             "peers": list(plan.peers),
@@ -149,6 +151,8 @@ class Run:
             "first_step": self._history.done,
             "parameters": sum(piece.numel for spec in plan.blocks for piece in spec.slices),
             "tokens_per_step": job.batch.size * tokens,
+            "task": task,
+            "samples_per_step": job.batch.size,
             "baselines": {} if loaded is None else dict(loaded.corpus.baselines()),
         }
 

@@ -96,6 +96,7 @@ class Stage:
         self.targets = ""  # the operator that counts targets; empty without a loss
         self._eval_program: Program | None = None  # for evaluation, without auxiliary heads
         self._program = None if captured is None or device is None else self._compile(captured, device)
+        self.runs_graph = self._program is not None
         self.reads_batch = self._program is not None and bool(self._program.batch)
 
     def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from torch import nn
 
 from shoal.core import loading
+from shoal.core.tasks import task_of
 from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
@@ -22,6 +23,7 @@ from shoal.runtime.worker.gathering import gather, parts_of, small
 from shoal.runtime.worker.lora_phases import phases_of
 from shoal.runtime.worker.membership import Membership
 from shoal.runtime.worker.meter import Meter, Tally
+from shoal.runtime.worker.predictions import accuracy_field
 from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.stopping import Stopping
 from shoal.utils.tensors import is_base_weight
@@ -219,16 +221,19 @@ class Training:
         values = [since.loss, since.weight, float(world.sent_bytes), float(world.received_bytes)]
         if world.open:  # members may be steps apart, so each measures its own throughput
             values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
+        predictions = self.parts.trainer.pipeline.trained.take()
         self._history.train_loss = since.mean()
         self._history.since, self._history.reporting = Tally(), since
 
         def then(rows: list[list[float]]) -> None:
             self._history.reporting = Tally()
-            loss, weight, sent, received, *rate = (sum(column) for column in zip(*rows, strict=True))
+            sums = [sum(column) for column in zip(*rows, strict=True)]
+            loss, weight, sent, received, *rate = sums[: len(values)]
             seconds = self._world.now() - began
             fields = {
                 "step": done,
                 "loss": loss / weight if weight else None,
+                **accuracy_field(sums[len(values) :]),
                 "tokens_per_s": rate[0] if rate else weight / seconds if seconds > 0 else None,
                 "sent_bytes": int(sent),
                 "received_bytes": int(received),
@@ -236,7 +241,7 @@ class Training:
             }
             self.tell(Report(kind="step", fields=fields))
 
-        self._meter.gather("metric", done, values, then)
+        self._meter.gather("metric", done, [*values, *predictions], then)
 
     async def _evaluate(self, done: int) -> None:
         """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
@@ -250,12 +255,13 @@ class Training:
         loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=not agrees)
 
         def then(rows: list[list[float]]) -> None:
-            losses, weights, distances, norms = zip(*rows, strict=True)
+            losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
             loss, weight = sum(losses), sum(weights)
             self._history.eval_loss = loss / weight if weight else None
             fields = {
                 "step": done,
                 "loss": self._history.eval_loss,
+                **accuracy_field([sum(column) for column in predictions]),
                 "consensus": consensus_distance(distances, len(self._plan.routes)) if agrees else None,
                 "drift": drift(distances, norms) if agrees else None,
                 "baselines": dict(loaded.corpus.baselines()),
@@ -264,7 +270,7 @@ class Training:
             if fields["drift"] is not None:
                 self._warn_drift(done, fields["drift"], unlike)
 
-        self._meter.gather("eval", done, [loss, weight, *apart], then)
+        self._meter.gather("eval", done, [loss, weight, *apart, *self.parts.trainer.pipeline.evaluated.take()], then)
 
     def _warn_drift(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
         """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""
@@ -313,6 +319,8 @@ class Training:
         """Generate text with the mean model, through the leader's pipeline or gathered at the leader."""
         loaded, mean, world, plan = self.parts.loaded, self._mean, self._world, self._plan
         if not self._job.run.sample or loaded is None or mean is None or loaded.corpus.vocab is None:
+            return
+        if task_of(self._job) not in ("causal-lm", "custom"):
             return
         leader, pipeline, corpus = world.peers[0], self.parts.trainer.pipeline, loaded.corpus
         devices, written = parts_of(plan, leader), None

@@ -31,7 +31,7 @@ def watch_text(follower: Follower, *, as_json: bool = False, console: Console | 
         KeyboardInterrupt: the user pressed Ctrl-C.
     """
     model = follower.told.prepared.job.model
-    progress = Progress(pretrained=bool(model.pretrained or model.weights))
+    progress = Progress(pretrained=bool(model.pretrained or model.weights), task=model.task)
     console, reports = console or Console(), Tail(follower.folder.metrics)
     for report in _new(reports):
         _tell(report, progress)
@@ -115,6 +115,7 @@ def _start(told: Told, step: int) -> Report:
         "steps": prepared.job.run.steps,
         "first_step": step,
         "parameters": sum(piece.numel for spec in prepared.plan.blocks for piece in spec.slices),
+        "samples_per_step": prepared.job.batch.size,
         "tokens_per_step": prepared.job.batch.size * prepared.plan.tokens_per_sample,
     }
     return Report(kind="start", fields=dict(fields))

@@ -7,6 +7,7 @@ from typing import Any
 
 from shoal.analysis.report.page.content import Told
 from shoal.analysis.report.page.thinning import Curve, kept
+from shoal.analysis.report.progress import SAMPLE_NAMES
 
 
 def loss_chart(told: Told) -> dict[str, Any] | None:
@@ -14,7 +15,8 @@ def loss_chart(told: Told) -> dict[str, Any] | None:
     steps = told.steps.with_loss
     held_out = {done - 1: loss for done, loss in told.held_out.items()}
     curves = {"training": [told.steps.loss(step) for step in steps], "held-out": [held_out.get(step) for step in steps]}
-    return _chart(told, steps, curves, "nats per token") if steps else None
+    unit = SAMPLE_NAMES.get(told.prepared.job.model.task, "token")
+    return _chart(told, steps, curves, f"nats per {unit}") if steps else None
 
 
 def step_chart(told: Told) -> dict[str, Any] | None:
