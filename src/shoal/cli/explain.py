@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -38,13 +38,13 @@ def explain(
 
     Works on real and simulated runs. Each change is evaluated by simulating the run with its recorded durations.
 
-    Also breaks down the steps of any other training loop from torch.profiler traces: one file, or a folder with one
-    file per rank.
+    Also breaks down the steps of any other training loop from torch.profiler traces: one file, or a folder with those
+    of all ranks.
     """
     from shoal.analysis.profiled import find
     from shoal.cli.waiting import waiting
 
-    if not (run / "job.toml").is_file() and (traces := find(run)):
+    if not (run / "job.toml").is_file() and (traces := [run] if run.is_file() else find(run)):
         _profiled(traces, what_if, as_json=as_json)
         return
     from shoal.analysis.explain import explain as why
@@ -60,7 +60,7 @@ def explain(
 
 def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json: bool) -> None:
     """Explain torch.profiler traces of another training loop."""
-    from shoal.analysis.profiled import read
+    from shoal.analysis.profiled import read_ranks
     from shoal.analysis.report.ranks import rank_lines, ranks_json
     from shoal.cli.waiting import waiting
     from shoal.utils.text import to_json
@@ -68,9 +68,12 @@ def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json:
     if what_if:
         hint = "leave it out: only Shoal's own runs can be simulated"
         raise UserError("not available for profiler traces", key="--what-if", value=what_if[0], hint=hint)
-    ranks = []
     with waiting("reading traces", silent=as_json) as tell:
-        for done, path in enumerate(traces):
-            tell(done, len(traces), path.name)
-            ranks.append(read(path))
+
+        def announced() -> Iterator[Path]:
+            for done, path in enumerate(traces):
+                tell(done, len(traces), path.name)
+                yield path
+
+        ranks = read_ranks(announced())
     typer.echo(to_json(ranks_json(ranks)) if as_json else "\n".join(rank_lines(ranks)))

@@ -49,6 +49,11 @@ def baselines(table: Mapping[str, float]) -> str:
     return ", ".join(f"{name} {value:.4f}" for name, value in sorted(table.items(), key=lambda item: -item[1]))
 
 
+def printable(line: str) -> str:
+    """`line` without control characters, which could affect a terminal."""
+    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in line.expandtabs(4))
+
+
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
     """One line per row, with the columns aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

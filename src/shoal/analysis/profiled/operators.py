@@ -9,14 +9,14 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from shoal.analysis.profiled.rank import read
-from shoal.analysis.profiled.reading import events
+from shoal.analysis.profiled.reading import timed_events
 from shoal.core.durations import KNOWN, Curve, Point, Sizes, fit
 from shoal.core.durations.known import ALIKE
 from shoal.errors import UserError
@@ -26,6 +26,7 @@ MOST = 500_000
 _BACK = "autograd::engine::evaluate_function: "
 DEEP = "linear", "matmul", "conv2d", "scaled_dot_product_attention"
 """Operators whose time is dominated by matrix products."""
+_NUMBERS = "external id", "sequence number"
 _PRODUCTS = frozenset({"linear", "matmul", "bmm", "mm", "addmm"})
 
 
@@ -91,24 +92,23 @@ def learn(paths: Sequence[Path], *, dtype: str) -> tuple[Curve, ...]:
 def _calls(path: Path) -> list[_Call]:
     """The outermost calls of known operators, timed by their kernels if the trace has any."""
     forward, backward, kernels = list[_Call](), list[_Call](), list[tuple[int, float]]()
-    for event in events(path):
-        if event.get("ph") != "X" or len(forward) + len(backward) >= MOST:
-            continue
-        args: Mapping[str, Any] = event.get("args") or {}
-        fields = {str(key).lower(): value for key, value in args.items()}  # older profilers capitalise differently
-        number = fields.get("external id", -1)
-        kind, name, seconds = str(event.get("cat", "")).lower(), str(event.get("name")), event.get("dur", 0.0) / 1e6
+    for event in timed_events(path):
+        if len(forward) + len(backward) >= MOST:
+            break
+        fields = {key.lower(): value for key, value in event.args.items()}  # older profilers capitalise differently
+        number, node = (n if isinstance(n := fields.get(key), int) else -1 for key in _NUMBERS)
+        kind, name, seconds = event.category, event.name, event.seconds
         if kind == "kernel":
-            kernels.append((int(number), seconds))
+            kernels.append((number, seconds))
         elif kind in ("cpu_op", "operator") and (name.startswith((_BACK, "aten::"))):
             call = _Call(
                 name=name.removeprefix("aten::"),
-                thread=event.get("tid"),
-                start=event["ts"] / 1e6,
+                thread=event.thread,
+                start=event.start,
                 seconds=seconds,
                 dims=fields.get("input dims"),
-                node=int(fields.get("sequence number", -1)),
-                number=int(number),
+                node=node,
+                number=number,
             )
             (backward if name.startswith(_BACK) else forward).append(call)
     forward = _outermost(forward, within=_outermost(backward))

@@ -1,28 +1,23 @@
-"""One rank's time per step: computing, communicating, copying, loading data and idle."""
+"""Each rank's time per step: computing, communicating, copying, loading data and idle."""
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from shoal.analysis.profiled.reading import events, rank_of
+from shoal.analysis.profiled.recording import Recording
 from shoal.errors import UserError
 from shoal.utils.intervals import Interval, common, length, union
 
-KEPT = 200_000
-"""Intervals kept per kind of activity; beyond this, the closest neighbours are merged."""
 LONGEST = 8
 """Operators or kernels that are listed."""
-_STEP = re.compile(r"ProfilerStep\s*#?\s*(\d+)")
-_TALKING = re.compile(r"nccl|rccl|gloo|c10d::|mpi:|record_param_comms|all_?reduce|all_?gather|reduce_?scatter", re.I)
-_DATA = re.compile(r"enumerate\(DataLoader\)|DataLoader.*__next__")
-_ON_GPU = {"kernel": "computing", "gpu_memcpy": "copying", "gpu_memset": "copying", "memcpy": "copying"}
-ORDER = "computing", "talking", "copying", "data"
+ORDER = "computing", "unknown", "talking", "copying", "data"
 """Overlapping activities count for the first of these. "talking" is communication."""
+_HANDLER_NAME = re.compile(r"(.+)\.\d+\.pt\.trace\.json(?:\.gz)?")
+"""How ``tensorboard_trace_handler`` names a file: by its worker and the time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,11 +25,15 @@ class Rank:
     """Mean seconds per step.
 
     Args:
-        name: the rank's number if the trace has it, or else the file's name.
-        steps: that were profiled; 0 if the loop marked none, in which case the whole trace counts as one step.
-        spent: kind in `ORDER` → its seconds that no earlier kind overlaps.
+        name: the rank's number if the trace has it, or else the name of the worker or of the file.
+        steps: that were profiled; 0 if the loop marked none, in which case a whole trace counts as one step.
+        spent: kind in `ORDER`, other than "unknown" → its seconds that no earlier kind overlaps.
         idle_s: without any activity: kernel launches, Python or waiting.
         longest: kernels, or operators without a GPU, with their seconds, longest first.
+        unknown_s: in which a device was busy with events that Shoal cannot interpret.
+        distributed: the trace has a rank's number or shows communication.
+        recordings: the traces that were combined.
+        notes: what the traces do not reveal.
     """
 
     name: str
@@ -44,53 +43,26 @@ class Rank:
     idle_s: float
     longest: tuple[tuple[str, float], ...]
     gpu: bool
+    unknown_s: float = 0.0
+    distributed: bool = False
+    recordings: int = 1
+    notes: tuple[str, ...] = ()
 
 
-class Activity:
-    """Intervals of one kind, in bounded memory."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Totals:
+    """The seconds of all steps in one trace. `worker` is None if neither the trace nor its file name gives it."""
 
-    def __init__(self) -> None:
-        self._kept: list[Interval] = []
-        self._closest = 0.0
-
-    def add(self, start: float, stop: float) -> None:
-        self._kept.append((start, stop))
-        if len(self._kept) >= 2 * KEPT:
-            self._kept = self.joined()
-            while len(self._kept) > KEPT:
-                gaps = sorted(b[0] - a[1] for a, b in zip(self._kept, self._kept[1:], strict=False))
-                self._closest = max(self._closest, gaps[len(gaps) // 2])
-                self._kept = self.joined()
-
-    def joined(self) -> list[Interval]:
-        """Disjoint and in order."""
-        out: list[Interval] = []
-        for start, stop in union(self._kept):
-            if out and start - out[-1][1] <= self._closest:
-                out[-1] = (out[-1][0], stop)
-            else:
-                out.append((start, stop))
-        return out
-
-
-@dataclass(slots=True)
-class _Seen:
-    steps: dict[tuple[Any, str], Interval] = field(default_factory=dict)
-    gpu: dict[str, Activity] = field(default_factory=lambda: defaultdict(Activity))
-    cpu: dict[str, Activity] = field(default_factory=lambda: defaultdict(Activity))
-    kernels: dict[str, float] = field(default_factory=lambda: defaultdict(float))
-    operators: dict[str, float] = field(default_factory=lambda: defaultdict(float))
-    open: dict[Any, list[tuple[str, float]]] = field(default_factory=lambda: defaultdict(list))
-
-    def operator(self, thread: Any, name: str, start: float, stop: float) -> None:
-        """Count an operator's time as its own and subtract it from its caller's. Operators come ordered by start."""
-        callers = self.open[thread]
-        while callers and callers[-1][1] <= start:
-            callers.pop()
-        if callers:
-            self.operators[callers[-1][0]] -= stop - start
-        self.operators[name] += stop - start
-        callers.append((name, stop))
+    path: Path
+    worker: str | None
+    processes: frozenset[str]
+    steps: frozenset[tuple[str, str]]
+    seconds: float
+    spent: Mapping[str, float]
+    by_name: Mapping[str, float]
+    gpu: bool
+    distributed: bool
+    notes: tuple[str, ...]
 
 
 def read(path: Path) -> Rank:
@@ -99,59 +71,91 @@ def read(path: Path) -> Rank:
     Raises:
         UserError: the file is not a trace, or contains no computation.
     """
-    seen, rank = _seen(events(path)), rank_of(path)
-    on_gpu = bool(seen.gpu)
-    kinds = {**seen.cpu, **seen.gpu} if on_gpu else seen.cpu
-    if on_gpu and "computing" not in seen.gpu:
-        kinds.pop("computing", None)
-    everything = union(pair for each in kinds.values() for pair in each.joined())
+    return _mean([_totals(path)])
+
+
+def read_ranks(paths: Iterable[Path]) -> list[Rank]:
+    """Like `read`, for several traces. Those of one worker, as a repeating profiler schedule writes them, are combined.
+
+    Raises:
+        UserError: as `read` does.
+    """
+    workers: list[list[_Totals]] = []
+    for totals in map(_totals, paths):
+        same = next((known for known in workers if all(_same_worker(totals, other) for other in known)), None)
+        if same is None:
+            workers.append([totals])
+        else:
+            same.append(totals)
+    ranks = [_mean(recordings) for recordings in workers]
+    return sorted(ranks, key=lambda rank: rank.name.rjust(9) if rank.name.isdigit() else rank.name)
+
+
+def _same_worker(a: _Totals, b: _Totals) -> bool:
+    if a.worker is not None or b.worker is not None:
+        return a.worker == b.worker
+    # Ranks in containers may have equal process IDs, but they record the same steps.
+    return a.processes == b.processes and bool(a.steps and b.steps) and a.steps.isdisjoint(b.steps)
+
+
+def _totals(path: Path) -> _Totals:
+    recording = Recording(path)
+    gpu = bool(recording.device)
+    host = {kind: each for kind, each in recording.host.items() if not (gpu and kind == "computing")}
+    kinds = {kind: each.joined() for kind, each in {**host, **recording.device}.items()}
+    everything = union(interval for each in kinds.values() for interval in each)
     if not everything:
         raise UserError("nothing was computed in it", file=str(path), hint="profile some steps of training")
-    steps = union(seen.steps.values()) or [(everything[0][0], everything[-1][1])]
-    count = max(1, len(seen.steps))
+    steps = recording.launches.on_device(recording.steps.values()) or [(everything[0][0], everything[-1][1])]
     spent, before = {}, list[Interval]()
     for kind in ORDER:
-        mine = common(kinds[kind].joined(), steps) if kind in kinds else []
-        both = union([*before, *mine])
-        spent[kind] = (length(both) - length(before)) / count
-        before = both
-    names = sorted((seen.kernels if on_gpu else seen.operators).items(), key=lambda named: -named[1])
-    return Rank(
-        name=path.name if rank is None else str(rank),
-        steps=len(seen.steps),
-        step_s=length(steps) / count,
+        both = union([*before, *common(kinds.get(kind, []), steps)])
+        spent[kind], before = length(both) - length(before), both
+    named = _HANDLER_NAME.fullmatch(path.name)
+    return _Totals(
+        path=path,
+        worker=str(recording.rank) if recording.rank is not None else named[1] if named else None,
+        processes=frozenset(recording.processes),
+        steps=frozenset(recording.steps),
+        seconds=length(steps),
         spent=spent,
-        idle_s=(length(steps) - length(before)) / count,
-        longest=tuple((name, seconds / count) for name, seconds in names[:LONGEST]),
-        gpu=on_gpu,
+        by_name=recording.kernels if gpu else recording.operators,
+        gpu=gpu,
+        distributed=recording.rank is not None or "talking" in kinds,
+        notes=tuple(_notes(recording, communicates="talking" in kinds)),
     )
 
 
-def _seen(found: Iterable[Mapping[str, Any]]) -> _Seen:
-    """Older profilers capitalise categories differently, and some omit them."""
-    seen = _Seen()
-    for event in found:
-        name = str(event.get("name", ""))
-        if event.get("ph") != "X":
-            continue
-        try:
-            start = float(event["ts"]) / 1e6
-            stop = start + float(event.get("dur", 0.0)) / 1e6
-        except (KeyError, TypeError, ValueError):
-            continue
-        kind = str(event.get("cat", "")).lower()
-        if (step := _STEP.search(name)) and not kind.startswith("gpu"):
-            seen.steps[event.get("pid"), step[1]] = start, stop
-        elif kind in _ON_GPU:
-            doing = "talking" if _TALKING.search(name) else _ON_GPU[kind]
-            seen.gpu[doing].add(start, stop)
-            seen.kernels[name] += stop - start
-        elif _DATA.search(name):
-            seen.cpu["data"].add(start, stop)
-        elif kind in ("cpu_op", "operator", "", "user_annotation"):
-            if _TALKING.search(name):
-                seen.cpu["talking"].add(start, stop)
-            elif kind != "user_annotation":
-                seen.cpu["computing"].add(start, stop)
-                seen.operator(event.get("tid"), name, start, stop)
-    return seen
+def _notes(recording: Recording, *, communicates: bool) -> Iterable[str]:
+    if recording.unknown_categories:
+        categories = ", ".join(sorted(recording.unknown_categories)[:3])
+        yield f"Shoal cannot tell whether the device's events ({categories}) compute, communicate or copy"
+    if recording.world_size > 1 and not communicates:
+        yield (
+            f"the job has {recording.world_size} ranks, but no communication was recognised: "
+            "custom communication kernels count as computing"
+        )
+    if recording.launches.any_kernel and not recording.device:
+        yield "kernels were launched but not recorded: the figures are the host's, not the device's"
+
+
+def _mean(recordings: Sequence[_Totals]) -> Rank:
+    count, first = sum(max(1, len(each.steps)) for each in recordings), recordings[0]
+    step_s = sum(each.seconds for each in recordings) / count
+    spent = {kind: sum(each.spent[kind] for each in recordings) / count for kind in ORDER}
+    by_name = Counter[str]()
+    for each in recordings:
+        by_name.update(each.by_name)
+    return Rank(
+        name=first.worker or first.path.name,
+        steps=sum(len(each.steps) for each in recordings),
+        step_s=step_s,
+        spent={kind: seconds for kind, seconds in spent.items() if kind != "unknown"},
+        idle_s=max(0.0, step_s - sum(spent.values())),
+        longest=tuple((name, seconds / count) for name, seconds in by_name.most_common(LONGEST)),
+        gpu=any(each.gpu for each in recordings),
+        unknown_s=spent["unknown"],
+        distributed=any(each.distributed for each in recordings),
+        recordings=len(recordings),
+        notes=tuple(dict.fromkeys(note for each in recordings for note in each.notes)),
+    )

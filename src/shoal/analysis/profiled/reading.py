@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gzip
 import json
+import math
 import re
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from shoal.errors import UserError
 
@@ -17,8 +19,25 @@ LONGEST = 64 * PIECE
 """The largest size of one event; anything longer is treated as the end of the trace."""
 NAMES = ("*.json", "*.json.gz")
 _SPACE = re.compile(r"[\s,]*")
-_RANK = re.compile(r'"distributedInfo"\s*:\s*\{[^{}]*"rank"\s*:\s*(\d+)')
+_DISTRIBUTED = re.compile(r'"distributedInfo"\s*:\s*\{([^{}]*)')
+_BARE_LIST = re.compile(r'\[\s*\{\s*"')
 _LIST = re.compile(r'"traceEvents"\s*:\s*\[')
+
+
+class Timed(NamedTuple):
+    """An event with a duration, in seconds. `category` is in lower case, since older profilers capitalise it."""
+
+    category: str
+    name: str
+    process: str
+    thread: str
+    start: float
+    seconds: float
+    args: Mapping[str, Any]
+
+    @property
+    def stop(self) -> float:
+        return self.start + self.seconds
 
 
 def find(path: Path) -> list[Path]:
@@ -32,24 +51,43 @@ def events(path: Path) -> Iterator[dict[str, Any]]:
     """All events in file order. A truncated file, as after a full disk, ends with its last complete event.
 
     Raises:
-        UserError: the file is unreadable or not a Chrome trace.
+        UserError: the file is unreadable, damaged or not a Chrome trace.
     """
     try:
         with _open(path) as file:
             yield from _events(file)
-    except (OSError, EOFError, UnicodeDecodeError) as error:
+    except (OSError, EOFError, zlib.error) as error:
         problem = f"cannot be read: {getattr(error, 'strerror', None) or error}"
         raise UserError(problem, file=str(path), hint="name a trace of torch.profiler") from None
     except _NoTraceError:
         hint = "name a trace that torch.profiler has exported (export_chrome_trace)"
         raise UserError("not a Chrome trace: it has no traceEvents", file=str(path), hint=hint) from None
+    except (RecursionError, ValueError) as error:
+        why = "nested too deeply" if isinstance(error, RecursionError) else "not valid JSON"
+        raise UserError(f"damaged: an event is {why}", file=str(path), hint="export the trace again") from None
 
 
-def rank_of(path: Path) -> int | None:
-    """The rank recorded in the trace at `path`."""
+def timed_events(path: Path) -> Iterator[Timed]:
+    """Those of `events` that have a valid start and duration."""
+    for event in events(path):
+        if event.get("ph") != "X":
+            continue
+        try:
+            start, seconds = float(event["ts"]) / 1e6, float(event.get("dur", 0.0)) / 1e6
+        except (KeyError, TypeError, ValueError, OverflowError):
+            continue
+        if seconds >= 0 and math.isfinite(start + seconds):
+            category, name, process, thread = (str(event.get(key, "")) for key in ("cat", "name", "pid", "tid"))
+            args = event["args"] if isinstance(event.get("args"), dict) else {}
+            yield Timed(category.lower(), name, process, thread, start, seconds, args)
+
+
+def distributed_info(path: Path) -> tuple[int | None, int]:
+    """The rank that the trace at `path` records, if any, and the number of ranks in its job."""
     with _open(path) as file:
-        found = _RANK.search(file.read(PIECE))
-    return int(found[1]) if found else None
+        found = _DISTRIBUTED.search(file.read(PIECE))
+    numbers = dict(re.findall(r'"(rank|world_size)"\s*:\s*(\d{1,9})', found[1])) if found else {}
+    return int(numbers["rank"]) if "rank" in numbers else None, int(numbers.get("world_size", 1))
 
 
 class _NoTraceError(Exception):
@@ -60,9 +98,9 @@ def _open(path: Path) -> IO[str]:
     with path.open("rb") as file:
         packed = file.read(2) == b"\x1f\x8b"
     return (
-        gzip.open(path, "rt", encoding="utf-8", errors="replace")
+        gzip.open(path, "rt", encoding="utf-8-sig", errors="replace")
         if packed
-        else path.open(encoding="utf-8", errors="replace")
+        else path.open(encoding="utf-8-sig", errors="replace")
     )
 
 
@@ -71,9 +109,9 @@ def _begins_like_one(path: Path) -> bool:
     try:
         with _open(path) as file:
             head = file.read(PIECE).lstrip()
-    except (OSError, EOFError):
-        return False
-    return (head.startswith('[{"') and '"ph"' in head[:2000]) or (head.startswith("{") and bool(_LIST.search(head)))
+    except (OSError, EOFError, zlib.error):
+        return True  # so that reading it names the problem, instead of a rank being left out
+    return bool('"ph"' in head[:2000] if _BARE_LIST.match(head) else head.startswith("{") and _LIST.search(head))
 
 
 def _events(file: IO[str]) -> Iterator[dict[str, Any]]:
@@ -98,6 +136,8 @@ def _events(file: IO[str]) -> Iterator[dict[str, Any]]:
         try:
             event, at = decoder.raw_decode(text, at)
         except json.JSONDecodeError:
+            if text.count('"ph"', at) > 2:  # more events follow, so this one is not merely incomplete
+                raise
             more = file.read(PIECE) if len(text) - at < LONGEST else ""
             if not more:
                 return

@@ -21,14 +21,15 @@ REMARKS = {
 
 def rank_lines(ranks: Sequence[Rank]) -> list[str]:
     """A row per rank, remarks on bottlenecks, and the longest operators."""
-    rows = []
-    for rank in ranks:
-        shares = [f"{seconds / rank.step_s:.0%}" for seconds in (*rank.spent.values(), rank.idle_s)]
-        rows.append([rank.name, str(rank.steps or "all"), show_seconds(rank.step_s), *shares])
-    head = ("rank", "steps", "step", "computing", "communicating", "copying", "data", "idle")
-    slow, lines = slowest(ranks), [*text.Table(head, rows).lines(), ""]
-    if len(ranks) > 1 and _own(slow) > (1.0 + NOTABLE) * min(map(_own, ranks)):
-        lines.append(f"{slow.name} is busy longest, {show_seconds(_own(slow))} a step: the others wait for it")
+    head = ("rank", "steps", "step", "computing", "communicating", "copying", "data", "unknown", "idle")
+    table = text.Table(head, [_row(rank) for rank in ranks])
+    slow = slowest(ranks)
+    lines = [*(table if any(rank.unknown_s for rank in ranks) else table.without("unknown")).lines(), ""]
+    lines += dict.fromkeys(note for rank in ranks for note in rank.notes)
+    if len(ranks) > 1 and not all(rank.distributed for rank in ranks):
+        lines.append("the traces show neither ranks nor communication, so they may be of separate runs")
+    elif len(ranks) > 1 and _own(slow) > (1.0 + NOTABLE) * min(map(_own, ranks)):
+        lines.append(f"{slow.name} is busy longest, {_duration(_own(slow))} a step: the others wait for it")
     for kind, remark in REMARKS.items():
         share = max(rank.spent[kind] / rank.step_s for rank in ranks)
         if share > NOTABLE:
@@ -41,8 +42,17 @@ def rank_lines(ranks: Sequence[Rank]) -> list[str]:
             else "no operator runs: Python, or waiting"
         )
         lines.append(f"{idle:.0%} of a step {what}")
-    longest = [f"  {show_seconds(seconds)}  {name[:80]}" for name, seconds in slow.longest]
-    return [*lines, "", f"longest in a step of {slow.name}:", *longest]
+    longest = [f"  {_duration(seconds)}  {name[:80]}" for name, seconds in slow.longest]
+    return [
+        text.printable(line)
+        for line in (*lines, *[""] * bool(lines[-1]), f"longest in a step of {slow.name}:", *longest)
+    ]
+
+
+def _row(rank: Rank) -> list[str]:
+    steps = str(rank.steps or "all") + (f" in {rank.recordings} recordings" if rank.recordings > 1 else "")
+    shares = [f"{seconds / rank.step_s:.0%}" for seconds in (*rank.spent.values(), rank.unknown_s, rank.idle_s)]
+    return [rank.name, steps, _duration(rank.step_s), *shares]
 
 
 def slowest(ranks: Sequence[Rank]) -> Rank:
@@ -56,4 +66,8 @@ def ranks_json(ranks: Sequence[Rank]) -> dict[str, Any]:
 
 def _own(rank: Rank) -> float:
     """The rank's busy time per step, without communication."""
-    return sum(seconds for kind, seconds in rank.spent.items() if kind != "talking")
+    return rank.unknown_s + sum(seconds for kind, seconds in rank.spent.items() if kind != "talking")
+
+
+def _duration(seconds: float) -> str:
+    return show_seconds(float(f"{seconds:.3g}"))

@@ -1,0 +1,140 @@
+"""One trace's events, sorted by what the host and the device did."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+
+from shoal.analysis.profiled.launches import Launches
+from shoal.analysis.profiled.reading import Timed, distributed_info, timed_events
+from shoal.utils.intervals import Interval, union
+
+KEPT = 200_000
+"""Intervals kept per kind of activity; beyond this, the closest neighbours are merged."""
+_STEP = re.compile(r"ProfilerStep\s*#?\s*(\d+)")
+_DATA = re.compile(r"enumerate\(DataLoader\)|DataLoader.*__next__")
+_COMMUNICATION = re.compile(
+    r"[nrxh]ccl|oneccl|msccl|gloo|c10d::|mpi:|record_param_comms|nvshmem|rocshmem|userbuffers|cross_device_reduce"
+    r"|all_?reduce|all_?gather|reduce_?scatter|all_?to_?all"
+    r"|deep_?ep|\bep::|\bint(?:er|ra)node(?:_ll)?::",  # the dispatch and combine kernels of expert parallelism
+    re.IGNORECASE,
+)
+_ON_DEVICE = {"kernel": "computing"} | dict.fromkeys(("gpu_memcpy", "gpu_memset", "memcpy", "memset"), "copying")
+_ON_HOST = ("cpu_op", "operator", "", "user_annotation")
+_NO_WORK = ("trace", "overhead", "python_function", "gpu_user_annotation", "cuda_sync", "cuda_profiler_range")
+"""Categories of events that describe or enclose work."""
+
+
+class Activity:
+    """Intervals of one kind, in bounded memory."""
+
+    def __init__(self) -> None:
+        self._kept: list[Interval] = []
+        self._closest = 0.0
+
+    def add(self, start: float, stop: float) -> None:
+        self._kept.append((start, stop))
+        if len(self._kept) >= 2 * KEPT:
+            self._kept = self.joined()
+            while len(self._kept) > KEPT:
+                gaps = sorted(b[0] - a[1] for a, b in zip(self._kept, self._kept[1:], strict=False))
+                self._closest = max(self._closest, gaps[len(gaps) // 2])
+                self._kept = self.joined()
+
+    def joined(self) -> list[Interval]:
+        """Disjoint and in order."""
+        out: list[Interval] = []
+        for start, stop in union(self._kept):
+            if out and start - out[-1][1] <= self._closest:
+                out[-1] = (out[-1][0], stop)
+            else:
+                out.append((start, stop))
+        return out
+
+
+@dataclass(slots=True)
+class _Unknown:
+    """The events of one process in a category that has no known meaning."""
+
+    activity: Activity = field(default_factory=Activity)
+    seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+
+class Recording:
+    """The contents of the trace at `path`.
+
+    Raises:
+        UserError: the file is not a trace.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.steps: dict[tuple[str, str], Interval] = {}
+        """(process, number) → the step's interval on the host."""
+        self.host: dict[str, Activity] = defaultdict(Activity)
+        self.device: dict[str, Activity] = defaultdict(Activity)
+        self.operators: dict[str, float] = defaultdict(float)
+        self.kernels: dict[str, float] = defaultdict(float)
+        self.processes = set[str]()
+        """Those of the host."""
+        self.launches = Launches()
+        self.unknown_categories = set[str]()
+        self._unknown: dict[tuple[str, str], _Unknown] = defaultdict(_Unknown)
+        self._callers: dict[str, list[tuple[str, float]]] = defaultdict(list)
+        for event in timed_events(path):
+            self._add(event)
+        self._add_unknown_devices()
+        self.rank, self.world_size = distributed_info(path)
+
+    def _add(self, event: Timed) -> None:
+        category, name, start, stop = event.category, event.name, event.start, event.stop
+        if category in _NO_WORK:
+            return
+        if (step := _STEP.search(name)) and category in _ON_HOST:
+            self.steps[event.process, step[1]] = start, stop
+        elif category in _ON_DEVICE:
+            self.device["talking" if _communicates(name) else _ON_DEVICE[category]].add(start, stop)
+            self.kernels[name] += event.seconds
+            self.launches.add_work(event)
+        elif category.endswith(("runtime", "driver")):
+            self.launches.add_call(event)
+        elif _DATA.search(name):
+            self.host["data"].add(start, stop)
+        elif category not in _ON_HOST:
+            unknown = self._unknown[event.process, category]
+            unknown.activity.add(start, stop)
+            unknown.seconds[name] += event.seconds
+            self.launches.add_work(event)
+        elif _communicates(name):
+            self.host["talking"].add(start, stop)
+        elif category != "user_annotation":
+            self._add_operator(event)
+
+    def _add_operator(self, event: Timed) -> None:
+        """Count an operator's time as its own and subtract it from its caller's. Operators come ordered by start."""
+        self.processes.add(event.process)
+        self.host["computing"].add(event.start, event.stop)
+        callers, seconds = self._callers[event.thread], event.seconds
+        while callers and callers[-1][1] <= event.start:
+            callers.pop()
+        if callers:
+            self.operators[callers[-1][0]] -= seconds
+        self.operators[event.name] += seconds
+        callers.append((event.name, event.stop))
+
+    def _add_unknown_devices(self) -> None:
+        """The profiler shows each device as a process that runs no operators."""
+        for (process, category), unknown in self._unknown.items():
+            if self.processes and process not in self.processes:
+                self.unknown_categories.add(category)
+                for start, stop in unknown.activity.joined():
+                    self.device["unknown"].add(start, stop)
+                for name, seconds in unknown.seconds.items():
+                    self.kernels[name] += seconds
+
+
+@lru_cache(maxsize=4096)
+def _communicates(name: str) -> bool:
+    return bool(_COMMUNICATION.search(name))
