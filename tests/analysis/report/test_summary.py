@@ -33,7 +33,7 @@ def _progress(*, first_step: int = 0, step: int = 900, checkpoint: str | None = 
         )
     )
     figures = {"tokens_per_s": 1.0, "sent_bytes": 1, "received_bytes": 1, "seconds": 10.0}
-    progress(Report(kind="step", fields={"step": step, "loss": 2.5, **figures}))
+    progress(Report(kind="step", fields={"step": step, "loss": 2.1, **figures}))
     if checkpoint:
         progress(Report(kind="checkpoint", fields={"step": step, "path": checkpoint}))
     return progress
@@ -44,7 +44,7 @@ def _outcome(peer: str, *, step: int = 900, stopped: bool = False) -> Outcome:
         peer=peer,
         step=step,
         stopped=stopped,
-        train_loss=2.1,
+        train_loss=2.5,  # of this worker's samples alone
         eval_loss=2.18,
         digest="d" + peer,
         seconds=243.0,

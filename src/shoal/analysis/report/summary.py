@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from statistics import fmean
 from typing import Literal
 
 from shoal.analysis.report.metrics import reported
@@ -14,7 +15,7 @@ from shoal.analysis.report.progress import SAMPLE_NAMES, Progress
 from shoal.runtime.launch.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
-from shoal.utils.text import baselines, clock, count, plural, size, to_json
+from shoal.utils.text import baselines, clock, count, plural, printable, size, to_json
 
 World = Literal["processes", "lab", "virtual", "timing", "open", "joined"]
 PACE_DEBT_LIMIT = 0.02
@@ -26,6 +27,7 @@ class Summary:
     """The result of a run. Losses are nats per token; `seconds` is the run's own time.
 
     Args:
+        train_loss: as in the last progress report: the mean over all workers since the report before it.
         verdict: the loss compared with n-gram baselines; empty for a pretrained model.
         tokens_per_s: all input tokens over `seconds`, which include start-up, evaluation and checkpoints.
         next: commands to type.
@@ -126,7 +128,7 @@ class Summary:
         if self.sample and self.sample_before:
             before, after = (text.removeprefix(self.prompt) for text in (self.sample_before, self.sample))
             texts = {"prompt": self.prompt.strip(), "before": before, "after": after}
-        quoted = {label: [("", f"| {_printable(line)}") for line in text.split("\n")] for label, text in texts.items()}
+        quoted = {label: [("", f"| {printable(line)}") for line in text.split("\n")] for label, text in texts.items()}
         return [row for label, lines in quoted.items() for row in ((label, ""), *lines)]
 
     def _speed(self) -> list[tuple[str, str]]:
@@ -185,7 +187,8 @@ def summarize(
         stopped = any(end.stopped for end in ends) and not any(f.cause for f in failures)
         status = "stopped" if stopped or exit_status > 128 else "failed"
     held_out = next((e.eval_loss for e in ends if e.eval_loss is not None), progress.held_out)
-    train_loss = next((e.train_loss for e in ends if e.train_loss is not None), progress.loss)
+    own_losses = [e.train_loss for e in ends if e.train_loss is not None]  # each over one worker's samples
+    train_loss = fmean(own_losses) if progress.loss is None and own_losses else progress.loss
     step = max([progress.step, *(e.step for e in ends)])
     seconds = max([progress.seconds, *(e.seconds for e in ends)])
     steps_per_s = max(0, step - progress.first_step) / seconds if seconds > 0 else 0.0
@@ -247,11 +250,6 @@ def verdict(loss: float | None, table: Mapping[str, float]) -> str:
         for relation, group in groups.items()
         if group
     )
-
-
-def _printable(line: str) -> str:
-    """A generated line without control characters, which could affect the terminal."""
-    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in line.expandtabs(4))
 
 
 def _next(
