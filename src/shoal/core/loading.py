@@ -32,6 +32,7 @@ from shoal.models.losses import IGNORE, masked_token
 from shoal.models.partial import if_partial
 from shoal.models.trained import digests
 from shoal.utils import cgroups, hub, placeholders, registry
+from shoal.utils.gpu import AUTOCAST
 from shoal.utils.imports import call, explained, resolve
 from shoal.utils.tensors import is_base_weight, is_dense, pieces, plain, sketch
 
@@ -41,8 +42,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-DTYPES = {"float32": torch.float32, "bfloat16": torch.float32, "float64": torch.float64}
-"""Dtype of parameters by ``run.precision``; bfloat16 means float32 parameters under autocast."""
+DTYPES = {"float32": torch.float32, "bfloat16": torch.float32, "float16": torch.float32, "float64": torch.float64}
+"""Dtype of parameters by ``run.precision``; the 16-bit ones mean float32 parameters under autocast."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -280,7 +281,7 @@ def capture(job: Job, loaded: LoadedJob) -> Graph:
 
     key = _graph_key(job, loaded, prefer := _preference(job))
     if key not in _captured:
-        how = {"autocast": job.run.precision == "bfloat16", "in_a_row": job.plan.layers, "prefer": prefer}
+        how = {"autocast": job.run.precision in AUTOCAST, "in_a_row": job.plan.layers, "prefer": prefer}
         found = graph_of(loaded.model, loaded.loss, _trial_batch(job, loaded), most_flops=loaded.most_flops, **how)
         _captured.clear()
         _captured[key] = found
@@ -295,7 +296,7 @@ def capture_operators(job: Job, loaded: LoadedJob) -> Captured:
     if isinstance(planned, capturing.Captured):
         return planned
     if key not in _captured:
-        batch, autocast = fake_tensors.like(_trial_batch(job, loaded), loaded.model), job.run.precision == "bfloat16"
+        batch, autocast = fake_tensors.like(_trial_batch(job, loaded), loaded.model), job.run.precision in AUTOCAST
         found = capturing.capture(loaded.model, loaded.loss, batch, autocast=autocast, in_a_row=job.plan.layers)
         _captured.clear()
         _captured[key] = found

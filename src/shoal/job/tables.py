@@ -326,10 +326,12 @@ class Run(Table):
 
     steps: int = Field(default=100, ge=1, description="Total number of optimizer steps.")
     seed: int = Field(default=0, ge=0, description="Seeds everything random: initial weights, data order and dropout.")
-    precision: Literal["float32", "bfloat16", "float64"] = Field(
+    precision: Literal["float32", "bfloat16", "float16", "float64"] = Field(
         default="float32",
         description='Compute precision. "bfloat16" keeps float32 parameters and computes under autocast; it is the'
-        " default for a pretrained model if all devices support it natively.",
+        " default for a pretrained model if all devices support it natively."
+        ' "float16" also scales the loss, and skips steps that overflow; it is that default if all devices are GPUs and'
+        " some lack bfloat16.",
     )
     threads: int | None = Field(
         default=None,

@@ -55,7 +55,7 @@ class AllReduce(Base):
             self._orders[block.owners.peers].append(block.key)
 
     async def update(self, block: Block, t: int) -> None:
-        if self.guard.on:
+        if self.guard.on and not self.gate.expects_overflow:
             await self.compute("guard", partial(self._leave_out, block, t), 0.0)
         await (sum_by_factors(self.world, block, t) if block.spec.rows else self.reduce(block, block.wire, t))
         await self.step(block, scale=await self.gate.scale(block, t))

@@ -27,7 +27,8 @@ class DirectAllReduce(AllReduce):
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
         tag = Tag("reduce", t, block.key)
-        await ordered_sum(self.world, wire, sorted(block.owners.peers), tag, guard=self.guard)
+        guard = None if self.gate.expects_overflow else self.guard
+        await ordered_sum(self.world, wire, sorted(block.owners.peers), tag, guard=guard)
         self.guard.flush()
 
 

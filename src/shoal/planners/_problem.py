@@ -26,6 +26,7 @@ from shoal.planners._overhead import is_miniature, overhead_of
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem, Took
 from shoal.utils import registry
+from shoal.utils.gpu import autocast
 from shoal.utils.registry import Chosen
 
 if TYPE_CHECKING:
@@ -148,7 +149,7 @@ def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> cos
         loaded.loss,
         tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch(samples)),
         micro=micro_size(job, cluster),
-        precision=torch.autocast("cpu", torch.bfloat16, enabled=job.run.precision == "bfloat16"),
+        precision=autocast(torch.device("cpu"), job.run.precision),
         most_flops=loaded.most_flops,
         largest=_largest_id(loaded),
         large_apart=not is_miniature(loaded.model),

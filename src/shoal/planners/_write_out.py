@@ -80,6 +80,10 @@ def write_out(
 def check_job(job: Job, graph: OpGraph, draft: Draft) -> None:
     pooled, experts = draft.flows or draft.shared, draft.experts is not None
     sync.check(job, whole=graph.whole, flows=pooled, experts=experts, split=bool(draft.splits))
+    if job.run.precision == "float16" and (draft.flows or experts):
+        work = "experts add up gradients from several workers" if experts else "micro-batches outlive a failed step"
+        problem = f"in this plan {work}, so one loss scale cannot be guaranteed"
+        raise job.error("run.precision", problem, hint='write "bfloat16" or "float32", or choose another plan.name')
 
 
 def prediction(score: Score, source: str) -> Prediction:

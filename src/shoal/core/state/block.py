@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from shoal.core.plan import BlockSpec
 from shoal.core.state.layout import DTYPES, Layout, gradient_dtype, local_shape, slice_key
 from shoal.core.state.local_optimizer import LocalOptimizer, OptimizerFactory, Value
+from shoal.core.state.loss_scale import LossScale
 from shoal.core.state.matrices import as_matrix
 from shoal.core.state.storage import Home, Vectors, home_of
 from shoal.core.world import Key, Owners, Peer
@@ -32,6 +33,8 @@ from shoal.utils.torch_private import tensor_version
 
 UPDATE_BYTES_PER_ELEMENT = 32.0
 """Memory traffic of an Adam-like update in float32: it reads four vectors and writes four."""
+LOSS_SCALE, LOSS_SCALE_SINCE = "optimizer.loss_scale", "optimizer.loss_scale_since"
+"""State fields of `Block.loss_scale`. As optimizer state, it is checkpointed, resharded and given to joiners."""
 
 
 class Block:
@@ -94,6 +97,8 @@ class Block:
         """Worker → how many of its steps the others' state includes, for algorithms that track this."""
         self.stepped_here = True
         """False if the algorithm has another owner step this bucket; no optimizer state is loaded then."""
+        self.loss_scale: LossScale | None = None
+        """In float16, the scale of the next step; kept up to date by the `Gate`."""
         self._factors: list[list[tuple[Tensor, Tensor]]] = [[] for _ in params]
         self.heard: Callable[[Block, int], None] | None = None  # called for every gradient; see `Watch`
         self.params = tuple(params)
@@ -174,8 +179,11 @@ class Block:
         self._open = False
         self._version = tensor_version(self.x)
 
-    def seal(self, weight: float) -> None:
+    def seal(self, weight: float, loss_scale: float = 1.0) -> None:
         """Finish the gradient: write the weight and the use counts into `wire`, and open the bucket.
+
+        Args:
+            loss_scale: what the loss was multiplied by; the gradient is divided by it.
 
         Raises:
             Race: `x` was written while passes could read it.
@@ -183,6 +191,9 @@ class Block:
         if not self._open and tensor_version(self.x) != self._version:
             raise Race(f"{self.spec.name}: parameters were written during a forward or backward pass")
         self.make_room()
+        if loss_scale != 1.0:
+            self.g.mul_(1.0 / loss_scale)
+            self._factors = [[(x, g.to(self.g.dtype) / loss_scale) for x, g in each] for each in self._factors]
         self.count(weight, self._used)
         self._used = [False] * len(self._used)
         self.own_sum = self.g.sum()  # before a reduction overwrites it
@@ -303,6 +314,8 @@ class Block:
                     fields[f"mixing.{name}"] = self._view(value, k)
                 else:
                     fields[f"mixing-number.{name}"] = value
+            if self.loss_scale is not None:
+                fields |= {LOSS_SCALE: self.loss_scale.value, LOSS_SCALE_SINCE: self.loss_scale.since}
             out[slice_key(piece)] = fields
         return out
 
@@ -322,7 +335,10 @@ class Block:
         self.fetch()
         with torch.no_grad():
             for k, piece in enumerate(self.spec.slices):
-                for field, value in state.get(slice_key(piece), {}).items():
+                fields = dict(state.get(slice_key(piece), {}))
+                if LOSS_SCALE in fields:
+                    self.loss_scale = LossScale(float(fields.pop(LOSS_SCALE)), int(fields.pop(LOSS_SCALE_SINCE, 0)))
+                for field, value in fields.items():
                     kind, _, name = field.partition(".")
                     if kind == "optimizer" and name:
                         local[k][name] = self._flattened(k, value) if _is_vector(value) else value

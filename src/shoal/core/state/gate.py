@@ -2,7 +2,7 @@
 
 With either in use, no update starts before the step's last bucket has its gradient; communication still overlaps with
 the backward pass. Under all-reduce the norm is that of the mean gradient, so all workers clip or skip alike. Under
-gossip it is each worker's own.
+gossip it is each worker's own. In float16 the same decision drives the loss scale.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import torch
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state.block import Block
+from shoal.core.state.loss_scale import MINIMUM, LossScale, newest
 from shoal.core.world import Key, Peer, Tag, Work, World
 from shoal.errors import Diverged, Late, ShoalError
 
@@ -50,6 +51,8 @@ class Gate:
         deadline_s: how long a bucket waits for the next bucket of its step.
         route: the devices that hold the model's buckets, including this one. The norm covers all of them.
         copies: all owners of a bucket are in `route` and hold the same gradient, so only the first one counts it.
+        scaling: scale the loss. While the scale can still be lowered, a non-finite gradient is an overflow: the step is
+            skipped with an event ``overflow(step, scale)``, and does not count as a bad step.
     """
 
     def __init__(
@@ -63,6 +66,7 @@ class Gate:
         deadline_s: float = DEADLINE_S,
         route: Sequence[Peer] = (),
         copies: bool = False,
+        scaling: bool = False,
     ) -> None:
         self._route = tuple(sorted(route)) or (world.me,)
         self._counted = [block.key for block in blocks if not copies or block.owners.peers[0] == world.me]
@@ -71,6 +75,8 @@ class Gate:
         self._max_bad_steps, self._deadline_s = max_bad_steps, deadline_s
         self._rounds: dict[int, _Round] = {}
         self._bad_steps = 0
+        self._scaling = scaling
+        self._loss_scale: LossScale | None = None
         self.refused: dict[Peer, str] = {}
         """Peer whose contribution the synchronisation algorithm rejected → the first reason."""
         self.decided: tuple[int, float] | None = None
@@ -81,6 +87,30 @@ class Gate:
         if peer not in self.refused:
             self.refused[peer] = why
             self._world.event("refused", step=t, source=peer, why=why)
+
+    async def loss_scale(self, t: int) -> float:
+        """The factor for the loss of step `t`. All devices of the route call this before the step.
+
+        They agree once, since one may be new or hold no bucket. From then on they make the same decisions.
+        """
+        if not self._scaling:
+            return 1.0
+        found = newest(filter(None, (self._loss_scale, *(block.loss_scale for block in self._blocks))))
+        if self._loss_scale is None and len(self._route) > 1:
+            mine = torch.tensor([found.value, found.since], dtype=torch.float64)
+            found = _unpacked(await decide_at_leader(self._world, self._route, Tag("loss-scale", t), mine, _newest))
+        self._set_loss_scale(found)
+        return found.value
+
+    @property
+    def expects_overflow(self) -> bool:
+        """Whether a non-finite gradient must reach this gate on all workers, so that they lower the loss scale."""
+        return self._loss_scale is not None and self._loss_scale.value > MINIMUM
+
+    def _set_loss_scale(self, scale: LossScale) -> None:
+        self._loss_scale = scale
+        for block in self._blocks:
+            block.loss_scale = scale
 
     async def scale(self, block: Block, t: int, *, square: float | None = None) -> float:
         """The factor for `block`'s gradient at step `t`: 1.0, a clipping factor, or 0.0 if the step must be skipped.
@@ -144,6 +174,9 @@ class Gate:
             self._bad_steps = 0
             if self._clip is not None:
                 round_.scale = min(1.0, self._clip / (norm + 1e-6))
+        elif self._loss_scale is not None and self.expects_overflow:
+            round_.scale = 0.0
+            self._world.event("overflow", step=t, scale=self._loss_scale.value)
         else:
             self._bad_steps += 1
             round_.scale = 0.0
@@ -151,7 +184,11 @@ class Gate:
             self._world.event("nonfinite", step=t, mine=mine)
             if self._bad_steps >= self._max_bad_steps:
                 why = f"gradients were not finite in {self._bad_steps} steps in a row"
+                if self._scaling:
+                    why += ', even unscaled; if the model overflows in float16, write run.precision = "float32"'
                 round_.error = Diverged(f"peer {self._world.me!r} at step {t}: {why}")
+        if self._loss_scale is not None:
+            self._set_loss_scale(self._loss_scale.after(t, overflowed=not math.isfinite(norm)))
         self.decided = t, round_.scale
         round_.opened.set()
 
@@ -159,3 +196,13 @@ class Gate:
         missing = [block.spec.name for block in self._blocks if block.key not in round_.squares]
         round_.error = Late(self._world.me, t, f"no gradient of {', '.join(missing)} for {self._deadline_s:g} s")
         round_.opened.set()
+
+
+def _unpacked(numbers: torch.Tensor) -> LossScale:
+    value, since = numbers.tolist()
+    return LossScale(value, int(since))
+
+
+def _newest(reports: list[torch.Tensor]) -> torch.Tensor:
+    scales = [_unpacked(report) for report in reports]
+    return reports[scales.index(newest(scales))]

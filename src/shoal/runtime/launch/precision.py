@@ -1,4 +1,4 @@
-"""The default precision of a run: bfloat16 for a pretrained model where every device computes in it natively."""
+"""The default precision of a run, and whether this machine can compute at a given one."""
 
 from __future__ import annotations
 
@@ -10,14 +10,25 @@ from shoal.errors import Notice
 from shoal.job import Job
 from shoal.runtime.launch.slots import Slot
 
+WITHOUT_LOSS_SCALING = ("experts", "pools")
+"""Planners whose plans refuse float16."""
+
 
 def with_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> Job:
-    """`job` with the default precision for workers on `slots`, one per device of `cluster`, unless it sets one."""
+    """`job` with the default precision for workers on `slots`, one per device of `cluster`, unless it sets one.
+
+    A pretrained model gets bfloat16 if every device has it natively, or else float16 if all devices are GPUs.
+    """
     if "precision" in job.run.model_fields_set or job.model.pretrained is None:
         return job
-    if not all(_has_bfloat16(device.kind, slot) for device, slot in zip(cluster.devices, slots, strict=True)):
+    workers = [(device.kind, slot) for device, slot in zip(cluster.devices, slots, strict=True)]
+    if all(_has_bfloat16(kind, slot) for kind, slot in workers):
+        precision = "bfloat16"
+    elif all(kind != "cpu" and slot.gpu for kind, slot in workers) and job.plan.name not in WITHOUT_LOSS_SCALING:
+        precision = "float16"
+    else:
         return job
-    return job.model_copy(update={"run": job.run.model_copy(update={"precision": "bfloat16"})})
+    return job.model_copy(update={"run": job.run.model_copy(update={"precision": precision})})
 
 
 def check_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> None:

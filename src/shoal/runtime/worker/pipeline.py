@@ -79,6 +79,8 @@ class Pipeline:
         self.queues = Queues(world, self.devices, job.plan.queue)
         tokens = 1 if loaded is None else loaded.corpus.tokens_per_sample
         self.norm = job.batch.size * tokens / (1 if plan.flows else len(plan.routes))
+        self.loss_scale = 1.0
+        """What the losses of the current step are multiplied by for the backward pass."""
         self._draws = "flows" if plan.flows or plan.shared else self.route.name
         self.micro = plan.micro or job.batch.micro
         self.paths = Paths(plan, world.me, self.micro)
@@ -153,7 +155,9 @@ class Pipeline:
     ) -> dict[str, Tensor]:
         """The backward pass from the stage's losses and its outputs' `gradients`; returns its inputs' gradients."""
         dtype, device = DTYPES[self.job.run.precision], self.world.device
-        seeds = {loss: torch.full((), 1.0 / self.norm, dtype=dtype, device=device) for loss in stage.losses}
+        if isinstance(stage, Whole):
+            stage.loss_scale = self.loss_scale
+        seeds = {loss: torch.full((), self.loss_scale / self.norm, dtype=dtype, device=device) for loss in stage.losses}
         gradients = {**gradients, **seeds}
         if stage.fused or not stage.recomputes:
             return stage.backward(m, gradients, None)

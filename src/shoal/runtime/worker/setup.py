@@ -109,6 +109,7 @@ def assemble(
         deadline_s=job.run.wait_deadline,
         route=plan.peers if pooled else route.partners_of(world.me),
         copies=pooled,
+        scaling=job.run.precision == "float16",
     )
     mixing = _mixing(world, job, plan, blocks, gate)
     pipeline = Pipeline(

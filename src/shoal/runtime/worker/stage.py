@@ -238,6 +238,8 @@ class Whole(Stage):
     """
 
     fused = True
+    loss_scale = 1.0
+    """As `Pipeline.loss_scale`."""
 
     def __init__(
         self,
@@ -278,7 +280,7 @@ class Whole(Stage):
         assert self._total is not None
         total, self._total = self._total, None
         with self._present("B"):
-            (total / self._norm).backward()
+            (total / (self._norm / self.loss_scale)).backward()
         return {}
 
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:

@@ -137,7 +137,7 @@ class Step:
 
         def run(mark: Callable[[Hashable], None]) -> None:
             def seal(block: Block) -> None:
-                block.seal(self._share(stage))
+                block.seal(self._share(stage), self.p.loss_scale)
                 mark(block.key)
 
             if from_hooks:

@@ -112,6 +112,7 @@ class Trainer:
         t, updates = todo, list[Task[None]]()
         if self._world.numeric:
             self._prepare_step(t)
+        self.pipeline.loss_scale = await self._gate.loss_scale(t)
 
         def ready(key: Hashable) -> None:
             updates.append(self._world.spawn(self._mixing.update(self._blocks[key], t), "update"))  # type: ignore[index]
