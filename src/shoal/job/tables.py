@@ -386,6 +386,11 @@ class Run(Table):
     sample: int = Field(
         default=0, ge=0, description="Tokens of text to generate with the trained model at the end; 0 generates none."
     )
+    serve: bool = Field(
+        default=False,
+        description="Keep the workers of a model in stages up after the last step, so that `shoal chat` can use them,"
+        " until Ctrl-C. A finished run can be resumed for this.",
+    )
     drift_alarm: Share = Field(
         default=0.1,
         gt=0,

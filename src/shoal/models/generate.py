@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Generator, nn
@@ -41,18 +42,24 @@ def sample(
     generator = generator or torch.Generator().manual_seed(0)
     device = next((p.device for p in model.parameters()), torch.device("cpu"))
     ids = list(prompt)
-    modes = [(module, module.training) for module in model.modules()]  # they may differ
+    with evaluating(model), torch.random.fork_rng(devices=[]), torch.inference_mode():
+        for _ in range(tokens):
+            window = torch.tensor([ids[-context:]], device=device)  # [1, T]
+            logits = logits_of(model(window))[0, -1].cpu().double()  # [V]
+            ids.append(draw(logits, temperature, top_k, generator))
+    return ids
+
+
+@contextmanager
+def evaluating(model: nn.Module) -> Iterator[None]:
+    """Evaluation mode, after which each module returns to the mode that it had."""
+    modes = [(module, module.training) for module in model.modules()]
     model.eval()
     try:
-        with torch.random.fork_rng(devices=[]), torch.inference_mode():
-            for _ in range(tokens):
-                window = torch.tensor([ids[-context:]], device=device)  # [1, T]
-                logits = logits_of(model(window))[0, -1].double().cpu()  # [V]
-                ids.append(draw(logits, temperature, top_k, generator))
+        yield
     finally:
         for module, training in modes:
             module.training = training
-    return ids
 
 
 def draw(logits: torch.Tensor, temperature: float, top_k: int | None, generator: Generator) -> int:

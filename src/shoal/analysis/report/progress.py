@@ -25,6 +25,7 @@ from shoal.utils.units import show_seconds
 
 UNPRINTED = ("sample", "done", "members", "refused")
 """Reports that may print no line."""
+SERVING = "ready for `shoal chat` until Ctrl-C"
 SAMPLE_NAMES = {"classification": "text", "image-classification": "image", "dpo": "pair"}
 """Task → what its loss and its throughput count, where that is not tokens."""
 
@@ -122,6 +123,8 @@ class Progress:
                 self.steps, self.waiting = fields["steps"], fields["text"]
             case "refused":
                 self.refused.setdefault(fields["source"], fields["by"])
+            case "serving":
+                self.waiting = SERVING
             case "stopping" | "compression" | "drifting" | "untrained" | "note" | "unsaved":
                 pass
 
@@ -295,6 +298,8 @@ def _line(report: Report, p: Progress) -> str:
             return f"step {fields['step']}/{p.steps}  {fields['text']}"
         case "waiting":
             return fields["text"]
+        case "serving":
+            return f"step {fields['step']}/{p.steps}  {SERVING}"
         case "plan":
             back = f", rolled back by {plural(fields['rolled_back'], 'step')}" if fields.get("rolled_back") else ""
             held = [f"  {peer}  {layers}" for peer, layers in fields["layers"].items()]

@@ -1,6 +1,6 @@
 """A worker process, as started by the launcher.
 
-    python -m shoal.runtime.launch.child RUNFOLDER PEER [--resume] [--paced] [--played] [--open]
+    python -m shoal.runtime.launch.child RUNFOLDER PEER [--resume] [--paced] [--played] [--open] [--chat]
 
 Standard output is the pipe for reports and for the outcome or failure; anything the model prints goes to the log.
 TERM, USR1 and USR2 request a stop at the next step. The worker exits when the launcher does.
@@ -62,6 +62,7 @@ def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
         through=member or from_environment(),
         device=device,
         paced="--paced" in options,
+        only_chat="--chat" in options,
         tell=say,
         should_stop=lambda: bool(_asked),
     )

@@ -101,6 +101,7 @@ def launch(
     server: ForkServer | None = None,
     open_run: bool = False,
     tolerant: bool = False,
+    signals: StopSignals | None = None,
 ) -> Ending:
     """Run one worker process for each of `peers` and return when none is left.
 
@@ -115,9 +116,10 @@ def launch(
         server: forks the processes and is then closed; without it, each starts Python and imports torch itself.
         open_run: an elastic run: the workers find each other without a store and survive failures.
         tolerant: the workers meet at a store but continue without a failed one, which is killed if it does not exit.
+        signals: stop the workers instead of this process's own, for a caller that is not the main thread.
     """
     with ExitStack() as stack:
-        signals = stack.enter_context(StopSignals())
+        signals = signals or stack.enter_context(StopSignals())
         ours = {"OMP_NUM_THREADS": str(threads)}
         if not open_run:
             ours |= (coordinator or stack.enter_context(keep_store())).environment()

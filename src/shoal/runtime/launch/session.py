@@ -20,6 +20,7 @@ from shoal.core.world import Link, World
 from shoal.errors import Notice, UserError
 from shoal.runtime.launch import consent, heap
 from shoal.runtime.launch.logs import EventLog, span_file
+from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.member_logs import MemberLogs
 from shoal.runtime.launch.peak_memory import PeakMemory
 from shoal.runtime.launch.prepare import Prepared
@@ -27,6 +28,7 @@ from shoal.runtime.launch.resources import less_overhead, with_speed
 from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.runtime.worker.pooling import is_pooled
+from shoal.runtime.worker.sampling import can_generate
 from shoal.runtime.worlds.process import run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
@@ -49,18 +51,23 @@ def run_session(
     tell: Callable[[Report], None],
     should_stop: Callable[[], bool],
     paced: bool = False,
+    only_chat: bool = False,
 ) -> Outcome:
     """Run `peer` until the run ends or is stopped, logging its events and spans to the run folder.
 
     Args:
         through: how it finds its peers. A coordinator's attempt ID is shared by all peers and differs for each start.
         paced: computations take the time of the peer's device in the cluster file.
+        only_chat: answer prompts with the newest checkpoint, without training or logging.
 
     Raises:
         ShoalError: what the worker or its world raised.
         UserError: the GPU fails its self-test, or the members of an elastic run have rejected this machine.
     """
     job, plan, mine = prepared.job, prepared.plan, prepared.cluster.device(peer)
+    if only_chat:  # as a run that is stopped at once, so that it neither evaluates nor saves
+        idle = {"steps": job.run.steps + 1, "on_failure": "stop", "serve": True}
+        job = job.model_copy(update={"run": job.run.model_copy(update=idle)})
     member = None if isinstance(through, Coordinator) else through
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
@@ -86,10 +93,15 @@ def run_session(
             check_plan=check_plan,
             weights=member and member.weights(world),
             logs=member and MemberLogs(prepared.folder, peer, trace, local=prepared.workers),
+            last_step=-1 if only_chat else None,
+            mailbox=mailbox,
+            serve=job.run.serve and not prepared.joined,
         )
 
     budget = heap.within(mine.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)
-    with logged(prepared, peer, session, device, member and member.doing) as trace, budget:
+    logs = nullcontext(Trace()) if only_chat else logged(prepared, peer, session, device, member and member.doing)
+    in_stages = pooled or (plan.pipelined and can_generate(plan.routes[0]))
+    with logs as trace, budget, FolderMailbox(prepared.folder.root) if in_stages else nullcontext() as mailbox:
         if isinstance(through, Coordinator):
             return run_process(
                 program,

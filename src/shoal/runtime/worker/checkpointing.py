@@ -303,7 +303,7 @@ def refuse_to_resume(folder: Path, job: Job) -> None:
         return
     if "trained_by" in found.meta:
         refuse_other_job(found.meta["trained_by"], trained_by(job), where=str(folder))
-    if found.step >= job.run.steps:
+    if found.step >= job.run.steps and not job.run.serve:
         problem, hint = f"the run has done {found.step} steps already", "raise the total with --steps"
         raise UserError(problem, key="run.steps", value=job.run.steps, hint=hint)
 

@@ -9,6 +9,7 @@ from typing import Any
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.world import World
+from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.log_exchange import SharedLogs
 from shoal.runtime.worker.meter import Tally
@@ -31,6 +32,8 @@ class RunOptions:
     weights: Weights
     check_plan: Callable[[Plan], None]
     logs: SharedLogs | None
+    mailbox: Mailbox | None
+    serve: bool
 
 
 @dataclass(slots=True, kw_only=True)

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from shoal.core.plan import Plan
-from shoal.core.world import Members, Work, World
+from shoal.core.world import Members, Peer, Work, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.runtime.worker.checkpointing import Saver
@@ -99,6 +99,21 @@ class Membership(ABC):
 
     async def leave(self, parts: Parts, *, over: bool) -> None:  # noqa: B027 - optional
         """The epoch has ended without a failure; with it the run, if that is `over`."""
+
+    def leader(self) -> tuple[Peer | None, str]:
+        """The first of the peers that train; or None, and why none does."""
+        return self._world.members.leader, ""
+
+    def serves(self) -> bool:
+        """Whether the peers answer prompts after the last step."""
+        return self._run_options.serve
+
+    def ends_serving(self, stopped: set[Peer]) -> bool:
+        """Whether serving is over once these peers were asked to stop."""
+        return bool(stopped)
+
+    def idled(self) -> None:  # noqa: B027 - optional
+        """A round of serving has passed instead of a step."""
 
     def outcome(self, outcome: Outcome) -> Outcome:
         return outcome

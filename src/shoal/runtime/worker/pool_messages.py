@@ -28,6 +28,7 @@ class Status:
         missing: bytes that it would have to download, for each parameter of the model.
         move_s: how long it last took to load a stage and take its state.
         ways: the micro-batch paths of an interrupted flow-routed step.
+        serves: it keeps the run up after the last step, to answer prompts.
     """
 
     machine: Machine
@@ -40,6 +41,7 @@ class Status:
     move_s: float
     leaving: bool
     ways: FlowPaths | None
+    serves: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -106,6 +106,7 @@ class Pool(Membership):
         self._upcoming: Collection[str] = ()  # parameters to download before asking for a new plan
         self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
         self._move_s, self._waiting_since, self._leaving = 0.0, None, False
+        self._why, self._servers = "", set[Peer]()  # what the members wait for; those that keep the run up
 
     async def prepare(self) -> None:
         if not isinstance(self._run_options.weights, LocalWeights):
@@ -166,6 +167,22 @@ class Pool(Membership):
     def saves_on_change(self) -> bool:
         return not self._synchronous
 
+    def leader(self) -> tuple[Peer | None, str]:
+        if self._waiting_since is not None and self._why:
+            return None, f"waiting for members: {self._why}"
+        if self._placement is None or self._placement.plan.peers[0] not in self._world.peers:
+            return None, "the members are loading their layers"
+        return self._placement.plan.peers[0], ""
+
+    def serves(self) -> bool:
+        return bool(self._servers)
+
+    def ends_serving(self, stopped: set[Peer]) -> bool:
+        return self._servers <= stopped
+
+    def idled(self) -> None:
+        self._offset += 1
+
     async def leave(self, parts: Parts, *, over: bool) -> None:
         self._holdings.parts = parts
         self._keep_live()
@@ -199,6 +216,7 @@ class Pool(Membership):
             reports = await self._meet()
             state = resharding.newest({peer: status.held for peer, status in reports.items()})
             self._confirmed = max(status.confirmed for status in reports.values())
+            self._servers = {peer for peer, status in reports.items() if status.serves and not status.leaving}
             order = await self._order(reports, state)
             entered = await self._reshard(reports, state, order) if order.plan else order.why
             if isinstance(entered, Epoch):
@@ -210,7 +228,7 @@ class Pool(Membership):
                         self._replicated(state.step, saved)
                     history.done = state.step
                 finished = history.done >= self._job.run.steps and entered != ""  # do not wait only to evaluate
-                if finished or all(status.leaving for status in reports.values()):
+                if (finished and not self._servers) or all(status.leaving for status in reports.values()):
                     return None
                 self._wait(entered)
             if await self._stand_by():
@@ -234,6 +252,7 @@ class Pool(Membership):
             missing=tuple(weights.missing_bytes([name]) for name in self._names),
             move_s=self._move_s,
             leaving=self._leaving,
+            serves=self._run_options.serve,
             ways=book.ways if book is not None and book.t == self._history.done else None,
         )
         return await self._gather("status", mine)

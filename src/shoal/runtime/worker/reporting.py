@@ -19,6 +19,7 @@ Kind = Literal[
     "members",
     "plan",
     "waiting",
+    "serving",
     "sample",
     "note",
     "done",
@@ -51,6 +52,7 @@ class Report:
                   (samples that both sides of a network partition trained on); only in an elastic run
     plan          step, steps, epoch, layers {peer: text}, spares, rolled_back (steps); only in a pooled run
     waiting       step, steps, text (why this member of a pooled run does not train yet)
+    serving       step (the workers have finished, and answer prompts until they are stopped)
     sample        step, prompt, text (the prompt and what the model wrote after it)
     note          step, text
     done          step, seconds, loss

@@ -6,7 +6,7 @@ only the `World.attempt`; the survivors agree on the new membership and enter th
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from shoal.core.plan import Plan
@@ -14,6 +14,7 @@ from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
+from shoal.runtime.worker.chat import Chat
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.log_exchange import receive_logs, send_logs
 from shoal.runtime.worker.membership import Fixed, Replicas
@@ -30,6 +31,8 @@ class Run:
         self._history = History(reported_at=world.now())
         kind = Fixed if not world.open else Pool if is_pooled(job) else Replicas
         self._membership = kind(world, job, plan, run_options, self._history)
+        mailbox = run_options.mailbox
+        self._chat = None if mailbox is None else Chat(world, job, mailbox, self._membership.leader)
         self._training: Training | None = None
         self._stopping: Stopping | None = None
         self._members: Members | None = None
@@ -41,6 +44,9 @@ class Run:
         await self._membership.prepare()
         try:
             return await (self._run_elastic() if self._world.open else self._run_epochs())
+        except PeerError as error:
+            self._interrupt_chat(error)
+            raise
         finally:
             if self._stopping is not None:
                 self._stopping.cancel()
@@ -52,6 +58,7 @@ class Run:
             try:
                 return await world.attempt(self._run_epochs())
             except PeerError as error:
+                self._interrupt_chat(error)
                 if self._outcome is not None:
                     return self._outcome
                 if not isinstance(error, PeerLost):
@@ -61,6 +68,10 @@ class Run:
                 world.event("broken-off", step=doing, counts=history.done > doing)
                 history.interrupted()
         return await self._left()
+
+    def _interrupt_chat(self, error: PeerError) -> None:
+        if self._chat is not None:
+            self._chat.interrupted(error)
 
     async def _exclude(self, bad: PeerError) -> None:
         """Treat a member that times out or sends malformed messages as failed."""
@@ -76,11 +87,12 @@ class Run:
 
     async def _run_epochs(self) -> Outcome:
         """Train until the run ends or is stopped, or this worker leaves."""
-        while await self._enter():
-            if await self._train():
-                break
-            if self._world.me not in self._world.peers:
-                return await self._left()
+        with nullcontext() if self._chat is None else self._chat.listening():
+            while await self._enter():
+                if await self._train():
+                    break
+                if self._world.me not in self._world.peers:
+                    return await self._left()
         return self._outcome or await self._close()
 
     async def _enter(self) -> bool:
@@ -94,6 +106,8 @@ class Run:
             return False
         self._training = Training(self._job, epoch, self._membership, self._run_options, history, self._stopping)
         self._stopping = self._training.stopping
+        if self._chat is not None:
+            self._chat.stopping = self._stopping
         self._announce(self._training, epoch)
         await self._training.begin()
         return True
@@ -110,14 +124,33 @@ class Run:
                 return False
             if not await training.stopping.may_begin(history.done):
                 break
+            if self._chat is not None and training.stopping.pauses_before(history.done):
+                await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
         await training.end()
+        if not await self._serve(training):
+            await training.release()
+            await self._membership.leave(training.parts, over=False)
+            return False
         self._outcome = await self._close()
         await training.release()
         await self._membership.leave(training.parts, over=True)
         if (logs := self._run_options.logs) is not None:
             await send_logs(self._world, logs)
             await receive_logs(self._world, logs, training.peers)
+        return True
+
+    async def _serve(self, training: Training) -> bool:
+        """Answer prompts after the last step, if that is wanted. False if the members have changed meanwhile."""
+        membership, chat, done = self._membership, self._chat, self._history.done
+        if chat is None or not membership.serves():
+            return True
+        training.tell(Report(kind="serving", fields={"step": done}))
+        pipeline, should_stop = training.parts.trainer.pipeline, self._run_options.should_stop
+        while await chat.serve(pipeline, done, stop=should_stop(), over=membership.ends_serving):
+            membership.idled()
+            if await membership.regroup() != self._members:
+                return False
         return True
 
     @property

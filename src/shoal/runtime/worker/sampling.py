@@ -1,23 +1,26 @@
-"""Generates a text sample, at the leader alone or token by token through the stages of its pipeline.
+"""Generates text on the workers: for the sample that a run prints, and for ``shoal chat``.
 
-Every token takes a forward pass over the whole text so far; there is no key-value cache.
+Each stage keeps the key-value cache of its own layers, so after the prompt only one token's activations travel per
+pass. The last stage draws the token and sends it to all peers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import torch
 from torch import Tensor, nn
 
-from shoal.core.world import Tag, Work, dense
+from shoal.core.plan import Route
+from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.data import Corpus
 from shoal.data.text import TextCorpus
-from shoal.models.generate import draw
-from shoal.models.losses import IGNORE, logits_of
+from shoal.job import Job
+from shoal.models.decoding import Decoder, Prompt, answering
+from shoal.models.losses import IGNORE
 from shoal.runtime.worker.compute import precision
 from shoal.runtime.worker.evaluate import forward
 from shoal.runtime.worker.module_stage import ModuleStage
@@ -27,88 +30,110 @@ from shoal.runtime.worker.stage import Inputs, Stage
 SAMPLE = "sample"
 _CODE = "def "
 _OPENING_TOKENS = 12
+_FAILED = -1
+"""Sent instead of a token."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Prompt:
-    """The prompt of a sample and its decoding settings.
+@dataclass(slots=True)
+class Answer:
+    """The tokens so far, and why this worker's stage could not compute the next one."""
 
-    Args:
-        temperature: 0 takes the most likely token.
-        stop: tokens that end the sample.
-    """
-
-    ids: Sequence[int]
-    temperature: float = 0.0
-    stop: Sequence[int] = ()
+    tokens: list[int] = field(default_factory=list[int])
+    problem: str = ""
 
 
-def prompt_of(corpus: Corpus, *, pretrained: bool) -> Prompt:
+def prompt_of(world: World, job: Job, corpus: Corpus) -> Prompt:
     """For a pretrained model the first held-out question, or the opening of a held-out text. It answers greedily, so
     that samples before and after training can be compared."""
-    if not pretrained or not isinstance(corpus, TextCorpus):
-        return Prompt(ids=corpus.encode(_CODE), temperature=0.8)
+    made = partial(Prompt, max_tokens=job.run.sample, context=corpus.tokens_per_sample)
+    if job.model.pretrained is None or not isinstance(corpus, TextCorpus):
+        return made(ids=tuple(corpus.encode(_CODE)), temperature=0.8, seed=world.rng(SAMPLE).initial_seed())
     inputs, targets, *_ = (corpus.held_out if len(corpus.held_out) else corpus.train).batch([0])
     question = int((targets[0] != IGNORE).int().argmax())
-    return Prompt(ids=inputs[0, : question + 1 if question else _OPENING_TOKENS].tolist(), stop=corpus.end)
+    ids = inputs[0, : question + 1 if question else _OPENING_TOKENS].tolist()
+    return made(ids=tuple(ids), stop=tuple(corpus.end))
 
 
-async def alone(pipeline: Pipeline, model: nn.Module, prompt: Prompt, *, keep: bool) -> list[int]:
-    """The tokens with which a whole `model` continues `prompt`.
+def can_generate(route: Route) -> bool:
+    """Whether `route` runs the model's own code. An operator graph is fixed to the shape of training batches."""
+    return route.segments[0].span is not None or not route.segments[0].ops
+
+
+async def gathered(world: World, model: nn.Module, prompt: Prompt) -> Answer:
+    """The answer of a whole `model` that is not the one of this worker's stages."""
+    answer, decoder = Answer(), Decoder(model, prompt, next(model.parameters()).device)
+    next_token = torch.no_grad()(partial(decoder.next_token, answer.tokens))
+    with answering(model, prompt):
+        while not prompt.ending(answer.tokens):
+            answer.tokens.append(await world.run(next_token, Work(SAMPLE, slow=True)))
+    return answer
+
+
+async def generate(
+    pipeline: Pipeline,
+    model: nn.Module,
+    prompt: Prompt,
+    tag: Tag,
+    *,
+    route: Route,
+    peers: Sequence[Peer],
+    drawn: Callable[[Sequence[int]], Awaitable[bool]] | None = None,
+) -> Answer:
+    """Answer `prompt` on the stages of `route`. An error in the model ends the answer, not the run.
 
     Args:
-        keep: its parameters may be offloaded like those of the local stage.
+        model: holds this worker's stages.
+        peers: all of them call this: the devices of `route`, and any others that wait for them.
+        drawn: the last stage calls it with the tokens so far; the answer goes on while it returns true.
     """
-    world, generator = pipeline.world, pipeline.world.rng(SAMPLE)
-
-    def token(window: Sequence[int]) -> int:
-        offload = pipeline.offload if keep else None
-        with torch.no_grad(), nullcontext() if offload is None else offload.present(model, SAMPLE):
-            device = world.device if keep else next(model.parameters()).device
-            return draw(_last_logits(model, window, device), prompt.temperature, None, generator)
-
-    written: list[int] = []
-    while window := _window(pipeline, prompt, written):
-        written.append(await world.run(partial(token, window), Work(SAMPLE, slow=True)))
-    return written
-
-
-async def through_stages(pipeline: Pipeline, model: nn.Module, prompt: Prompt, step: int) -> list[int]:
-    """Like `alone`, for a `model` that holds the local module stages. All devices of the replica must call it."""
-    world, last = pipeline.world, pipeline.devices[-1]
-    send, generator, lent = Sending(world, None), world.rng(SAMPLE), dict[str, Tensor]()
-
-    def compute(window: Sequence[int], stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        def token() -> dict[str, Tensor]:
-            logits = _last_logits(model, window, world.device)
-            return {SAMPLE: torch.tensor([draw(logits, prompt.temperature, None, generator)])}
-
-        assert isinstance(stage, ModuleStage)
-        with precision(pipeline.job, world.device):
-            return stage.infer(values, Inputs(samples=1, batch=(), seed=lambda _: None, step=step), model, token)
-
-    written: list[int] = []
-    while window := _window(pipeline, prompt, written):
-        tag = Tag(SAMPLE, step, (len(written),))
-        made = await forward(pipeline, tag, model, send, partial(compute, window), samples=1, lent=lent)
-        if made is None:
-            drawn = (await world.recv(tag, source=last)).one(torch.zeros(1, dtype=torch.int64))
-        else:
-            drawn = made[SAMPLE]
-            for peer in sorted({*pipeline.route.devices} - {last}):
-                send(peer, tag, dense(drawn))
-        written.append(int(drawn))
+    world, last, answer = pipeline.world, route.segments[-1].device, Answer()
+    stages = _Stages(pipeline, model, prompt, answer) if world.me in route.devices else None
+    send, lent, more = Sending(world, None), dict[str, Tensor](), True
+    with answering(model, prompt):
+        while more:
+            here = Tag(tag.kind, tag.step, (*tag.part, len(answer.tokens)))
+            made = stages and await forward(pipeline, here, model, send, stages.compute, samples=0, lent=lent)
+            if made:
+                token = int(made[SAMPLE])
+                tokens = [*answer.tokens, token]
+                more = token != _FAILED and (drawn is None or await drawn(tokens)) and not prompt.ending(tokens)
+                for peer in sorted({*peers} - {last}):
+                    send(peer, here, dense(torch.tensor([token, more])))
+            else:
+                token, more = (await world.recv(here, source=last)).one(torch.zeros(2, dtype=torch.int64)).tolist()
+            answer.tokens += [token] * (token != _FAILED)
     await send.done()
-    return written
+    return answer
 
 
-def _window(pipeline: Pipeline, prompt: Prompt, written: Sequence[int]) -> list[int]:
-    """The context for the next token; empty when the sample is complete."""
-    assert pipeline.loaded is not None
-    if len(written) >= pipeline.job.run.sample or (written and written[-1] in prompt.stop):
-        return []
-    return [*prompt.ids, *written][-pipeline.loaded.corpus.tokens_per_sample :]
+class _Stages:
+    """This worker's part of one answer. A stage that fails sends empty activations, which later stages pass on."""
 
+    def __init__(self, pipeline: Pipeline, model: nn.Module, prompt: Prompt, answer: Answer) -> None:
+        self._pipeline, self._model, self._prompt, self._answer = pipeline, model, prompt, answer
+        self._decoders: dict[int, Decoder] = {}
 
-def _last_logits(model: nn.Module, window: Sequence[int], device: torch.device) -> Tensor:
-    return logits_of(model(torch.tensor([window], device=device)))[0, -1].double().cpu()
+    def compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """The stage's activations for the next token, or that token at the last stage."""
+        if not any(values[edge.value].shape == (0,) for edge in stage.takes):
+            try:
+                with precision(self._pipeline.job, self._pipeline.world.device):
+                    return self._compute(stage, values)
+            except Exception as error:  # the model's own code may raise anything
+                self._answer.problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
+        empty = {edge.value: torch.empty(0, dtype=getattr(torch, edge.dtype)) for edge in stage.gives}
+        return {SAMPLE: torch.tensor(_FAILED)} if stage.last else empty
+
+    def _compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        pipeline, model, span = self._pipeline, self._model, stage.segment.span
+        if stage.place not in self._decoders:
+            layers = span.own if span is not None and len(pipeline.devices) > 1 else None
+            self._decoders[stage.place] = Decoder(model, self._prompt, pipeline.world.device, layers)
+
+        def token() -> dict[str, Tensor]:
+            return {SAMPLE: torch.tensor(self._decoders[stage.place].next_token(self._answer.tokens))}
+
+        if isinstance(stage, ModuleStage):
+            return stage.infer(values, Inputs(samples=1, batch=(), seed=lambda _: None, step=0), model, token)
+        with torch.no_grad(), nullcontext() if pipeline.offload is None else pipeline.offload.present(model, SAMPLE):
+            return token()

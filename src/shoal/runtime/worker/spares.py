@@ -48,7 +48,7 @@ class Notices:
         idle: no member trains, so the leader only advances the clock of `World.regroup`.
     """
 
-    FORWARDED = ("step", "eval", "sample")
+    FORWARDED = ("step", "eval", "sample", "serving")
 
     def __init__(self, world: World, leader: Peer, spares: Sequence[Peer], *, idle: bool = False) -> None:
         self._world, self._leader, self._members, self._idle = world, leader, world.members, idle

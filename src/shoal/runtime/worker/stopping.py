@@ -1,9 +1,10 @@
-"""Makes all peers stop, or save a checkpoint, after the same step.
+"""Makes all peers stop, save a checkpoint or pause after the same step.
 
 Under gossip neighbours may be two steps apart, so a peer that simply stopped would block its partner forever. Instead
 it notifies the leader, which queries all peers. Each replies immediately, from a background task, with its current step
 and starts no later one until the leader announces the maximum. Every peer can reach that step, since none has stopped
-before it. Timed checkpoints follow the leader's clock and use the same protocol. Other steps send no messages.
+before it. Timed checkpoints and pauses for ``shoal chat`` begin at the leader and use the same protocol. Other steps
+send no messages.
 
 At the normal end of a run the leader releases the others, so an agreement never involves a peer that has left.
 """
@@ -20,7 +21,7 @@ from shoal.core.decisions import to_payload
 from shoal.core.world import Message, Payload, Tag, World, patiently
 
 ASK, WHEN, AT, AFTER = "stop-ask", "stop-when", "stop-at", "stop-after"
-OVER, STOP, SAVE = 0, 1, 2
+OVER, STOP, SAVE, PAUSE = 0, 1, 2, 3
 """The content of the leader's `WHEN`: the run is over, or the subject of the agreement."""
 
 
@@ -49,6 +50,7 @@ class Stopping:
         self._doing = -1  # the step in progress, or the last one done
         self._asked = self._agreed = False  # to stop
         self._saving = False  # after a step that is yet to come
+        self._pause_after: int | None = None
         self._agreeing = asyncio.Lock()  # held while an agreement is being made
         self.last_step, self._saves = last_step, set(saves)
         self._given = last_step, tuple(saves)
@@ -75,6 +77,17 @@ class Stopping:
     def saves_before(self, step: int) -> bool:
         """Whether all peers have agreed on a checkpoint between `step` and the one before."""
         return step - 1 in self._saves
+
+    async def pause(self) -> None:
+        """As the leader, agree on a step after which all peers pause, unless there is one already."""
+        if self._pause_after is None:
+            await self._agree(PAUSE)
+
+    def pauses_before(self, step: int) -> bool:
+        """Whether all peers pause before `step`, which `may_begin` has allowed. True once for each pause."""
+        due = self._pause_after is not None and step > self._pause_after
+        self._pause_after = None if due else self._pause_after
+        return due
 
     def saved(self) -> None:
         """Restart the checkpoint timer after any checkpoint."""
@@ -150,6 +163,8 @@ class Stopping:
         if what == STOP:
             self.last_step = last
             self._world.event("stopping", step=last)
+        elif what == PAUSE:
+            self._pause_after = last
         else:
             self._saves.add(last)
             self._saving = True

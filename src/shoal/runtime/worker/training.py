@@ -11,7 +11,7 @@ from torch import nn
 
 from shoal.core import loading
 from shoal.core.tasks import task_of
-from shoal.core.world import Peer, Work
+from shoal.core.world import Peer, Tag, Work
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.worker import sampling
@@ -323,22 +323,23 @@ class Training:
         if task_of(self._job) not in ("causal-lm", "custom"):
             return
         leader, pipeline, corpus = world.peers[0], self.parts.trainer.pipeline, loaded.corpus
-        devices, written = parts_of(plan, leader), None
-        prompt = sampling.prompt_of(corpus, pretrained=self._job.model.pretrained is not None)
+        devices, answer = parts_of(plan, leader), None
+        prompt = sampling.prompt_of(world, self._job, corpus)
         if world.me not in devices:
             return
-        if pipeline.route.segments[0].span is not None:
-            written = await sampling.through_stages(pipeline, mean.copy, prompt, done)
-        elif not plan.pipelined and not plan.experts:
-            written = await sampling.alone(pipeline, mean.copy, prompt, keep=True)
+        if sampling.can_generate(pipeline.route) and not plan.experts:
+            tag = Tag(sampling.SAMPLE, done)
+            answer = await sampling.generate(pipeline, mean.copy, prompt, tag, route=pipeline.route, peers=devices)
         elif not small(self._job, plan, devices, pipeline.captured):
             text = 'no sample: the model is too large for one worker; set plan.execution = "modules" to get one'
             self.tell(Report(kind="note", fields={"step": done, "text": text}))
         elif (whole := await gather(world, self._job, plan, devices, mean.copy, done)) is not None:
-            written = await sampling.alone(pipeline, whole.eval(), prompt, keep=False)
-        if written is not None:
-            fields = {"step": done, "prompt": corpus.decode(prompt.ids), "text": corpus.decode([*prompt.ids, *written])}
-            self.tell(Report(kind="sample", fields=fields))
+            answer = await sampling.gathered(world, whole, prompt)
+        if answer is not None and answer.problem:
+            self._run_options.tell(Report(kind="note", fields={"step": done, "text": f"no sample: {answer.problem}"}))
+        elif answer is not None and answer.tokens:
+            text = corpus.decode([*prompt.ids, *answer.tokens])
+            self.tell(Report(kind="sample", fields={"step": done, "prompt": corpus.decode(prompt.ids), "text": text}))
 
     async def digest(self, done: int) -> str:
         """Hash the model. This runs off the event loop, since a large model would delay heartbeats, and on the update

@@ -8,6 +8,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.job import Job
+from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.epoch import RunOptions
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.log_exchange import SharedLogs
@@ -31,6 +32,8 @@ async def work(
     weights: Weights | None = None,
     check_plan: Callable[[Plan], None] = lambda plan: None,
     logs: SharedLogs | None = None,
+    mailbox: Mailbox | None = None,
+    serve: bool = False,
 ) -> Outcome:
     """Train as one peer of a run.
 
@@ -42,6 +45,9 @@ async def work(
     of the model replan at each change: `cluster` describes at least this peer's device, `weights` fetches its stages'
     pretrained weights, and `check_plan` may refuse another member's plan. Members with separate folders all pass
     `logs`, and exchange them when the run ends.
+
+    If all peers have a `mailbox`, they answer its prompts between steps. With `serve` they go on answering after the
+    last step, until this peer is stopped.
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
@@ -56,5 +62,7 @@ async def work(
         weights=weights or LocalWeights(),
         check_plan=check_plan,
         logs=logs,
+        mailbox=mailbox,
+        serve=serve and mailbox is not None,
     )
     return await Run(world, job, plan, run_options).go()

@@ -1,0 +1,138 @@
+"""How ``shoal chat`` reaches the workers of an active run on this machine: through files in its folder.
+
+chat/               exists while workers take prompts
+  NAME/             one answer; locked by the command that waits for it, and deleted afterwards
+    prompt.json
+    replies.jsonl   created by the worker that has taken the prompt
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from shoal.errors import ShoalError
+from shoal.models.decoding import Prompt
+from shoal.runtime.launch.credentials import is_going_on
+from shoal.runtime.worker.chat import Reply
+from shoal.utils.files import locked, write_whole
+
+FOLDER, PROMPT, REPLIES = "chat", "prompt.json", "replies.jsonl"
+POLL_S = 0.02
+
+
+class NoAnswer(ShoalError):
+    """The workers of a run could not complete an answer."""
+
+    code = "peer"
+    exit_status = 3
+
+
+class FolderMailbox:
+    """A worker's side; see `shoal.runtime.worker.chat.Mailbox`. No file error ends the run."""
+
+    def __init__(self, run: Path) -> None:
+        self._root = run / FOLDER
+        self._taken: Path | None = None
+
+    def __enter__(self) -> FolderMailbox:
+        with suppress(OSError):
+            self._root.mkdir(exist_ok=True)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        with suppress(OSError):  # a command may still be reading its replies
+            self._root.rmdir()
+
+    def take(self) -> Prompt | None:
+        with suppress(OSError):
+            for folder in sorted(self._root.iterdir()):
+                self._taken = folder
+                if (folder / PROMPT).exists() and self.wanted():
+                    with suppress(FileExistsError):  # another worker of this machine has it
+                        (folder / REPLIES).touch(exist_ok=False)
+                        return self._read(folder / PROMPT)
+        return None
+
+    def _read(self, file: Path) -> Prompt | None:
+        try:
+            return TypeAdapter(Prompt).validate_json(file.read_bytes())
+        except ValueError:
+            self.reply(Reply(error="the workers cannot read the prompt; they may run another version of Shoal"))
+            return None
+
+    def reply(self, reply: Reply) -> None:
+        assert self._taken is not None
+        with suppress(OSError), (self._taken / REPLIES).open("a", encoding="utf-8") as file:
+            file.write(json.dumps(asdict(reply)) + "\n")
+
+    def wanted(self) -> bool:
+        """Also deletes the files of a command that was killed."""
+        assert self._taken is not None
+        with suppress(OSError):
+            if is_going_on(self._taken):
+                return True
+            shutil.rmtree(self._taken)
+        return False
+
+
+def is_open(run: Path) -> bool:
+    """Whether workers of this machine take prompts for the run in this folder."""
+    return (run / FOLDER).is_dir() and is_going_on(run)
+
+
+def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) -> Iterator[Reply]:
+    """The replies of the run's workers, up to the last token. Closing the iterator cancels the answer.
+
+    Args:
+        within: the longest wait for a reply, in seconds.
+        alive: whether the workers still run.
+
+    Raises:
+        NoAnswer: they report a failure, end, or stay silent.
+    """
+    ended = NoAnswer("the run's workers ended before the answer was complete")
+    try:
+        folder = Path(tempfile.mkdtemp(prefix=f"{time.time_ns()}-", dir=run / FOLDER))
+    except FileNotFoundError:
+        raise ended from None
+    except OSError as error:
+        raise NoAnswer(f"{run / FOLDER} cannot be written: {error.strerror}") from error
+    try:
+        with locked(folder):
+            write_whole(folder / PROMPT, json.dumps(asdict(prompt)))
+            for line in _lines(folder / REPLIES, within, alive):
+                reply = Reply(**json.loads(line))
+                if reply.error:
+                    raise NoAnswer(reply.error)
+                yield reply
+                if reply.ending:
+                    return
+        raise ended
+    except FileNotFoundError:
+        raise ended from None
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _lines(file: Path, within: float, alive: Callable[[], bool]) -> Iterator[bytes]:
+    """The complete lines of a file that grows, until its writer has ended."""
+    done, until, running = 0, time.monotonic() + within, True
+    while running:
+        running = alive()
+        with suppress(FileNotFoundError), file.open("rb") as content:
+            content.seek(done)
+            for line in content.read().split(b"\n")[:-1]:
+                yield line
+                done, until = done + len(line) + 1, time.monotonic() + within
+        if time.monotonic() > until:
+            raise NoAnswer(f"the run's workers have not replied for {within:g} s (run.wait_deadline)")
+        time.sleep(POLL_S)

@@ -1,0 +1,226 @@
+"""Answers through the stages of a run equal those of `transformers` on its export, and leave training as it was."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from runtime.worker.test_module_stages import plan_of
+from runtime.worker.test_published_stages import CONFIGS, DECODER, LORA, SMALL, published
+from runtime.worlds.clusters import flat
+from shoal import cluster as clusters
+from shoal.core.world import Peer, World
+from shoal.errors import ShoalError
+from shoal.job import Job
+from shoal.models.decoding import Decoder, Prompt
+from shoal.runtime.worker import Outcome, RunFolder, placement, sampling, work
+from shoal.runtime.worker.chat import Reply
+from shoal.runtime.worker.export import export, newest
+from shoal.simulation.virtual.faults import Crash, Fault
+from shoal.simulation.virtual.simulation import Simulation
+
+transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
+peft = pytest.importorskip("peft", reason="needs shoal[hf]")
+
+PROMPT = Prompt(ids=tuple(b"a shoal"), max_tokens=8, context=32)
+LEARNS = ("run.steps=2", "run.sample=0", 'optimizer={name="adamw", lr=0.05}', "run.eval_batches=1")
+KINDS = {
+    **CONFIGS,
+    "bloom": ("bloom", {**SMALL, "tie_word_embeddings": False}),
+    "lfm2": ("lfm2", {**DECODER, "layer_types": ["conv", "full_attention"] * 2}),
+}
+IN_CI = ("llama", "gemma2", "bloom", "lfm2")
+
+
+@dataclass
+class User:
+    """A mailbox whose prompts are there once `ready` holds, and whose user gives up after `patience` tokens each."""
+
+    prompts: list[Prompt] = field(default_factory=list)
+    ready: Callable[[], bool] = lambda: True
+    patience: int = 1000
+    answers: list[list[Reply]] = field(default_factory=list)
+
+    def take(self) -> Prompt | None:
+        if not self.prompts or not self.ready():
+            return None
+        self.answers.append([])
+        return self.prompts.pop(0)
+
+    def reply(self, reply: Reply) -> None:
+        self.answers[-1] += [] if reply.waiting else [reply]
+
+    def wanted(self) -> bool:
+        return len(self.answers[-1]) < self.patience
+
+    @property
+    def done(self) -> bool:
+        last = self.answers[-1][-1:] if self.answers else []
+        return not self.prompts and any(reply.ending or reply.error or not self.wanted() for reply in last)
+
+    @property
+    def tokens(self) -> list[list[int | None]]:
+        return [[reply.token for reply in answer] for answer in self.answers]
+
+
+def lively(job_file: Path, folder: Path, kind: str, *more: str) -> Job:
+    """A job whose model has weights so large that every token depends on its context."""
+    name, settings = KINDS[kind]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(CONFIGS, kind, (name, {**settings, "init_std" if name == "opt" else "initializer_range": 0.5}))
+        return published(job_file, folder / "model", kind, *LEARNS, *more)
+
+
+def generated(model: Any, prompt: Prompt = PROMPT) -> list[int]:
+    ids = torch.tensor([prompt.ids])
+    settings = {"max_new_tokens": prompt.max_tokens, "do_sample": False, "eos_token_id": None}
+    return model.generate(input_ids=ids, attention_mask=torch.ones_like(ids), **settings)[0, ids.shape[1] :].tolist()
+
+
+def exported(job: Job, folder: RunFolder, step: int | None = None) -> Any:
+    out = export(job, newest(folder.checkpoints, step), folder.root / "out", layout="huggingface").path
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    if job.model.adapt.name == "none":
+        return load(out, dtype=torch.float32)
+    return peft.PeftModel.from_pretrained(load(job.model.pretrained, dtype=torch.float32), out)
+
+
+def serve(job: Job, folder: RunFolder, workers: int, user: User) -> Simulation:
+    """Train, then answer the prompts of `user` at the second worker."""
+    plan, kinds = plan_of(job, workers), list[str]()
+    user.ready = lambda: "serving" in kinds
+
+    def program(world: World) -> Any:
+        mailbox = user if world.me == plan.peers[1] else User()
+        how = {"mailbox": mailbox, "serve": True, "tell": lambda report: kinds.append(report.kind)}
+        return work(world, job, plan, folder=folder, should_stop=lambda: user.done or world.now() > 60, **how)
+
+    simulation = Simulation(clusters.local(workers, islands=2), seed=0, threads=1)
+    simulation.run(program, peers=plan.peers)
+    return simulation
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", [pytest.param(k, marks=[] if k in IN_CI else [pytest.mark.slow]) for k in KINDS])
+def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
+    job_file: Path, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, folder, decoders = lively(job_file, tmp_path, kind, LORA), RunFolder(tmp_path / "run").make(), []
+    monkeypatch.setattr(sampling, "Decoder", lambda *args: decoders.append(Decoder(*args)) or decoders[-1])
+    simulation = serve(job, folder, 3, user := User([PROMPT, replace(PROMPT, base=True)]))
+    model = exported(job, folder)
+    trained = generated(model)
+    with model.disable_adapter():
+        assert user.tokens == [trained, generated(model)] and trained != generated(model)
+    if kind == "lfm2":  # its convolutions have a state, so its stages recompute the context
+        return
+    held = [[n for n, layer in enumerate(d._cache.layers) if layer.keys.is_floating_point()] for d in decoders[:3]]
+    assert [n for stage in held for n in stage] == [0, 1, 2, 3] and max(map(len, held)) < 4
+    spans = [span for trace in simulation.traces.values() for span in trace.spans if span.lane == "send"]
+    later = [span.args["bytes"] for span in spans if span.name == "chat-pass" and span.args["part"][2]]
+    assert max(later) == 4 * SMALL["hidden_size"]  # one token in float32
+
+
+@pytest.mark.system
+def test_a_fully_trained_model_answers_and_bad_prompts_do_not_end_the_run(job_file: Path, tmp_path: Path) -> None:
+    job, folder = lively(job_file, tmp_path, "gpt2"), RunFolder(tmp_path / "run").make()
+    too_long = replace(PROMPT, ids=(1,) * 40, context=64)  # for its table of 32 positions
+    serve(job, folder, 2, user := User([replace(PROMPT, base=True), replace(PROMPT, ids=(256,)), too_long, PROMPT]))
+    errors = [answer[-1].error for answer in user.answers]
+    assert "base model" in errors[0] and "vocabulary" in errors[1] and "IndexError" in errors[2]
+    assert user.tokens[3] == generated(exported(job, folder))
+
+
+CLUSTER = flat(4, latency=1e-2, bandwidth=2e6, flops=1e6, memory_bandwidth=2e8)
+A, B, C, D = CLUSTER.peers
+
+
+@dataclass
+class Pool:
+    """Three stages and a spare, the member `D`."""
+
+    job: Job
+    root: Path
+    outcomes: dict[Peer, Outcome] = field(default_factory=dict)
+    serving_since: float = 0.0
+
+    def run(self, users: dict[Peer, User], *, server: Peer = "", faults: Sequence[Fault] = (), **how: Any) -> Pool:
+        plan = placement.planned(self.job, replace(CLUSTER, devices=CLUSTER.devices[:3]))
+
+        async def program(world: World) -> None:
+            def tell(report: Any) -> None:
+                self.serving_since = self.serving_since or world.now() * (report.kind == "serving")
+
+            def should_stop() -> bool:
+                assert world.now() < 300, "the run does not end"
+                return world.me == server and all(user.done for user in users.values())
+
+            settings = {"mailbox": users.get(world.me, User()), "serve": world.me == server, "cluster": CLUSTER, **how}
+            folder = RunFolder(self.root / world.me).make()
+            self.outcomes[world.me] = await work(
+                world, self.job, plan, folder=folder, tell=tell, should_stop=should_stop, **settings
+            )
+
+        deadlines: dict[str, Any] = {"peer_deadline": 0.5, "wait_deadline": 60.0}
+        Simulation(CLUSTER, faults=faults, open=True, seed=0, threads=1, **deadlines).run(program, peers=CLUSTER.peers)
+        return self
+
+    def model(self, step: int | None = None) -> Any:
+        return exported(self.job, RunFolder(self.root / A), step)
+
+
+@pytest.fixture
+def pooled(job_file: Path, tmp_path: Path) -> Job:
+    return lively(job_file, tmp_path, "llama", LORA, "run.steps=4", "run.checkpoint_every=1", "run.keep=4")
+
+
+@pytest.mark.system
+def test_members_and_spares_get_answers_between_steps_and_training_is_unchanged(pooled: Job, tmp_path: Path) -> None:
+    quiet = Pool(pooled, tmp_path / "quiet").run({})
+    begun = (tmp_path / "asked" / A / "checkpoints" / "step-00000001").exists
+    users = {peer: User([replace(PROMPT, ids=tuple(peer.encode()))], begun) for peer in (A, C, D)}
+    users[B] = User([replace(PROMPT, max_tokens=10**6)], begun, patience=2)
+    asked = Pool(pooled, tmp_path / "asked").run(users)
+    assert {p: o.digest for p, o in asked.outcomes.items()} == {p: o.digest for p, o in quiet.outcomes.items()}
+    assert asked.outcomes[A].seconds < quiet.outcomes[A].seconds + 100  # the abandoned answer was cancelled
+    for peer in (A, C, D):
+        (answer,) = users[peer].answers
+        wanted = generated(asked.model(answer[0].step), replace(PROMPT, ids=tuple(peer.encode())))
+        assert users[peer].tokens == [wanted] and 0 < answer[0].step < 4
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("server", [D, pytest.param(A, marks=pytest.mark.slow)])
+def test_a_pool_serves_after_its_last_step_survives_a_failure_and_resumes_to_serve(
+    pooled: Job, tmp_path: Path, server: Peer
+) -> None:
+    pool = Pool(pooled, tmp_path / "first")
+    pool.run({server: (user := User([PROMPT], lambda: pool.serving_since > 0))}, server=server)
+    wanted = generated(pool.model())
+    assert user.tokens == [wanted] and sorted(pool.outcomes) == [A, B, C, D]
+
+    hurt, long = Pool(pooled, tmp_path / "hurt"), replace(PROMPT, max_tokens=200)
+    user = User([long, PROMPT], lambda: hurt.serving_since > 0)
+    hurt.run({server: user}, server=server, faults=[Crash(peer=B, at=pool.serving_since + 5)])
+    broken, again = user.answers
+    assert len(broken) > 1 and broken[-1].error.startswith(f"{B} failed during the answer")
+    assert [reply.token for reply in again] == wanted
+
+    resumed = Pool(pooled, tmp_path / "first").run({C: (user := User([PROMPT]))}, server=server, resume=True)
+    assert user.tokens == [wanted] and resumed.outcomes[C].step == 4
+
+
+@pytest.mark.system
+def test_a_failed_stage_of_a_fixed_run_is_named(job_file: Path, tmp_path: Path) -> None:
+    job = lively(job_file, tmp_path, "llama", LORA)
+    cluster, user = replace(CLUSTER, devices=CLUSTER.devices[:2]), User([replace(PROMPT, max_tokens=10**6)])
+    plan = placement.planned(job, cluster)
+    simulation = Simulation(cluster, faults=[Crash(peer=B, at=5.0)], seed=0, threads=1)
+    with pytest.raises(ShoalError):
+        simulation.run(lambda w: work(w, job, plan, mailbox=user if w.me == A else User(), last_step=-1, serve=True))
+    assert user.answers[0][-1].error.startswith(f"{B} failed during the answer")
