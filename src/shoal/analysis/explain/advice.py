@@ -11,6 +11,7 @@ from statistics import median
 from shoal.analysis.explain.causes import Cause, workers_of
 from shoal.analysis.explain.change import (
     Change,
+    has_stages,
     replanned,
     with_codec,
     with_device,
@@ -23,10 +24,14 @@ from shoal.cluster import Cluster
 from shoal.core.world import Peer
 from shoal.errors import ShoalError
 from shoal.job.stored import load_stored
+from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.utils.units import FLOPS, WrongValueError
 
 LEAST = 0.03
 """Smaller gains are not reported."""
+
+TOLERANCE = 0.01
+"""A change that the planner expects to lengthen a step by more than this fraction is not advised."""
 
 SLOWER = 1.2
 """A device counts as slow if the others are faster by more than this factor."""
@@ -67,12 +72,29 @@ def advise(replayer: Replayer, causes: Sequence[Cause]) -> list[Advice]:
                 blocks = len(change.case.plan.blocks) / len(replayer.as_it_was.plan.blocks)
                 left -= _handling(replayer) * max(0.0, 1.0 - blocks)
                 cause = "small buckets" if blocks < 1.0 else "large buckets"
-            if 1.0 - left >= LEAST:
+            if 1.0 - left >= LEAST and (cause == "slow device" or _planner_agrees(replayer.as_it_was, change)):
                 step_s = replayer.recorded.step_s * left
                 if change.case.measured and change.file == "cluster.toml":
                     change = replace(change, lines="")
                 found.append(Advice(cause=cause, change=change, step_s=step_s, gain=1.0 - left))
     return sorted(found, key=lambda advice: -advice.gain)
+
+
+def _planner_agrees(before: Case, change: Change) -> bool:
+    """Whether `shoal plan` would not predict a longer step for the changed job, on the links that the run had.
+
+    The planner does not know that a device was slower than declared, so it has no say in changes that address this.
+
+    Raises:
+        ShoalError: the planner refuses the changed job, which may not fit into memory.
+    """
+    if change.file != "job.toml":
+        return True
+    after = change.case
+    if after.plan.schedule != before.plan.schedule:  # the replay kept the cuts, but the next run would not
+        after = replanned(before, after.job)
+    old_s, new_s = (rehearsed(case.job, before.cluster, case.plan).step_s for case in (before, after))
+    return new_s <= (1.0 + TOLERANCE) * old_s
 
 
 def _handling(replayer: Replayer) -> float:
@@ -110,13 +132,13 @@ def _ideas(replayer: Replayer, causes: Sequence[Cause]) -> Iterator[Found]:
     if transfers >= LEAST:
         for a, b in _critical_links(case, causes)[:3]:
             yield "slow link", lambda a=a, b=b: with_link(case, a, b, "2x")
-        codec = "rotated" if case.plan.pipelined and case.job.model.pretrained else "int8"
+        codec = "rotated" if has_stages(case.plan) and case.job.model.pretrained else "int8"
         yield "slow link", lambda: with_codec(case, codec)
-    if case.plan.pipelined:
+    if has_stages(case.plan):
         for name in ("1f1b", "zero-bubble"):
             if name != case.plan.schedule:
                 yield "idle stages", lambda name=name: with_schedule(case, name)
-    elif transfers >= LEAST and not case.elastic:  # elastic runs use the default bucket size
+    elif transfers >= LEAST and not (case.elastic or case.plan.pipelined):  # those use the default bucket size
         yield "buckets", lambda: with_keys(case, folder, [AUTO_BUCKET])
 
 
@@ -146,23 +168,8 @@ def _devices(replayer: Replayer, transfers: float) -> Iterator[Found]:
     if case.plan.pipelined:
         ratios = {peer: _slowness(replayer, peer) for peer in measured}
         slow = [peer for peer in ratios if ratios[peer] > SLOWER * median(ratios.values())]
-
-        def repartitioned() -> Change:
-            job, cluster = case.job, as_measured(replayer)
-            name = "op-fence" if job.plan.name in STATIC_PLANNERS else job.plan.name
-            job = job.model_copy(update={"plan": type(job.plan).model_validate({**_kept(job.plan), "name": name})})
-            made = replanned(replace(case, cluster=cluster), job)
-            back = replace(made, cluster=case.cluster)  # the replay already scales the durations
-            if slow:
-                lines = "\n".join(f'speed = "{FLOPS.show(measured[peer])}"  # of {peer}' for peer in slow)
-                return Change(
-                    what=f"stages planned for the measured speed of {', '.join(slow)}", case=back, lines=lines
-                )
-            return Change(
-                what=f"stages planned by {name}", case=back, file="job.toml", lines=f'[plan]\nname = "{name}"'
-            )
-
-        yield ("slow device" if slow else "slow link" if transfers > 0.5 else "unbalanced cut"), repartitioned
+        cause = "slow device" if slow else "slow link" if transfers > 0.5 else "unbalanced cut"
+        yield cause, lambda: _repartitioned(replayer, slow)
         return
     for peer, speed in measured.items():
         usual = median(other for name, other in measured.items() if name != peer) if len(measured) > 1 else speed
@@ -170,6 +177,23 @@ def _devices(replayer: Replayer, transfers: float) -> Iterator[Found]:
             yield "slow device", lambda peer=peer, times=usual / speed: with_device(case, peer, times)
     if max(measured.values()) > SLOWER * min(measured.values()) and not case.elastic:  # elastic runs do this anyway
         yield "slow device", lambda: _shared_out(replayer, measured)
+
+
+def _repartitioned(replayer: Replayer, slow: Sequence[Peer]) -> Change:
+    """Plan the stages again: with a planner that searches if the job's does not, or else for the measured speeds."""
+    case, before = replayer.as_it_was, replayer.as_it_was.job.plan
+    name = "op-fence" if before.name in STATIC_PLANNERS else before.name
+    job = case.job.model_copy(update={"plan": type(before).model_validate({**_kept(before), "name": name})})
+    if name != before.name and not slow:
+        lines = f'[plan]\nname = "{name}"'
+        return Change(what=f"stages planned by {name}", case=replanned(case, job), file="job.toml", lines=lines)
+    made, measured = replanned(replace(case, cluster=as_measured(replayer)), job), speeds(replayer)
+    by = "" if name == before.name else f" by {name}"
+    return Change(
+        what=f"stages planned{by} for the measured speed of {', '.join(slow) or 'each device'}",
+        case=replace(made, cluster=case.cluster),  # the replay already scales the durations
+        lines="\n".join(f'speed = "{FLOPS.show(measured[peer])}"  # of {peer}' for peer in measured),
+    )
 
 
 def _kept(table: object) -> dict[str, object]:

@@ -168,6 +168,11 @@ def with_device(case: Case, peer: str, times: float) -> Change:
 # ---------------------------------------------------------------------------------------------------------- job
 
 
+def has_stages(plan: Plan) -> bool:
+    """Whether a replica spans several devices. A pipeline planner may also give each device the whole model."""
+    return any(len({*route.devices}) > 1 for route in plan.routes)
+
+
 def with_codec(case: Case, name: str) -> Change:
     """Use the codec `name`: between the stages of a pipeline, or else for synchronisation."""
     try:
@@ -175,7 +180,7 @@ def with_codec(case: Case, name: str) -> Change:
     except ValueError as error:
         raise WrongValueError(str(error), "see `shoal list compress`") from None
     job, plan = case.job, case.plan
-    if plan.pipelined:
+    if has_stages(plan):
         job = job.model_copy(update={"compress": type(job.compress).model_validate({"name": name})})
         micro = plan.micro or job.batch.micro
         plan = replace(plan, codecs=link_codecs.codecs(job, case.cluster, plan.routes, micro))
@@ -191,22 +196,22 @@ def with_codec(case: Case, name: str) -> Change:
     if case.elastic:  # keep the options that the members chose
         algorithm, options = registry.split(plan.sync[0].mixing)
         choice = replace(choice, mixing=algorithm, options={k: v for k, v in options.items() if k != "codec"})
-    return Change(
-        what=f"codec {name}",
-        case=replace(case, job=choice.job(job), plan=plan_of(job, case.cluster, plan, choice), same=False),
-        file="job.toml",
-        lines=f'[mixing]\ncodec = "{name}"',
-    )
+    if plan.pipelined:  # with cheaper synchronisation, the planner may choose another plan
+        changed = replanned(case, choice.job(job))
+    else:
+        changed = replace(case, job=choice.job(job), plan=plan_of(job, case.cluster, plan, choice), same=False)
+    return Change(what=f"codec {name}", case=changed, file="job.toml", lines=f'[mixing]\ncodec = "{name}"')
 
 
 def with_schedule(case: Case, name: str) -> Change:
     """Use the pipeline schedule `name`."""
     registry.strategy("schedule", name)
-    if not case.plan.pipelined:
+    if not has_stages(case.plan):
         raise WrongValueError("only a pipeline has a schedule", "try another algorithm instead: mixing.name=gossip")
+    job = case.job.model_copy(update={"plan": case.job.plan.model_copy(update={"schedule": name})})
     return Change(
         what=f"schedule {name}",
-        case=replace(case, plan=replace(case.plan, schedule=name), same=False),
+        case=replace(case, job=job, plan=replace(case.plan, schedule=name), same=False),
         file="job.toml",
         lines=f'[plan]\nschedule = "{name}"',
     )

@@ -76,6 +76,7 @@ class Replayer:
             self.step_s = step_s if self.links_measured else self._replay_on(prepared.cluster)
         self.pace = {at: measured / predicted for at, (measured, predicted) in self._sums.items() if predicted}
         """(peer, (lane, name)) → recorded time divided by the time that the cluster predicts."""
+        self._paces = dict(self.pace)
 
     def _replay_on(self, cluster: Cluster) -> float:
         """Adopt `cluster` as the run's, and return the replayed step time."""
@@ -134,6 +135,19 @@ class Replayer:
                 found[span.lane, span.name].append(span.stop - span.start)
         return found
 
+    def _pace_of(self, peer: Peer, key: Key) -> float:
+        """`pace`, also for a computation that the run did not have, such as one half of a split backward pass.
+
+        It gets the pace of those most like it. Its predicted time would credit the change with a faster device.
+        """
+        if (peer, key) not in self._paces:
+            lane, stem = key[0], key[1].partition("-")[0]
+            in_lane = {name: sums for (who, (at, name)), sums in self._sums.items() if who == peer and at == lane}
+            alike = [sums for name, sums in in_lane.items() if name.partition("-")[0] == stem] or in_lane.values()
+            measured, predicted = sum(sums[0] for sums in alike if sums[1]), sum(sums[1] for sums in alike)
+            self._paces[peer, key] = measured / predicted if predicted else 1.0
+        return self._paces[peer, key]
+
     def _paced(self, peer: Peer, case: Case) -> Callable[[Seconds], Seconds]:
         durations, faster = self._durations.get(peer, {}), case.faster.get(peer, 1.0)
         counts = defaultdict[Key, int](int)
@@ -151,7 +165,7 @@ class Replayer:
                 return measured / faster
 
             def by_name(work: Work, start: float) -> float:
-                return seconds(work, start) * self.pace.get((peer, (work.lane, work.label)), 1.0) / faster
+                return seconds(work, start) * self._pace_of(peer, (work.lane, work.label)) / faster
 
             lasts = one_by_one if case.same else by_name
             return lambda work, start: lasts(work, start) + self._handling.computation_s
