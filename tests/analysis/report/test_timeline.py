@@ -35,7 +35,12 @@ def test_timeline_merges_what_peers_left(tmp_path: Path) -> None:
     assert {e["args"]["name"] for e in events if e["name"] == "process_name"} == {"a", "b"}
     assert [(e["name"], e["ts"], e["dur"]) for e in events if e["ph"] == "X"] == [("forward", 0.0, 250_000.0)] * 2
     assert [e["name"] for e in events if e["ph"] == "i"] == ["step", "step"]
-    assert out["otherData"] == {"dropped spans": {"a": 7}}
+    assert out["otherData"] == {
+        "dropped spans": {"a": 7},
+        "clocks": {"a": {"aligned": True, "offset_s": 0, "drift": 0, "error_s": 0}, "b": {"aligned": False}},
+    }
+    labels = [e["args"]["labels"] for e in events if e["name"] == "process_labels"]
+    assert labels == ["reference clock", "clock not aligned"]
     assert sorted(p.name for p in tmp_path.iterdir()) == ["checkpoints", "events", "spans", "timeline.json"]
 
 
@@ -47,7 +52,31 @@ def test_timeline_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
             write_spans(file, [Span(peer, "compute", "forward", float(n), n + 0.5) for n in range(3)])
     out = json.loads(write_timeline(folder, ["a", "b"]).read_text())
     assert sum(event["ph"] == "X" for event in out["traceEvents"]) == 4
-    assert out["otherData"] == {"dropped spans": {"a": 1, "b": 1}}
+    assert out["otherData"]["dropped spans"] == {"a": 1, "b": 1}
+
+
+@pytest.mark.parametrize("simulated", [False, True])
+def test_a_late_and_drifting_clock_is_corrected(tmp_path: Path, simulated: bool) -> None:
+    """Every ten seconds the workers send each other a message, which takes a millisecond."""
+    folder = RunFolder(tmp_path).make()
+    for peer, other, offset, rate in (("a", "b", 0.0, 1.0), ("b", "a", 0.7, 1.0001)):
+        log, spans = EventLog(folder.events(peer), session="s"), []
+        for step in range(20):
+            start, stop = (offset + rate * at for at in (10.0 * step, 10.0 * step + 0.001))
+            spans += [Span(peer, "send", "mix", start, stop, {"to": other, "step": step})]
+            spans += [Span(peer, "wait", "mix", start, stop, {"from": other, "step": step})]
+            log(Event(peer, "step", stop, {"step": step}))
+        log.close()
+        with folder.spans(peer).open("w") as file:
+            write_spans(file, spans)
+    out = json.loads(write_timeline(folder, ["a", "b"], simulated=simulated).read_text())
+    a, b = ([e["ts"] / 1e6 for e in out["traceEvents"] if e["pid"] == pid and "ts" in e] for pid in (1, 2))
+    if simulated:
+        assert b[0] == pytest.approx(0.7) and "otherData" not in out
+        return
+    assert len(b) == 60 and b == pytest.approx(a, abs=1e-4)
+    found = out["otherData"]["clocks"]["b"]
+    assert (found["offset_s"], found["drift"]) == pytest.approx((-0.7, -1e-4), rel=0.01)
 
 
 def _refuse(constant: str) -> None:
