@@ -1,11 +1,14 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from shoal.analysis.explain.advice import TOLERANCE
 
 Shoal = Callable[..., Any]
 
@@ -101,3 +104,63 @@ def test_other_blocks_are_proposed(shoal: Shoal, simulated: Callable[..., str], 
     more = ("--set", f"mixing.bucket={bucket}", "--set", "model.args={width=32, layers=3, heads=1}")
     found = json.loads(shoal("explain", simulated("40 Mbps", *more), "--json").out)
     assert {a["cause"]: a["lines"] for a in found["advice"]}[cause] == 'mixing.bucket = "auto"'
+
+
+def test_the_log_and_the_report_show_the_plan(shoal: Shoal, tiny_job: Path) -> None:
+    Path("cluster.toml").write_text(CLUSTER.format(between="1 Gbps"))
+    stages = ("--set", "plan.name=even", "--set", "batch.micro=3")
+    log = shoal("simulate", "job.toml", "--cluster", "cluster.toml", *SETTINGS, *stages).out
+    page = Path(json.loads(shoal("report", "runs/tiny-virtual/1", "--json").out)["path"]).read_text()
+    assert all("pipeline of 3 stages; 1f1b, micro-batches of 3" in text for text in (log, page))
+    (route,) = json.loads(Path("runs/tiny-virtual/1/plan.json").read_text())["routes"]
+    for stage in route["segments"]:
+        layers = " to ".join(dict.fromkeys((stage["layers"][0], stage["layers"][-1])))
+        assert re.search(rf"\n  {stage['device']} +{re.escape(layers)} +12\n", log)
+        assert f"<td>{stage['device']}</td><td>{layers}</td><td>12</td>" in page
+
+
+def declare_faster_devices(run: str) -> None:
+    """Real devices attain a fraction of the speed in their cluster file."""
+    file = Path(run, "cluster.toml")
+    text = re.sub(r"(?m)^speed = .*$", 'speed = "4 GFLOP/s"', file.read_text())
+    assert text != file.read_text()
+    file.write_text(text)
+
+
+def test_a_split_backward_pass_runs_at_the_measured_speed(shoal: Shoal, simulated: Callable[..., str]) -> None:
+    stages = ("1 Gbps", "--set", "plan.name=even", "--set", "batch.micro=3")
+    before, after = simulated(*stages), simulated(*stages, "--set", "plan.schedule=zero-bubble")
+    truth = json.loads(shoal("explain", after, "--what-if", "device 0 at 1x", "--json").out)
+    declare_faster_devices(before)
+    found = json.loads(shoal("explain", before, "--what-if", "schedule zero-bubble", "--json").out)
+    assert found["what_if"][0]["step_s"] == pytest.approx(truth["step_s"], rel=0.03)
+
+
+def test_whole_copies_from_a_pipeline_planner_are_shown_and_get_no_schedule(shoal: Shoal, tiny_job: Path) -> None:
+    Path("cluster.toml").write_text(CLUSTER.format(between="10 Gbps").replace('"1 GFLOP/s"', '"0.01 GFLOP/s"'))
+    ran = shoal("simulate", "job.toml", "--cluster", "cluster.toml", "--recipe", "fusionllm", *SETTINGS)
+    assert "plan: 3 replicas of the whole model" in ran.out
+    declare_faster_devices("runs/tiny-virtual/1")
+    found = json.loads(shoal("explain", "runs/tiny-virtual/1", "--json").out)
+    assert "idle stages" not in [advice["cause"] for advice in found["advice"]]
+    refused = shoal("explain", "runs/tiny-virtual/1", "--what-if", "schedule zero-bubble")
+    assert refused.status == 2 and "only a pipeline" in refused.err
+    assert shoal("explain", "runs/tiny-virtual/1", "--what-if", "codec int8").status == 0
+
+
+def test_no_advice_contradicts_the_planner(
+    shoal: Shoal, simulated: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Even a replay that favours every change must not advise one for which `shoal plan` predicts a longer step."""
+    stages = ("--set", "plan.name=even", "--set", "batch.micro=4", "--set", "batch.size=12")
+    run = simulated("1 Gbps", *stages, "--set", "plan.schedule=zero-bubble")
+    predicted = {}
+    for name in ("zero-bubble", "1f1b"):
+        ran = shoal(
+            "plan", "job.toml", "--cluster", "cluster.toml", *stages, "--set", f"plan.schedule={name}", "--json"
+        )
+        predicted[name] = json.loads(ran.out)["prediction"]["step_s"]
+    assert predicted["1f1b"] > (1 + TOLERANCE) * predicted["zero-bubble"]
+    monkeypatch.setattr("shoal.analysis.explain.Replayer.left", lambda self, case: 0.5)
+    advised = [advice["what"] for advice in json.loads(shoal("explain", run, "--json").out)["advice"]]
+    assert "stages planned by op-fence" in advised and "schedule 1f1b" not in advised

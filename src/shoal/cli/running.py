@@ -15,6 +15,8 @@ from rich.console import Console
 
 from shoal.analysis.report import Metrics, Progress, display, summarize, write_timeline
 from shoal.analysis.report.measured import pace_debts
+from shoal.analysis.report.memory import above_plan, peak_memory
+from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
 from shoal.analysis.report.progress import UNPRINTED, Live, json_line
 from shoal.analysis.report.summary import World
@@ -22,6 +24,7 @@ from shoal.cli.waiting import Heartbeat
 from shoal.core.state.checkpoint import latest
 from shoal.errors import PeerLost, ShoalError, UserError
 from shoal.runtime.launch.forkserver import ForkServer
+from shoal.runtime.launch.log_reader import SIMULATED
 from shoal.runtime.launch.logs import EventLog, last_session, read_events, write_spans
 from shoal.runtime.launch.messages import Failure, failure
 from shoal.runtime.launch.prepare import Prepared
@@ -30,6 +33,7 @@ from shoal.runtime.launch.ranks import RankInfo
 from shoal.runtime.launch.signals import StopSignals
 from shoal.runtime.launch.torchrun import Make, assemble
 from shoal.runtime.worker import Outcome, Report
+from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
@@ -67,7 +71,7 @@ class Watching:
         self._stack.enter_context(self._display)
         if not isinstance(self._display, Live):  # a live display has its own animation
             self._stack.enter_context(self._heartbeat)
-        for line in (_opening_line(self._prepared), *codec_lines(self._prepared.plan)):
+        for line in (_opening_line(self._prepared), *_plan_lines(self._prepared), *codec_lines(self._prepared.plan)):
             self._display.note(line)
         return self
 
@@ -94,7 +98,7 @@ class Watching:
         """Write the timeline and the summary, show the summary, and return `status`."""
         folder, peers = self._prepared.folder, self._prepared.workers
         with _reporting_write_errors(folder.timeline):
-            write_timeline(folder, peers)
+            write_timeline(folder, peers, simulated=self._shown.world in SIMULATED)
         logs = last_session({peer: read_events(folder.events(peer)) for peer in peers})
         if not outcomes:  # the leader's last report may be some steps old
             steps = (e.fields["step"] + 1 for events in logs.values() for e in events if e.kind == "step")
@@ -115,6 +119,7 @@ class Watching:
             checkpoint=None if outcomes else _newest_checkpoint(self._prepared),
             command=self._shown.command + (f" --steps {self._shown.steps}" if status and self._shown.steps else ""),
             pace_debt=pace_debts(logs),
+            memory_above_plan=above_plan(self._prepared, peak_memory(logs)),
         )
         with _reporting_write_errors(folder.summary):
             summary.write(folder)
@@ -266,6 +271,16 @@ def _opening_line(prepared: Prepared) -> str:
         return said
     gpus = plural(prepared.gpus, "GPU")
     return f"{said}, {workers} workers share {gpus}" if workers > prepared.gpus else f"{said}, {gpus}"
+
+
+def _plan_lines(prepared: Prepared) -> list[str]:
+    """Who holds which layers. The members of a pooled run make their own plans, and report them."""
+    elastic = prepared.open or prepared.job.run.on_failure == "continue"
+    if elastic and is_pooled(prepared.job):
+        return []
+    if prepared.open and prepared.plan.experts is None:
+        return ["plan: every member holds the whole model"]
+    return plan_log_lines(prepared.plan)
 
 
 def _newest_checkpoint(prepared: Prepared) -> str | None:

@@ -17,6 +17,8 @@ from shoal.analysis.report.explaining import explanation_lines
 from shoal.analysis.report.page import document, gather, write_page
 from shoal.analysis.report.page.element import html, tag
 from shoal.analysis.report.page.thinning import kept
+from shoal.analysis.report.summary import Summary
+from shoal.cli.running import Shown, Watching
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.hosting import begin
@@ -141,7 +143,7 @@ def test_the_page_has_the_figures_of_the_logs(folder: RunFolder) -> None:
     assert held_out["values"] == [None] * 29 + [3.25]
     assert page.charts["loss"]["seconds"] == [n + 1.0 for n in range(30)]
     median, slowest = page.charts["step"]["curves"][:2]
-    assert page.charts["step"]["steps"] == list(range(3, 30))
+    assert page.charts["step"]["steps"] == list(range(4, 31))
     assert median["values"] == slowest["values"] == pytest.approx([1.0] * 27)
     told = gather(folder)
     # 12 MB each way in 30 s over 1 MB/s
@@ -192,7 +194,7 @@ def test_the_page_loads_nothing(folder: RunFolder) -> None:
 def test_an_empty_run_has_a_page(folder: RunFolder) -> None:
     page = page_of(folder)
     assert "0 of 30" in page.text and "killed, or still running" in page.text
-    assert "This run has logged no losses." in page.text and page.charts == {"loss": None, "step": None}
+    assert "This run has logged no losses." in page.text and page.charts == dict.fromkeys(("loss", "accuracy", "step"))
 
 
 def test_one_worker_alone_has_a_page(folder: RunFolder) -> None:
@@ -227,7 +229,7 @@ def test_who_came_left_and_was_lost_is_told(folder: RunFolder) -> None:
     with folder.spans("a").open("a") as file:
         file.write('{"lane":"send","name":"x","start":6.1,"stop":6.2,"args":{"to":"node-c","bytes":5000,"step":6}}\n')
     page = page_of(folder)
-    assert "came node-c" in page.text and "peer node-c, step 8, why silent" in page.text
+    assert "node-c joined" in page.text and "peer node-c, step 8, why silent" in page.text
     assert "elsewhere" in page.text and "5 kB" in page.text
 
 
@@ -246,7 +248,7 @@ def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.M
         came = {"at": 5.5, "kind": "members", "step": 5, "came": ["node-c"], "left": [], "again": 3}
         logged(made.folder, 30, came, peers=made.workers)
         page = page_of(made.folder)
-        assert "30 of 30" in page.text and "came node-c, again 3" in page.text
+        assert "30 of 30" in page.text and "node-c joined; 3 samples drawn again" in page.text
         assert all(f"{worker}\n1 s" in page.text for worker in made.workers)
         assert "node-c\n" not in page.text.partition("Workers")[2].partition("What happened")[0]
         heard = Spent(steps=20, step_s=1.5, computing_s=1.25, waiting_s={made.workers[0]: 0.125}, sent_bytes={})
@@ -264,6 +266,65 @@ def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.M
         assert re.search(rf"^node-c +1.25 s +0.125 s for {made.workers[0]}$", lines, re.MULTILINE)
         with pytest.raises(UserError, match="cannot be replayed"):
             explain(made.folder, what_if=["codec int8"])
+
+
+def test_the_page_has_the_terminals_figures_from_before_training_on(folder: RunFolder) -> None:
+    """The event logs begin at step 20, as after resuming; the terminal's loss is a mean of ten steps."""
+    logged(folder, 30)
+    for peer in ("a", "b"):
+        lines = folder.events(peer).read_text().splitlines(keepends=True)
+        folder.events(peer).write_text("".join(lines[21:]))
+    steps = [{"step": 10 * n, "loss": 4.2 - n / 3, "accuracy": n / 4, "sent_bytes": 5} for n in (1, 2, 3)]
+    evals = [{"step": 0, "loss": 4.5, "accuracy": 0.125}, {"step": 30, "loss": 3.25, "accuracy": 0.625}]
+    write(folder.metrics, [*({"kind": "step"} | s for s in steps), *({"kind": "eval"} | e for e in evals)])
+    folder.summary.write_text(json.dumps({"status": "done", "step": 30, "seconds": 33.3, "sent_bytes": 25e6}))
+    page = page_of(folder)
+    loss, accuracy = page.charts["loss"], page.charts["accuracy"]
+    assert loss["steps"] == [0, 10, *range(20, 31)]
+    assert loss["curves"][0]["values"][:4] == pytest.approx([None, 4.2 - 1 / 3, 4.2 - 2 / 3, 4 - 20 / 30])
+    assert loss["curves"][1]["values"] == [4.5, *[None] * 11, 3.25]
+    assert [curve["values"] for curve in accuracy["curves"]] == [[None, 25, 50, 75], [12.5, None, None, 62.5]]
+    for tile in (
+        "training loss\n3.2000\nsteps 21 to 30",
+        "held-out loss\n3.2500\n4.5000 before training",
+        "held-out accuracy\n62.5%\n12.5% before training",
+        "time\n33.3 s",
+        "sent\n25 MB",
+        "2 replicas of the whole model",
+        "a\nthe whole model\n3",
+    ):
+        assert tile in page.text, tile
+    assert not [attributes for _, attributes in page.tags if attributes.get("class") == "map"]
+
+
+def test_membership_changes_are_listed_once_and_marked(folder: RunFolder) -> None:
+    def members(step: int, peers: str, **more: Any) -> dict[str, Any]:
+        return {"at": step + 0.5, "kind": "members", "step": step, "peers": [*peers], **more}
+
+    lost = {"at": 9.0, "kind": "peer-lost", "peer": "c", "step": 9, "why": "silent"}
+    changes = [members(5, "abc", came=["c"]), lost, members(9, "ab", left=["c"], again=2)]
+    logged(folder, 30, *changes, members(12, "abc", came=["c"], again=2), members(20, "ab", left=["c"], again=2))
+    page = page_of(folder)
+    assert page.charts["loss"]["marks"] == page.charts["step"]["marks"] == [5, 9, 12, 20]
+    rows = "5|5.5 s|3|c joined|9|9.5 s|2|c was lost (silent); 2 samples drawn again"
+    rows += "|12|12.5 s|3|c joined|20|20.5 s|2|c left"
+    assert f"change|{rows}|Step time" in page.text.replace("\n", "|")
+
+
+def test_memory_above_the_plan_is_named_on_the_page_and_in_the_summary(folder: RunFolder) -> None:
+    plan = json.loads(folder.plan.read_text())
+    plan["prediction"], plan["costs"]["memory_bytes"] = None, 4e9
+    folder.plan.write_text(json.dumps(plan))
+    logged(folder, 30)
+    for peer, peak in (("a", 4.3e9), ("b", 5e9)):
+        with folder.events(peer).open("a") as log:
+            log.write(json.dumps({"at": 30.0, "kind": "memory", "host": 9e9, "before": 0, "device": peak}) + "\n")
+    Watching(gather(folder).prepared, Shown(world="virtual", command="shoal simulate")).finish({}, [], 0)
+    summary, page = Summary.read(folder), page_of(folder)
+    assert summary is not None
+    for text in ("\n".join(summary.lines()), page.text):
+        assert "b used 5 GB, more than the planned 4 GB" in text and "a used" not in text
+    assert page.text.count("above the plan") == 1
 
 
 def test_thinning_keeps_both_ends_and_every_peak() -> None:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from shoal.analysis.explain.epochs import epochs_of
 from shoal.analysis.report.lanes import Step, timed_steps, valid_spans
+from shoal.analysis.report.memory import peak_memory
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.summary import PACE_DEBT_LIMIT
 from shoal.analysis.steps import WARMUP, StepTable
@@ -105,9 +105,9 @@ def summarise(folder: RunFolder, logs: Logs | None = None) -> Measured:
         peers=logs.peers,
         steps=tuple(steps),
         losses={step: _losses(table, step) for step in table.with_loss},
-        held_out=reported(folder)[0] or _held_out_at_end(summary),
+        held_out=reported(folder).held_out or _held_out_at_end(summary),
         timed=timed,
-        memory=_memory(logs.events),
+        memory=peak_memory(logs.events),
         interrupted=table.interrupted(logs.prepared.job),
         spans=len(spans),
         empty_spans=sum(span.stop <= span.start for span in spans),
@@ -209,16 +209,3 @@ def _current(summary: Mapping[str, Any], steps: Sequence[int]) -> Mapping[str, A
 def _held_out_at_end(summary: Mapping[str, Any]) -> dict[int, float]:
     loss = summary.get("held_out_loss")
     return {int(summary.get("step", 0)): float(loss)} if isinstance(loss, int | float) else {}
-
-
-def _memory(logs: Mapping[str, Sequence[Event]]) -> dict[str, int]:
-    """Peak memory, without what the process held before it loaded the model."""
-    found: dict[str, int] = {}
-    for peer, events in logs.items():
-        for event in events:
-            if event.kind == "memory":
-                with suppress(KeyError, TypeError, ValueError):
-                    fields = event.fields
-                    taken = fields["device"] if "device" in fields else fields["host"] - fields["before"]
-                    found[peer] = max(int(taken), found.get(peer, 0))
-    return found

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from shoal.errors import UserError
@@ -66,17 +67,37 @@ class Metrics(ExitStack):
                 self._writer.add_scalar(f"{where}/{name}", value, step)
 
 
-def reported(folder: RunFolder) -> tuple[dict[int, float], int]:
-    """From ``metrics.jsonl``: step → held-out loss, and the bytes that all workers have sent so far."""
-    found, sent = dict[int, float](), 0
+@dataclass(slots=True)
+class Reported:
+    """The figures that the terminal showed, over all sessions of a run. Each maps the steps done to a value.
+
+    Training figures are means over all workers since the previous report.
+    """
+
+    training: dict[int, float] = field(default_factory=dict)
+    training_accuracy: dict[int, float] = field(default_factory=dict)
+    held_out: dict[int, float] = field(default_factory=dict)
+    held_out_accuracy: dict[int, float] = field(default_factory=dict)
+    sent_bytes: int = 0
+    """By all workers so far."""
+
+
+def reported(folder: RunFolder) -> Reported:
+    """Read ``metrics.jsonl``, skipping malformed lines."""
+    found = Reported()
+    series = {
+        "step": {"loss": found.training, "accuracy": found.training_accuracy},
+        "eval": {"loss": found.held_out, "accuracy": found.held_out_accuracy},
+    }
     with suppress(OSError):
         for line in objects(folder.metrics.read_bytes()):
             with suppress(ValueError, TypeError, KeyError):
-                if line["kind"] == "eval" and line["loss"] is not None:
-                    found[int(line["step"])] = float(line["loss"])
-                elif line["kind"] == "step":
-                    sent = int(line["sent_bytes"])
-    return found, sent
+                for name, values in series[line["kind"]].items():
+                    if line.get(name) is not None:
+                        values[int(line["step"])] = float(line[name])
+                if line["kind"] == "step":
+                    found.sent_bytes = int(line["sent_bytes"])
+    return found
 
 
 def _summary_writer() -> Any:

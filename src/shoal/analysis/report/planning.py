@@ -130,7 +130,7 @@ def constants(plan: Plan, cluster: Cluster) -> list[str]:
 
 
 def _table(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
-    done = {name: "; ".join(_done(plan, route, name)) for name in dict.fromkeys(s.device for s in route.segments)}
+    done = {name: "; ".join(stages_held(plan, route, name)) for name in dict.fromkeys(s.device for s in route.segments)}
     return [f"{route.name}: {text.plural(route.share, 'sample')} of a step", *_loads(plan, done, cluster)]
 
 
@@ -168,7 +168,7 @@ def _loads(plan: Plan, done: Mapping[str, str], cluster: Cluster) -> list[str]:
     return [f"  {line}" for line in table.lines()]
 
 
-def _done(plan: Plan, route: Route, device: str) -> Iterator[str]:
+def stages_held(plan: Plan, route: Route, device: str) -> Iterator[str]:
     """The layers of each stage of `device`, with its share of them in a tensor-parallel group."""
     for _, stage in groupby(range(len(route.segments)), key=route.stages.__getitem__):
         segments = [route.segments[k] for k in stage]

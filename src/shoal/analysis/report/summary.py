@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 from typing import Literal
 
+from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.progress import SAMPLE_NAMES, Progress
 from shoal.runtime.launch.messages import Failure
@@ -71,6 +72,7 @@ class Summary:
     train_accuracy: float | None = None
     held_out_accuracy: float | None = None
     samples_per_s: float | None = None
+    memory_above_plan: Excess = field(default_factory=dict)
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -87,7 +89,7 @@ class Summary:
 
     def lines(self) -> list[str]:
         """The summary for a terminal: a label and a text per line."""
-        rows = [*self._ending(), *self._learned(), *self._speed(), *self._files()]
+        rows = [*self._ending(), *self._learned(), *self._speed(), *self._memory(), *self._files()]
         rows += self._samples()
         rows += [("next" if n == 0 else "", command) for n, command in enumerate(self.next)]
         return [f"{label:<12}{text}".rstrip() for label, text in rows]
@@ -138,6 +140,9 @@ class Summary:
         speed = "" if rate is None else f"{count(rate)} {name or 'input token'}s/s including start-up, "
         return [("speed", f"{speed}{moved}"), *self._pace()]
 
+    def _memory(self) -> list[tuple[str, str]]:
+        return [("" if n else "memory", line) for n, line in enumerate(excess_lines(self.memory_above_plan))]
+
     def _pace(self) -> list[tuple[str, str]]:
         """A warning if this machine could not compute as fast as the devices in the cluster file."""
         slow = {peer: debt for peer, debt in self.pace_debt.items() if debt > PACE_DEBT_LIMIT}
@@ -174,6 +179,7 @@ def summarize(
     checkpoint: str | None = None,
     command: str,
     pace_debt: Mapping[str, float] | None = None,
+    memory_above_plan: Excess | None = None,
 ) -> Summary:
     """Combine `progress` with the workers' outcomes.
 
@@ -193,7 +199,7 @@ def summarize(
     seconds = max([progress.seconds, *(e.seconds for e in ends)])
     steps_per_s = max(0, step - progress.first_step) / seconds if seconds > 0 else 0.0
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
-    before = progress.held_out_before or reported(folder)[0].get(0)  # a resumed run has it from an earlier session
+    before = progress.held_out_before or reported(folder).held_out.get(0)  # from an earlier session, if resumed
     compared = status != "failed" and before is None and not progress.pretrained
     return Summary(
         name=name,
@@ -231,6 +237,7 @@ def summarize(
             else _next(status, folder, world, command, progress.steps, kept)
         ),
         pace_debt=pace_debt or {},
+        memory_above_plan=memory_above_plan or {},
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )

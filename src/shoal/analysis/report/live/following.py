@@ -62,8 +62,9 @@ class Follower:
             return "all"
         self._unseen |= news
         if news:
-            held_out, sent = reported(self.folder)
-            self.told = replace(self.told, held_out=held_out, sent_bytes=max(sent, self.told.sent_bytes))
+            figures = reported(self.folder)
+            sent = max(figures.sent_bytes, self.told.sent_bytes)
+            self.told = replace(self.told, reported=figures, held_out=figures.held_out, sent_bytes=sent)
         return "steps" if news else "nothing"
 
     def _begin(self) -> None:

@@ -1,46 +1,61 @@
-"""The data of a run's charts, in the form that ``page.js`` draws."""
+"""The data of a run's charts, in the form that ``page.js`` draws.
+
+A point's place is the number of steps done, as in the terminal, so 0 is before training.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping
 from typing import Any
 
 from shoal.analysis.report.page.content import Told
 from shoal.analysis.report.page.thinning import Curve, kept
 from shoal.analysis.report.progress import SAMPLE_NAMES
 
+MOST_MARKS = 100
+Points = Mapping[int, float]
+
 
 def loss_chart(told: Told) -> dict[str, Any] | None:
-    """Training and held-out loss; None in timing mode."""
-    steps = told.steps.with_loss
-    held_out = {done - 1: loss for done, loss in told.held_out.items()}
-    curves = {"training": [told.steps.loss(step) for step in steps], "held-out": [held_out.get(step) for step in steps]}
+    """Training and held-out loss; None in timing mode. Of earlier sessions, only the reported means are known."""
+    logged = {step + 1: told.steps.loss(step) for step in told.steps.with_loss}
+    first = min(logged, default=math.inf)
+    earlier = {done: loss for done, loss in told.reported.training.items() if done < first}
     unit = SAMPLE_NAMES.get(told.prepared.job.model.task, "token")
-    return _chart(told, steps, curves, f"nats per {unit}") if steps else None
+    return _chart(told, {"training": earlier | logged, "held-out": told.held_out}, f"nats per {unit}")
+
+
+def accuracy_chart(told: Told) -> dict[str, Any] | None:
+    """None if the run's task has no accuracy."""
+    shares = {"training": told.reported.training_accuracy, "held-out": told.reported.held_out_accuracy}
+    percentages = {name: {done: 100 * share for done, share in each.items()} for name, each in shares.items()}
+    chart = _chart(told, percentages, "%")
+    return chart and chart | {"range": [0, 100]}
 
 
 def step_chart(told: Told) -> dict[str, Any] | None:
     """Step times of the median and the slowest worker, and the prediction."""
-    steps = told.steps.timed
-    taken = [told.steps.taken(step) for step in steps]
-    curves: dict[str, Curve] = {"median worker": [median for median, _ in taken]}
+    taken = {step + 1: told.steps.taken(step) for step in told.steps.timed}
+    curves = {"median worker": {done: median for done, (median, _) in taken.items()}}
     if len(told.measured.peers) > 1:
-        curves["slowest worker"] = [most for _, most in taken]
+        curves["slowest worker"] = {done: most for done, (_, most) in taken.items()}
     if told.prediction is not None:
-        first = told.epochs.first_step
-        curves["predicted"] = [told.prediction.step_s if step >= first else None for step in steps]
-    return _chart(told, steps, curves, "s") | {"from_zero": True} if steps else None
+        curves["predicted"] = {done: told.prediction.step_s for done in taken if done > told.epochs.first_step}
+    chart = _chart(told, curves, "s")
+    return chart and chart | {"from_zero": True}
 
 
-def _chart(told: Told, steps: Sequence[int], curves: dict[str, Curve], unit: str) -> dict[str, Any]:
+def _chart(told: Told, points: Mapping[str, Points], unit: str) -> dict[str, Any] | None:
+    steps = sorted({done for each in points.values() for done in each})
+    if not steps:
+        return None
+    curves: dict[str, Curve] = {name: [each.get(done) for done in steps] for name, each in points.items() if each}
     places = kept(curves)
     return {
         "unit": unit,
         "steps": [steps[n] for n in places],
-        "seconds": [told.steps.ended[steps[n]] for n in places],
-        "curves": [
-            {"name": name, "values": [curve[n] for n in places]}
-            for name, curve in curves.items()
-            if any(value is not None for value in curve)
-        ],
+        "seconds": [told.steps.ended.get(steps[n] - 1) for n in places],
+        "curves": [{"name": name, "values": [curve[n] for n in places]} for name, curve in curves.items()],
+        "marks": [change.step for change in told.changes[-MOST_MARKS:]],
     }

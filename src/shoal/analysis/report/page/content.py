@@ -19,7 +19,9 @@ from shoal.analysis.explain.recorded import Recorded, recorded, recorded_locally
 from shoal.analysis.predict import at_once
 from shoal.analysis.report.compare import Figures, Worker, figures
 from shoal.analysis.report.measured import RUNNING, Measured, logs_of, summarise
-from shoal.analysis.report.metrics import reported
+from shoal.analysis.report.memory import Excess, above_plan
+from shoal.analysis.report.metrics import Reported, reported
+from shoal.analysis.report.page.membership import MembershipChange, membership_changes
 from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster, Link
 from shoal.core.plan import Prediction
@@ -29,8 +31,8 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 
-ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory"})
-"""Events that every run has; the page does not list them."""
+ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory", "members"})
+"""Events that every run has, or that have their own section."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +89,8 @@ class Told:
         figures: over all timed steps from `epochs.first_step` on.
         summary: the contents of ``summary.json``; empty without one.
         recent: `figures`, `flows` and `why` cover only the newest steps.
-        held_out: step → held-out loss.
+        reported: the losses and accuracies that the terminal showed.
+        held_out: steps done → held-out loss.
         sent_bytes: by all workers.
         flows: largest first.
         unplaced_bytes: sent by NCCL or Gloo collectives, which do not name recipients.
@@ -101,6 +104,7 @@ class Told:
     summary: Mapping[str, Any]
     steps: StepTable
     recent: bool
+    reported: Reported
     held_out: Mapping[int, float]
     sent_bytes: int
     flows: Sequence[Flow]
@@ -108,12 +112,25 @@ class Told:
     why: Why | str
     prediction: Prediction | None
     happened: Sequence[Happening]
+    changes: Sequence[MembershipChange]
+    above_plan: Excess
     epochs: Epochs = Epochs()
 
     @property
     def going(self) -> bool:
         """Whether the run is in progress."""
         return self.measured.status == RUNNING
+
+    @property
+    def done(self) -> int:
+        """The number of steps that have been completed."""
+        return max(self.steps.ended, default=-1) + 1
+
+    def final(self, key: str) -> float | None:
+        """A number of the summary that the terminal showed; None unless that summary is of the newest step."""
+        value = self.summary.get(key)
+        current = not self.going and self.summary.get("step") == self.done
+        return value if current and isinstance(value, int | float) else None
 
     @property
     def workers(self) -> list[str]:
@@ -192,6 +209,7 @@ def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) ->
     elif any({*each.members} != {*prepared.plan.peers} for each in epochs):
         prediction = None
     flows, unplaced = _flows(logs.spans, prepared.cluster, seconds)
+    shown = reported(folder)
     return Told(
         prepared=prepared,
         measured=measured,
@@ -199,13 +217,16 @@ def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) ->
         summary=logs.summary(),
         steps=steps,
         recent=since > 0.0,
+        reported=shown,
         held_out=measured.held_out,
-        sent_bytes=max(reported(folder)[1], sum(flow.nbytes for flow in flows) + unplaced),
+        sent_bytes=max(shown.sent_bytes, sum(flow.nbytes for flow in flows) + unplaced),
         flows=flows,
         unplaced_bytes=unplaced,
         why=_why(logs),
         prediction=prediction,
         happened=list(_happened(logs.events)),
+        changes=membership_changes(logs.events),
+        above_plan=above_plan(logs.prepared, measured.memory),
         epochs=Epochs(current=epochs[-1] if epochs else None, first_step=first, waiting=waiting_for(logs)),
     )
 

@@ -16,14 +16,19 @@ from typing import Any
 from xml.etree.ElementTree import Element
 
 from shoal.analysis.report.page import sections
-from shoal.analysis.report.page.charts import loss_chart, step_chart
+from shoal.analysis.report.page.charts import accuracy_chart, loss_chart, step_chart
 from shoal.analysis.report.page.content import Told, gather
 from shoal.analysis.report.page.element import data, html, note, table, tag
 from shoal.analysis.report.page.islands import draw_map
 from shoal.analysis.report.page.lanes import draw_lanes
-from shoal.analysis.report.tables import cause_table, layer_table
+from shoal.analysis.report.page.membership import membership_table
+from shoal.analysis.report.placement import plan_headline, plan_table, replica_table, replicas_headline
+from shoal.analysis.report.planning import codec_lines
+from shoal.analysis.report.progress import accuracy_name
+from shoal.analysis.report.tables import cause_table
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
+from shoal.utils.text import Table
 
 Charts = Mapping[str, dict[str, Any] | None]
 
@@ -73,7 +78,7 @@ def page(title: str, parts: Mapping[str, str], charts: Charts, *, version: str |
 
 def charts(told: Told) -> Charts:
     """The data of each chart, by name."""
-    return {"loss": loss_chart(told), "step": step_chart(told)}
+    return {"loss": loss_chart(told), "accuracy": accuracy_chart(told), "step": step_chart(told)}
 
 
 def parts(told: Told, names: Iterable[str] | None = None) -> dict[str, str]:
@@ -93,17 +98,43 @@ def _chart(name: str) -> Element:
     return tag("div", class_="chart", data_chart=name)
 
 
-def _layers(told: Told) -> Element | None:
-    epoch, waiting = told.epochs.current, told.epochs.waiting
+def _plan(told: Told) -> Element | None:
+    """Of an elastic run, the plan of its present members."""
+    epoch, waiting, plan = told.epochs.current, told.epochs.waiting, told.prepared.plan
     if waiting:
-        return _part("Layers", note(f"Waiting for members: {waiting}."))
-    if epoch is None or not epoch.layers:
-        return None
-    return _part(f"Layers, since step {epoch.steps.start}", table(layer_table(epoch)))
+        return _part("Plan", note(f"Waiting for members: {waiting}."))
+    if epoch is not None and epoch.number is not None:
+        if epoch.placement is None:
+            return None
+        plan = epoch.placement.plan
+    if epoch is not None and epoch.number is None and plan.experts is None:
+        texts, rows = [replicas_headline(len(epoch.members))], replica_table(epoch.marker.fields["shares"])
+    else:
+        texts, rows = [plan_headline(plan), *codec_lines(plan)], plan_table(plan)
+    rows = Table(rows.head, [*rows.rows, *((peer, "spare", "0") for peer in (epoch.spares if epoch else ()))])
+    title = f"Plan, from step {epoch.steps.start}" if epoch is not None and epoch.steps.start else "Plan"
+    notes = [note(f"{text[0].upper()}{text[1:]}.") for text in texts]
+    if len(rows.rows) > 2 and len({tuple(row[1:]) for row in rows.rows}) == 1:
+        rows = Table(rows.head, [(f"each of {len(rows.rows):,}", *rows.rows[0][1:])])
+    return _part(title, *notes, table(rows.first(sections.MOST_ROWS), wrap=True))
 
 
 def _loss(told: Told) -> Element:
-    return _part("Loss", _chart("loss") if told.steps.with_loss else note("This run has logged no losses."))
+    known = told.steps.with_loss or told.reported.training or told.held_out
+    return _part("Loss", _chart("loss") if known else note("This run has logged no losses."))
+
+
+def _accuracy(told: Told) -> Element | None:
+    if not (told.reported.training_accuracy or told.reported.held_out_accuracy):
+        return None
+    return _part(accuracy_name(told.prepared.job.model.task).capitalize(), _chart("accuracy"))
+
+
+def _membership(told: Told) -> Element | None:
+    if not told.changes:
+        return None
+    changes = table(membership_table(told.changes).first(sections.MOST_ROWS))
+    return _part("Membership", note("Dotted lines in the charts mark these changes."), changes)
 
 
 def _step(told: Told) -> Element:
@@ -124,9 +155,12 @@ def _lanes(told: Told) -> Element | None:
     return _part(f"What each worker did, {which}", lanes)
 
 
-def _links(told: Told) -> Element:
+def _links(told: Told) -> Element | None:
     drawn = draw_map(told.prepared.cluster, told.measured.peers, told.flows)
-    return _part(f"Islands and links{', newest steps' * told.recent}", drawn, sections.links(told))
+    title = f"{'Links' if drawn is None else 'Islands and links'}{', newest steps' * told.recent}"
+    if drawn is None:
+        return _part(title, sections.links(told, folded=False)) if told.flows or told.unplaced_bytes else None
+    return _part(title, drawn, sections.links(told, folded=True))
 
 
 def _workers(told: Told) -> Element:
@@ -135,8 +169,8 @@ def _workers(told: Told) -> Element:
     return _part(f"Workers{', newest steps' if told.recent else since}", workers)
 
 
-def _happened(told: Told) -> Element:
-    return _part("What happened", sections.happened(told))
+def _happened(told: Told) -> Element | None:
+    return _part("Other events", sections.happened(told)) if told.happened else None
 
 
 def _sample(told: Told) -> Element | None:
@@ -156,8 +190,10 @@ def _settings(told: Told) -> Element:
 
 PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "head": sections.head,
-    "layers": _layers,
     "loss": _loss,
+    "accuracy": _accuracy,
+    "layers": _plan,
+    "membership": _membership,
     "step": _step,
     "causes": _causes,
     "lanes": _lanes,
@@ -170,7 +206,7 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
 }
 """In page order. A part that returns None is left out."""
 
-OF_STEPS = ("head", "loss", "step")
+OF_STEPS = ("head", "loss", "accuracy", "step")
 """The parts that are cheap to update, since they mostly depend on `Told.steps`."""
 
 

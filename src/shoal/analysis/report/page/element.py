@@ -28,11 +28,11 @@ def note(text: str) -> Element:
     return tag("p", text, class_="note")
 
 
-def table(content: Table) -> Element:
-    """A table that scrolls independently of the page."""
+def table(content: Table, *, wrap: bool = False) -> Element:
+    """A table that scrolls independently of the page. With `wrap`, its second column breaks into lines instead."""
     body = [tag("tr", *(tag("td", _cell(cell)) for cell in row)) for row in content.rows]
     top = tag("thead", tag("tr", *(tag("th", cell) for cell in content.head)))
-    return tag("div", tag("table", top, tag("tbody", *body)), class_="wide", tabindex=0)
+    return tag("div", tag("table", top, tag("tbody", *body)), class_="wide wrap" if wrap else "wide", tabindex=0)
 
 
 def _cell(cell: str) -> Content:

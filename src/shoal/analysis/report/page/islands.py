@@ -16,6 +16,8 @@ from shoal.utils.units import show_share
 WIDTH, HEIGHT = 720, 440
 MOST_LINES = 300
 """Lines drawn within islands, and between them: those with the most bytes."""
+LABEL = 15
+"""Workers are named if their island has this much radius for each."""
 ELSEWHERE = "elsewhere"
 """The island of workers that are not in the cluster."""
 
@@ -37,19 +39,25 @@ def between_islands(cluster: Cluster, flows: Sequence[Flow]) -> list[Flow]:
     return [Flow(source=a, target=b, nbytes=n, use=uses[a, b]) for (a, b), n in sums.most_common()]
 
 
-def draw_map(cluster: Cluster, peers: Sequence[str], flows: Sequence[Flow]) -> Element:
-    """A line's width shows its bytes; it is highlighted if its link was busy for more than half of the time."""
+def draw_map(cluster: Cluster, peers: Sequence[str], flows: Sequence[Flow]) -> Element | None:
+    """A line's width shows its bytes; it is highlighted if its link was busy for more than half of the time.
+
+    None for one or two workers, of which a table says as much.
+    """
     members: dict[str, list[str]] = {}
     for peer in sorted({*peers, *(end for flow in flows for end in (flow.source, flow.target))}):
         members.setdefault(island_of(cluster, peer), []).append(peer)
+    if sum(map(len, members.values())) <= 2:
+        return None
     centres, radius = _centres(list(members))
     places = {
-        peer: _around(centres[island], 0.72 * radius if len(there) > 1 else 0.0, n, len(there))
+        peer: _around(centres[island], 0.62 * radius if len(there) > 1 else 0.0, n, len(there))
         for island, there in members.items()
         for n, peer in enumerate(there)
     }
     top = min(y for _, y in centres.values()) - radius - 4
     bottom = max(y for _, y in centres.values()) + radius + 22  # names are below the islands
+    left = min(x for x, _ in centres.values()) - radius - 24
     inside = [f for f in flows if island_of(cluster, f.source) == island_of(cluster, f.target)]
     return tag(
         "svg",
@@ -60,8 +68,10 @@ def draw_map(cluster: Cluster, peers: Sequence[str], flows: Sequence[Flow]) -> E
             tag("circle", tag("title", peer), cx=x, cy=y, r=_dot(radius), class_="worker")
             for peer, (x, y) in places.items()
         ),
+        *(_label(peer, places[peer]) for there in members.values() if len(there) <= radius / LABEL for peer in there),
         *(_name(island, len(members[island]), centre, radius) for island, centre in centres.items()),
-        viewBox=f"0 {top:.0f} {WIDTH} {bottom - top:.0f}",
+        viewBox=f"{left:.0f} {top:.0f} {WIDTH - 2 * left:.0f} {bottom - top:.0f}",
+        style=f"max-width:{WIDTH - 2 * left:.0f}px",
         role="img",
         aria_label="Islands, workers and the traffic between them",
         class_="map",
@@ -72,7 +82,7 @@ def _centres(islands: Sequence[str]) -> tuple[dict[str, Point], float]:
     """The centres of the islands, on an ellipse, and the radius that fits."""
     middle = WIDTH / 2, HEIGHT / 2
     if len(islands) == 1:
-        return {islands[0]: middle}, 0.42 * HEIGHT
+        return {islands[0]: middle}, 0.3 * HEIGHT
     across, down = 0.36 * WIDTH, 0.29 * HEIGHT if len(islands) > 2 else 0.0
     first = -math.pi / 2 if len(islands) > 2 else math.pi  # above, or to the left
     angles = [first + 2 * math.pi * n / len(islands) for n in range(len(islands))]
@@ -111,6 +121,10 @@ def _lines(
 def _towards(target: Point, place: Point, distance: float) -> Point:
     share = distance / (math.dist(place, target) or 1.0)
     return place[0] + share * (target[0] - place[0]), place[1] + share * (target[1] - place[1])
+
+
+def _label(peer: str, place: Point) -> Element:
+    return tag("text", peer, x=place[0], y=place[1] + 16, class_="label")
 
 
 def _name(island: str, workers: int, centre: Point, radius: float) -> Element:

@@ -73,7 +73,7 @@ def draw_lanes(why: Why) -> tuple[Element, str]:
     )
     legend = [tag("span", tag("i", class_=kind), KINDS[kind]) for kind in seen]
     legend += [tag("span", tag("i", class_="path"), "critical path")] if why.path else []
-    which = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}"
+    which = f"step {steps[0] + 1}" if len(steps) == 1 else f"steps {steps[0] + 1} to {steps[-1] + 1}"
     some = "" if len(peers) == len(run.spans) else f", {len(peers)} of {len(run.spans)} workers"
     return tag(
         "div", tag("p", *legend, class_="legend"), tag("div", picture, class_="wide whole", tabindex=0)
@@ -156,9 +156,9 @@ def _row(n: int, peer: str, height: int) -> Element:
 
 
 def _step(step: int, left: float, right: float, bottom: int) -> Element:
-    """A line where the step begins, and its number if that fits."""
+    """A line where the step begins, and its number, counted from 1 as in the terminal, if that fits."""
     line = tag("path", d=f"M{left:.1f} {TOP - 4}V{bottom}", class_="edge")
-    number = tag("text", f"step {step}", x=f"{left + 3:.1f}", y=TOP - 6, class_="step")
+    number = tag("text", f"step {step + 1}", x=f"{left + 3:.1f}", y=TOP - 6, class_="step")
     return tag("g", line, number) if right - left > 50 else line
 
 

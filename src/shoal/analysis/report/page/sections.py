@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 from xml.etree.ElementTree import Element
 
+from shoal.analysis.report.memory import excess_lines
 from shoal.analysis.report.page.content import Flow, Told
 from shoal.analysis.report.page.element import note, table, tag
 from shoal.analysis.report.page.islands import between_islands
+from shoal.analysis.report.page.membership import some_of
 from shoal.analysis.report.tables import share_bar
 from shoal.runtime.launch.log_reader import UNKNOWN as UNKNOWN_WORLD
 from shoal.utils.text import Bar, Table, clock, nats, plural, size
@@ -26,36 +28,57 @@ def head(told: Told) -> Element:
     status = run.status if run.status != "unknown" else "killed, or still running"
     title = tag("h1", str(run.job.get("name", "a run")), " ", tag("small", status, class_=f"status {status}"))
     where = f"{run.folder} · {run.world}, {_clock_of(told)} times · cluster {run.cluster_name}"
-    steps, held_out, epoch = told.steps, told.held_out, told.epochs.current
-    done, of = max(steps.ended, default=-1) + 1, run.job.get("run.steps")
+    epoch, of = told.epochs.current, run.job.get("run.steps")
     tiles = [
-        ("steps", f"{done:,}" + (f" of {of:,}" if isinstance(of, int) else "")),
-        ("time", clock(steps.time_s)),
-        ("a step", _or_unknown(told.step_s)),
-        ("workers", str(len(told.workers if epoch is None else epoch.members))),
-        ("training loss", nats(steps.loss(steps.with_loss[-1]) if steps.with_loss else None)),
-        ("held-out loss", nats(held_out[max(held_out)] if held_out else None)),
-        ("sent", size(told.sent_bytes)),
+        _tile("steps", f"{told.done:,}" + (f" of {of:,}" if isinstance(of, int) else "")),
+        _tile("time", clock(told.final("seconds") or told.steps.time_s)),
+        _tile("a step", _or_unknown(told.step_s)),
+        _tile("workers", str(len(told.workers if epoch is None else epoch.members))),
+        *_learning_tiles(told),
+        _tile("sent", size(told.final("sent_bytes") or told.sent_bytes)),
     ]
     failures = [
         tag("p", tag("b", str(failure.get("peer", ""))), f": {failure.get('text', '')}", class_="failure")
         for failure in summary.get("failures") or ()
         if isinstance(failure, dict)
     ]
-    shown = tag("dl", *(tag("div", tag("dt", name), tag("dd", figure)) for name, figure in tiles))
-    return tag("header", title, note(where), *failures, shown)
+    memory = [tag("p", tag("b", "Memory"), f": {line}", class_="warning") for line in excess_lines(told.above_plan)]
+    return tag("header", title, note(where), *failures, *memory, tag("dl", *tiles))
 
 
-def links(told: Told) -> Element:
-    """Bytes per link: between islands if there are several, then between workers."""
+def _tile(name: str, figure: str, remark: str = "") -> Element:
+    return tag("div", tag("dt", name), tag("dd", figure, *([tag("small", remark)] if remark else [])))
+
+
+def _learning_tiles(told: Told) -> Iterator[Element]:
+    """The latest figures that the terminal showed, or before its first report the last step's loss."""
+    reported, steps = told.reported, told.steps
+    if reported.training:
+        *earlier, last = sorted(reported.training)
+        first = max(earlier, default=0) + 1
+        yield _tile("training loss", nats(reported.training[last]), f"steps {first:,} to {last:,}" * (first < last))
+    else:
+        yield _tile("training loss", nats(steps.loss(steps.with_loss[-1]) if steps.with_loss else None))
+    yield _held_out_tile("loss", told.held_out, nats)
+    if reported.held_out_accuracy:
+        yield _held_out_tile("accuracy", reported.held_out_accuracy, "{:.1%}".format)
+
+
+def _held_out_tile(name: str, values: Mapping[int, float], show: Callable[[float], str]) -> Element:
+    before = f"{show(values[0])} before training" if 0 in values and len(values) > 1 else ""
+    return _tile(f"held-out {name}", show(values[max(values)]) if values else UNKNOWN, before)
+
+
+def links(told: Told, *, folded: bool) -> Element:
+    """Bytes per link: between islands if there are several, then between workers, which may be `folded` away."""
     far = between_islands(told.prepared.cluster, told.flows)
     parts = [_flows("from island", far)] if far else []
     if told.unplaced_bytes:
         parts.append(tag("p", f"NCCL or Gloo collectives sent {size(told.unplaced_bytes)} more, over unknown links."))
-    near = _flows("from worker", told.flows)
-    return tag(
-        "div", *parts, tag("details", tag("summary", f"between workers ({plural(len(told.flows), 'link')})"), near)
-    )
+    if told.flows:
+        near, title = _flows("from worker", told.flows), f"between workers ({plural(len(told.flows), 'link')})"
+        parts.append(tag("details", tag("summary", title), near) if folded else near)
+    return tag("div", *parts)
 
 
 def predicted(told: Told) -> Element:
@@ -92,7 +115,7 @@ def workers(told: Told, *, slowest_first: bool = False) -> Table:
             yield Bar(f"{size(needs)} of {size(has)}", needs / has)
         else:
             yield f"{UNKNOWN} of {size(has)}" if has else UNKNOWN
-        yield size(peak[peer]) if peer in peak else UNKNOWN
+        yield size(peak[peer]) + ", above the plan" * (peer in told.above_plan) if peer in peak else UNKNOWN
 
     order = sorted(steps, key=lambda peer: -(steps[peer] or 0.0)) if slowest_first else steps
     found = Table(("worker", "a step", "computing", "exposed communication", *MEMORY), [[*row(p)] for p in order])
@@ -100,10 +123,9 @@ def workers(told: Told, *, slowest_first: bool = False) -> Table:
 
 
 def happened(told: Told) -> Element:
-    """Membership changes, failures and other unusual events."""
-    rows = [(clock(h.at), h.kind, _some(h.who), _fields(h.fields)) for h in told.happened]
-    events = Table(("at", "event", "logged by", ""), rows).first(MOST_ROWS)
-    return table(events) if rows else note("Nothing out of the ordinary.")
+    """Failures and other unusual events."""
+    rows = [(clock(h.at), h.kind, some_of(h.who), _fields(h.fields)) for h in told.happened]
+    return table(Table(("at", "event", "logged by", ""), rows).first(MOST_ROWS))
 
 
 def settings(title: str, found: Mapping[str, Any]) -> Element:
@@ -126,12 +148,8 @@ def _clock_of(told: Told) -> str:
     return "simulated" if run.simulated else "logged" if run.world == UNKNOWN_WORLD else "measured"
 
 
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-
-
 def _fields(fields: Mapping[str, Any]) -> str:
     def text(value: Any) -> str:
-        return _some([str(each) for each in value]) if isinstance(value, list) else str(value)
+        return some_of([str(each) for each in value]) if isinstance(value, list) else str(value)
 
     return ", ".join(f"{key} {text(value)}" for key, value in fields.items() if value not in ([], {}, None, ""))[:500]
