@@ -9,7 +9,7 @@ import pytest
 
 from shoal.data.chat import load_template
 from shoal.data.tokenizer import load_tokenizer
-from shoal.data.turns import Turn
+from shoal.data.turns import Conversation, Turn
 
 tokenizers = pytest.importorskip("tokenizers")
 pytest.importorskip("transformers")
@@ -18,7 +18,7 @@ CHATML = """{% for m in messages %}{{ '<|im_start|>' + m.role + '\\n' }}{{ m.con
 {%- endfor %}{%- if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"""
 THINKING = """{{ bos_token }}{% for m in messages %}
 {%- if m.role == 'assistant' and loop.last %}{{ '<|im_start|>assistant\\n<think>\\n\\n</think>\\n\\n' + m.content }}
-{%- elif m.role == 'tool' %}{{ raise_exception('no tools here') }}
+{%- elif m.role == 'system' %}{{ raise_exception('no system here') }}
 {%- else %}{{ '<|im_start|>' + m.role + '\\n' + m.content }}{% endif %}{{ '<|im_end|>\\n' }}{% endfor %}
 {%- if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"""
 TURNS = [
@@ -51,8 +51,8 @@ def _alphabet() -> dict[str, int]:
 def shown(folder: Path, turns: list[Turn], template: str | None = None) -> str:
     """The learned parts in braces."""
     path = folder / "tokenizer.json"
-    made = load_template(template, load_tokenizer(str(path), folder), path)
-    return "".join(f"{{{text}}}" if learned else text for text, learned in made(turns) if text)
+    made = load_template(template, load_tokenizer(str(path), folder), folder)
+    return "".join(f"{{{text}}}" if learned else text for text, learned in made.parts(Conversation(turns)) if text)
 
 
 def test_a_template_that_asks_for_the_date_gets_the_same_on_every_day(folder: Path) -> None:
@@ -76,8 +76,8 @@ def test_a_template_may_treat_the_last_answer_in_its_own_way(folder: Path) -> No
         "<|endoftext|><|im_start|>user\nassistant?<|im_end|>\n<|im_start|>assistant\n{assistant<|im_end|>\n}"
         "<|im_start|>user\nSure?<|im_end|>\n<|im_start|>assistant\n{<think>\n\n</think>\n\nYes.<|im_end|>\n}"
     )
-    with pytest.raises(ValueError, match=r"does not fit the tokenizer's chat template \(no tools here"):
-        shown(folder, [*TURNS, Turn(role="tool", content="7")])
+    with pytest.raises(ValueError, match=r"does not fit the chat template \(no system here"):
+        shown(folder, [*TURNS, Turn(role="system", content="7")])
 
 
 def test_a_token_that_lies_in_two_parts_belongs_to_the_later(folder: Path) -> None:

@@ -72,7 +72,7 @@ def test_a_byte_order_mark_says_what_a_text_is_in(
     monkeypatch.setattr(documents, "CHUNK", 101)  # characters lie across the ends of what is read at once
     assert rows(load(tmp_path, "saved.txt")) == rows(plain)
     assert rows(load(tmp_path, "*.txt")) == rows(plain), "a copy in another encoding is a copy"
-    assert told() == []
+    assert told() == ["data: dropped 1 file: a copy of another (saved.txt)"]
 
 
 def test_a_legacy_encoding_is_refused_by_name_until_the_job_says_it(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_a_text_that_was_cut_off_keeps_its_bytes(tmp_path: Path, told: Any) -> N
     cut = TEXT.encode()[: TEXT.encode().rindex("ü".encode()) + 1]
     (tmp_path / "cut.txt").write_bytes(cut)
     assert rows(load(tmp_path, held_out=0.0))[0] == cut + b"\0"
-    assert told() == ["data.files: cut.txt is UTF-8 with damaged characters"]
+    assert told() == ["data: noted 1 file: UTF-8 with damaged characters (cut.txt)"]
 
 
 def test_what_is_no_text_is_left_out_and_told_each_time(tmp_path: Path, told: Any) -> None:
@@ -111,7 +111,7 @@ def test_what_is_no_text_is_left_out_and_told_each_time(tmp_path: Path, told: An
     for name in ("photo.jpg", "Thumbs.db", "x.png", "z.zip"):
         (tmp_path / name).write_bytes(b"\xff\xd8\xff\xe0\0\x10" + bytes(range(256)) * 9 + name.encode())
     assert [rows(load(tmp_path)), rows(load(tmp_path))] == [alone, alone]
-    assert told() == ["data.files: 4 files are skipped (not text): Thumbs.db, photo.jpg, x.png and 1 more"] * 2
+    assert told() == ["data: dropped 4 files: not text (first: Thumbs.db)"] * 2
     with pytest.raises(UserError, match=r"photo.jpg is not text; .*encoding = \"bytes\" to train on raw bytes"):
         load(tmp_path, "*.jpg")
     as_it_is = load(tmp_path, "*.jpg", encoding="bytes", held_out=0.0)

@@ -19,6 +19,8 @@ from shoal.data.packing import BEGINS, IGNORE, READ
 from shoal.data.text import TextCorpus
 from shoal.errors import Notice, UserError
 
+pytestmark = pytest.mark.filterwarnings("ignore:data. ignored field")
+
 TEXTS = ["Grüße, „Welt“ 🐟", 'He said "no";\nand left', "plain | text\twith a tab", "last, but not least"]
 ROWS = [{"text": text, "label": k} for k, text in enumerate(TEXTS)]
 
@@ -99,7 +101,7 @@ def test_parquet_and_what_datasets_has_saved(tmp_path: Path) -> None:
     (tmp_path / "saved" / "dataset_dict.json").write_text('{"splits": ["train", "test"]}')
     wanted = [text + "\0" for text in TEXTS]
     assert said(load(tmp_path, "a.parquet")) == said(load(tmp_path, "saved/test")) == wanted
-    with pytest.warns(Notice, match=r"data.files: saved/test/data-00000-of-00001.arrow is skipped \(not records\)"):
+    with pytest.warns(Notice, match=r"data: skipped 1 file: the test split \(test/data-00000-of-00001.arrow\)"):
         assert said(load(tmp_path, "saved")) == wanted
     (tmp_path / "cut.parquet").write_bytes((tmp_path / "a.parquet").read_bytes()[:-9])
     with pytest.raises(UserError, match=r"cut.parquet cannot be read .*; is the file complete\?"):
@@ -222,7 +224,7 @@ def test_what_is_cut_or_read_as_text_is_told(tmp_path: Path) -> None:
         in_lines([{"messages": TURNS}, {"prompt": "a", "messages": TURNS[:1] * 9 + TURNS[1:]}])
     )
     with pytest.warns(
-        Notice, match="data.sequence: 1 of 2 conversations are longer than 64 tokens and were truncated, 1 of them"
+        Notice, match=r"dropped 1 record: the answer begins after data.sequence = 64 tokens \(a.jsonl, record 2\)"
     ):
         load(tmp_path, "a.jsonl")
     with pytest.warns(Notice, match=r"a.jsonl is read as plain text.*; use source = \"records\" to parse the records"):

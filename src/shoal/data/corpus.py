@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from torch import Tensor
@@ -17,11 +18,29 @@ class Dataset(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Example:
+    """A sample as ``shoal data`` shows it.
+
+    Args:
+        title: where it came from, such as ``"train.jsonl, record 3"``.
+        texts: by label ("chosen", "label"; empty for the only one), pieces of text and whether each is learned.
+        remark: anything else, such as its length.
+    """
+
+    title: str
+    texts: Mapping[str, Sequence[tuple[str, bool]]]
+    remark: str = ""
+
+
 class Corpus(Protocol):
     """The result of a data source. Subclasses inherit defaults for non-text data.
 
     `tokens_per_sample` is 1 if samples are not sequences. `vocab` is None for non-text data; `encode` and `decode` are
     then never called. `held_out` may be empty.
+
+    A corpus may also have an ``accounting`` (`shoal.data.accounting.Accounting`), which every run reports, and a method
+    ``examples(count, *, held_out)`` that returns its first samples as a list of `Example`, for ``shoal data``.
     """
 
     train: Dataset

@@ -73,11 +73,12 @@ class Document:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """The documents in a list of files. `no_text` and `damaged` are indices into that list."""
+    """The documents in a list of files. `no_text`, `damaged` and `copies` are indices into that list."""
 
     documents: Sequence[Document]
     no_text: Sequence[int]
     damaged: Sequence[int]
+    copies: Sequence[int] = ()
 
 
 def find(files: Sequence[Path], encoding: str | None = None) -> Found:
@@ -94,6 +95,7 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
     found: dict[str, Document] = {}
     no_text: list[int] = []
     damaged: list[int] = []
+    copies: list[int] = []
     for place, path in enumerate(files):
         document = _document(path, BYTES) if encoding == BYTES else _text(path, encoding)
         if document is None:
@@ -101,13 +103,19 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
             continue
         if document.damaged:
             damaged.append(place)
-        if document.size:
-            found.setdefault(document.digest, document)
+        if document.size and found.setdefault(document.digest, document) is not document:
+            copies.append(place)
     if no_text and not found:
         several = f" and {len(no_text) - 1} more files are" if len(no_text) > 1 else " is"
         hint = f'name text files, or write encoding = "{BYTES}" to train on raw bytes'
         raise UserError(f"{files[no_text[0]].name}{several} not text", key=_KEY, hint=hint)
-    return Found(documents=list(found.values()), no_text=no_text, damaged=damaged)
+    return Found(documents=list(found.values()), no_text=no_text, damaged=damaged, copies=copies)
+
+
+def problems(files: Sequence[Path], found: Found) -> list[tuple[Path, str]]:
+    """The files with content that gave no document, each with the reason."""
+    groups = {"not text": found.no_text, "a copy of another": found.copies}
+    return [(files[place], reason) for reason, places in groups.items() for place in places]
 
 
 def opened(document: Document, newline: str | None = None) -> TextIO:
@@ -119,7 +127,7 @@ class _Pieces(io.RawIOBase):
     """Pieces of bytes as a file."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces, self._held = pieces, b""
+        self._pieces, self._held = pieces, memoryview(b"")
 
     def readable(self) -> bool:
         return True
@@ -127,7 +135,7 @@ class _Pieces(io.RawIOBase):
     def readinto(self, into: memoryview) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         while not self._held:
             try:
-                self._held = next(self._pieces)
+                self._held = memoryview(next(self._pieces))
             except StopIteration:
                 return 0
         given, self._held = self._held[: len(into)], self._held[len(into) :]

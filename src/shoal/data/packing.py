@@ -8,8 +8,12 @@ depends on the window length and not on the number of samples.
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+import base64
+import zlib
+from array import array
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,6 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from shoal.data.accounting import Accounting, Place
 from shoal.data.tokenizer import Part, Tokenizer
 
 LEARNED, READ, BEGINS, BEGINS_TEXT = range(4)
@@ -32,6 +37,7 @@ CHUNK = 1 << 24
 class Marking:
     """Writes samples, each a list of parts, as marked ids; see `shoal.data.tokens.write`."""
 
+    begin: tuple[int, ...] = ()
     end: tuple[int, ...] = ()
 
     def __init__(self, tokenizer: Tokenizer) -> None:
@@ -53,6 +59,38 @@ class Marking:
         yield ids + marks * self.vocab
 
 
+class Origins:
+    """The record that each sample came from. As JSON, it takes far less than a byte per sample."""
+
+    def __init__(self) -> None:
+        self._files, self._firsts, self._numbers = list[str](), list[int](), array("q")
+
+    def append(self, place: Place) -> None:
+        if self._files[-1:] != [place.file]:
+            self._files.append(place.file)
+            self._firsts.append(len(self._numbers))
+        self._numbers.append(place.number)
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __getitem__(self, sample: int) -> Place:
+        return Place(self._files[bisect_right(self._firsts, sample) - 1], self._numbers[sample])
+
+    def to_json(self) -> dict[str, Any]:
+        steps = np.diff(np.array(self._numbers, np.int64), prepend=0).astype("<i8").tobytes()
+        return {"files": self._files, "firsts": self._firsts, "steps": base64.b64encode(zlib.compress(steps)).decode()}
+
+    @classmethod
+    def from_json(cls, raw: Mapping[str, Any], samples: int) -> Origins:
+        """The inverse of `to_json`, for this number of samples."""
+        made = cls()
+        steps = zlib.decompressobj().decompress(base64.b64decode(raw["steps"]), 8 * samples + 8)
+        made._files, made._firsts = [str(name) for name in raw["files"]], [int(first) for first in raw["firsts"]]
+        made._numbers.frombytes(np.cumsum(np.frombuffer(steps, "<i8"), dtype=np.int64).tobytes())
+        return made
+
+
 class Packed:
     """A dataset of windows over an array of marked tokens.
 
@@ -61,15 +99,22 @@ class Packed:
     Args:
         vocab: the vocabulary size, without marks.
         together: pack several samples per window. Batches then include positions, which restart at 0 with each sample.
+        begin: the beginning-of-text token, if there is one. It replaces the first input where a text continues.
     """
 
-    def __init__(self, tokens: NDArray[Any], *, vocab: int, sequence: int, together: bool) -> None:
+    def __init__(
+        self, tokens: NDArray[Any], *, vocab: int, sequence: int, together: bool, begin: int | None = None
+    ) -> None:
         self._tokens, self._vocab, self._sequence, self.together = tokens, vocab, sequence, together
+        self._begin = begin
         starts, goes_on, learned = _find(tokens, vocab)
         sizes = np.diff(starts, append=len(tokens)) - 1
         self.samples, long = len(starts), ~goes_on & (sizes > sequence)
+        self._lengths, self._long, self._has_target = sizes + 1, long, (sizes > 0) & (learned <= sizes)
+        self._sample_starts = starts
         sizes[long] = sequence
         useful = (sizes > 0) & (learned <= sizes)
+        self._useful = useful
         self.cut, self.unlearned = int(long.sum()), int((~useful & (sizes > 0)).sum())
         starts, sizes = _parts(starts[useful], sizes[useful], sequence)
         window = fit(sizes, sequence) if together else np.arange(len(sizes))
@@ -79,6 +124,28 @@ class Packed:
 
     def __len__(self) -> int:
         return len(self._first) - 1
+
+    def account(self, accounting: Accounting, origins: Origins, *, held_out: bool) -> None:
+        """Add the samples that are kept, truncated and dropped at this window length."""
+        beyond = f"data.sequence = {self._sequence} tokens"
+        outcomes = (
+            (partial(accounting.keep, held_out=held_out), self._useful),
+            (partial(accounting.truncate, reason=f"longer than {beyond}"), self._useful & self._long),
+            (partial(accounting.drop, reason=f"the answer begins after {beyond}"), self._has_target & ~self._useful),
+            (partial(accounting.drop, reason="no token to learn"), ~self._has_target),
+        )
+        for add, mask in outcomes:
+            if mask.any():
+                add(origins[int(mask.argmax())], count=int(mask.sum()))
+        lengths, counts = np.unique(self._lengths[self._has_target], return_counts=True)
+        accounting.lengths.update(dict(zip(lengths.tolist(), counts.tolist(), strict=True)))
+
+    def first_samples(self, count: int) -> Iterator[tuple[int, NDArray[np.int64], NDArray[np.bool_], int]]:
+        """For the first samples that are kept: index, the ids of one window, their loss mask, and the full length."""
+        for index in np.flatnonzero(self._useful)[:count].tolist():
+            start, length = self._sample_starts[index], int(self._lengths[index])
+            marked = self._tokens[start : start + min(length, self._sequence + 1)].astype(np.int64)
+            yield index, marked % self._vocab, marked < self._vocab, length
 
     def batch(self, samples: Sequence[int]) -> tuple[Tensor, ...]:
         """Inputs, targets and, where samples share windows, positions: each int64 [len(samples), sequence].
@@ -97,6 +164,8 @@ class Packed:
                 marked = self._tokens[start : start + size + 1].astype(np.int64)
                 ids, here = marked % self._vocab, slice(at, at + size)
                 inputs[row, here] = ids[:-1]
+                if self._begin is not None and marked[0] < BEGINS * self._vocab:
+                    inputs[row, at] = self._begin
                 targets[row, here] = np.where(marked[1:] < self._vocab, ids[1:], IGNORE)
                 positions[row, here] = np.arange(size)
                 at += size

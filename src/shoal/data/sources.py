@@ -12,9 +12,9 @@ from torch.utils.data import default_collate
 from shoal.data import formats, samples, stdlib, text
 from shoal.data.chat import load_template
 from shoal.data.corpus import Corpus
-from shoal.data.packing import Packed
-from shoal.data.records import load_records
-from shoal.data.tokenizer import load_tokenizer
+from shoal.data.records import legacy, load_records
+from shoal.data.splits import find_files, find_splits
+from shoal.data.tokenizer import RENDERING, load_tokenizer
 from shoal.errors import Notice, UserError
 from shoal.utils.imports import call, resolve
 
@@ -33,6 +33,8 @@ def load(
     fields: Sequence[str] | None = None,
     template: str | None = None,
     pack: bool = True,
+    validation: Sequence[str] | None = None,
+    rendering: int = RENDERING,
 ) -> Corpus:
     """Load the corpus that a job's ``[data]`` table describes. Paths are relative to `base`, the job's folder.
 
@@ -42,22 +44,27 @@ def load(
             also gets those of `files`, `tokenizer`, `sequence`, `held_out`, `base` and `encoding` that it has a
             parameter for and `args` does not set.
         files: paths and globs, for ``"files"`` and ``"records"``; the path of one token file, for ``"tokens"``.
-        tokenizer: ``"bytes"`` or the path of a ``tokenizer.json``.
+        tokenizer: ``"bytes"`` or the path of a ``tokenizer.json`` or of a tokenizer's folder.
         sequence: tokens per window.
         held_out: share of the text that is held out.
         encoding: the fallback for files that declare none; ``"bytes"`` reads all files raw.
         collate: ``package.module:callable`` that collates a dataset's samples; None uses torch's default.
         fields, template, pack: for ``"records"``; see `shoal.data.records`.
+        validation: paths and globs of files that are held out, instead of a share of `files`.
+        rendering: the version of the rules by which data becomes tokens.
 
     Warns:
-        Notice: files were skipped or have invalid characters, or conversations were truncated.
+        Notice: fields were ignored, or records or files were truncated, dropped or changed.
 
     Raises:
         UserError: the source, a file or the tokenizer cannot be used, or there is too little text.
     """
     for key, value in (("fields", fields), ("template", template)):
-        if value is not None and source != "records":
+        if value is not None and source != "records" and (key, source) != ("template", "tokens"):
             raise UserError("applies only to records", key=f"data.{key}", value=value, hint='write source = "records"')
+    if validation and source not in ("files", "records"):
+        hint = 'write source = "records" or "files", or leave it out'
+        raise UserError("applies only to files and records", key="data.validation", value=validation, hint=hint)
     if source not in ("stdlib", "files", "records", "tokens"):
         given = {"files": files, "tokenizer": tokenizer, "sequence": sequence, "held_out": held_out, "base": base}
         corpus = _call_custom(source, args, given | ({} if encoding is None else {"encoding": encoding}), base)
@@ -80,30 +87,29 @@ def load(
     if source not in ("files", "records") and encoding is not None:
         whose = "the standard library's encoding is known" if source == "stdlib" else "token files have no encoding"
         raise UserError(whose, key="data.encoding", value=encoding, hint="leave it out")
+    if source == "tokens" and len(files) != 1:
+        raise UserError("exactly one token file is needed", key="data.files", value=list(files), hint="name one")
+    how: dict[str, Any] = {"tokenizer": load_tokenizer(tokenizer, base, rendering), "sequence": sequence}
     if source == "tokens":
-        if len(files) != 1:
-            raise UserError("exactly one token file is needed", key="data.files", value=list(files), hint="name one")
-        reader = load_tokenizer(tokenizer, base)
-        return text.load_tokens(base / files[0], tokenizer=reader, sequence=sequence, pack=pack)
-    paths = stdlib.sources() if source == "stdlib" else text.find_files(files, base)
-    how: dict[str, Any] = {"tokenizer": load_tokenizer(tokenizer, base), "sequence": sequence, "held_out": held_out}
-    if source == "records":
-        turned = load_template(template, how["tokenizer"], None if tokenizer == "bytes" else base / tokenizer)
-        corpus = load_records(paths, **how, encoding=encoding, template=turned, fields=fields, pack=pack)
+        return text.load_tokens(base / files[0], **how, pack=pack)
+    if source == "stdlib":
+        return text.load_text(stdlib.sources(), **how, held_out=held_out)
+    if rendering == 1:
+        splits = legacy.splits(find_files(files, base), records=source == "records")
     else:
-        if all(formats.reader(path) for path in paths):
-            hint = '; use source = "records" to parse the records'
-            warnings.warn(_named(paths, "read as plain text, including field names", base) + hint, Notice, stacklevel=2)
-        corpus = text.load_text(paths, **how, encoding=encoding)
-    none = "skipped (not records)" if source == "records" else "skipped (not text)"
-    for places, what in ((corpus.no_text, none), (corpus.damaged, "UTF-8 with damaged characters")):
-        if places:
-            warnings.warn(_named([paths[place] for place in places], what, base), Notice, stacklevel=2)
-    if isinstance(corpus.train, Packed) and corpus.train.cut:
-        problem = f"{corpus.train.cut} of {corpus.train.samples} conversations are longer than {sequence} tokens"
-        left_out = f", {corpus.train.unlearned} of them before an answer begins" if corpus.train.unlearned else ""
-        hint = "raise it if there is memory for more"
-        warnings.warn(f"data.sequence: {problem} and were truncated{left_out}; {hint}", Notice, stacklevel=2)
+        splits = find_splits(files, validation, base, held_out=held_out, records=source == "records")
+    if source == "records":
+        own = legacy.SearchedTemplate.of(base / tokenizer) if rendering == 1 and tokenizer != "bytes" else None
+        how["template"] = own if own and template is None else load_template(template, how["tokenizer"], base)
+        how |= {"fields": fields, "pack": pack, "rendering": rendering}
+        corpus = load_records(splits, **how, held_out=held_out, encoding=encoding)
+    else:
+        if all(formats.reader(path) for path in splits.train):
+            problem = _named(splits.train, "read as plain text, including field names", base)
+            warnings.warn(f'{problem}; use source = "records" to parse the records', Notice, stacklevel=2)
+        corpus = text.load_text(splits, **how, held_out=held_out, encoding=encoding)
+    if corpus.accounting is not None:
+        corpus.accounting.warn()
     return corpus
 
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import glob
 import hashlib
-import os
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +16,20 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from shoal.data import documents, tokens
+from shoal.data.accounting import Accounting, Place
 from shoal.data.baselines import LIMIT, entropies
-from shoal.data.corpus import Corpus
+from shoal.data.corpus import Corpus, Example
 from shoal.data.documents import Document
-from shoal.data.packing import Packed
-from shoal.data.tokenizer import Tokenizer
+from shoal.data.packing import Origins, Packed
+from shoal.data.splits import Splits, find_files
+from shoal.data.tokenizer import Tokenizer, decoded_parts
 from shoal.errors import UserError
 
-FORMAT = 3
+__all__ = ["TextCorpus", "Windows", "cached", "checked", "find_files", "load_text", "load_tokens"]
+
+FORMAT = 4
 """Cache version. Increase it when the same files would give different tokens or a different held-out split."""
+_MALFORMED = (LookupError, TypeError, ValueError, AttributeError, zlib.error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +37,12 @@ class Windows:
     """A dataset of windows over a token array: sample i predicts tokens i·sequence + 1 … (i + 1)·sequence.
 
     Every token but the first is the target of one sample. The last few, which do not fill a window, are left out.
+    `begin`, a beginning-of-text token, replaces the first input of each window: some models fail without it.
     """
 
     tokens: NDArray[Any]
     sequence: int
+    begin: int | None = None
 
     def __len__(self) -> int:
         return max(0, (len(self.tokens) - 1) // self.sequence)
@@ -52,14 +58,15 @@ class Windows:
             raise IndexError(f"samples {ids.min()} … {ids.max()} of a dataset of {len(self)}")
         at = ids[:, None] * self.sequence + np.arange(self.sequence + 1)
         windows = torch.from_numpy(self.tokens[at].astype(np.int64))
+        if self.begin is not None:
+            windows[:, 0] = self.begin
         return windows[:, :-1], windows[:, 1:]
 
 
 class TextCorpus(Corpus):
     """Windows of `sequence` tokens, from text files (`load_text`) or records (`shoal.data.records`).
 
-    `rows` holds the tokens. `no_text` and `damaged` are the indices of skipped files and of files with invalid
-    characters.
+    `rows` holds the tokens.
 
     Args:
         pack: whether short records share windows.
@@ -67,23 +74,56 @@ class TextCorpus(Corpus):
 
     def __init__(self, found: tokens.Tokens, *, tokenizer: Tokenizer, sequence: int, pack: bool = True) -> None:
         self.rows = found
-        self.no_text: Sequence[int] = found.about.get("no_text", ())
-        self.damaged: Sequence[int] = found.about.get("damaged", ())
         self._marked: int | None = found.about.get("vocab")
+        begin = next(iter(found.about.get("begin", ())), None)
         if self._marked is None:
-            self.train, self.held_out = (Windows(row, sequence) for row in (found.train, found.held_out))
+            self.train, self.held_out = (Windows(row, sequence, begin) for row in (found.train, found.held_out))
         else:
-            windows = partial(Packed, vocab=self._marked, sequence=sequence, together=pack)
+            windows = partial(Packed, vocab=self._marked, sequence=sequence, together=pack, begin=begin)
             self.train, self.held_out = windows(found.train), windows(found.held_out)
         self.tokens_per_sample = sequence
         self.vocab, self.end = tokenizer.vocab, tokenizer.end
-        self._tokenizer = tokenizer
+        self.tokenizer = tokenizer
+
+    @cached_property
+    def accounting(self) -> Accounting | None:
+        """What was counted while tokenising, and what this sequence length truncates. Older token files have none."""
+        try:
+            made = Accounting.from_json(self.rows.about["accounting"])
+            for held_out, windows in enumerate((self.train, self.held_out)):
+                if isinstance(windows, Packed):
+                    windows.account(made, self._origins(windows), held_out=bool(held_out))
+        except _MALFORMED:
+            return None
+        return made
+
+    def examples(self, count: int, *, held_out: bool = False) -> list[Example]:
+        """The first records, or the first windows of plain text."""
+        windows, made = self.held_out if held_out else self.train, list[Example]()
+        if isinstance(windows, Packed):
+            origins = self._origins(windows) if self.accounting else None
+            for index, ids, learned, length in windows.first_samples(count):
+                title = f"record {index + 1}" if origins is None else str(origins[index])
+                tokens = f"the first {len(ids):,} of {length:,}" if len(ids) < length else f"{length:,}"
+                texts = {"": decoded_parts(self.tokenizer, ids.tolist(), learned.tolist())}
+                made.append(Example(title=title, texts=texts, remark=f"{tokens} tokens, {learned.sum():,} learned"))
+            return made
+        for index in range(min(count, len(windows))):
+            inputs, targets = windows.batch([index])[:2]
+            ids = [int(inputs[0, 0]), *targets[0].tolist()]
+            texts = {"": decoded_parts(self.tokenizer, ids, [False, *[True] * (len(ids) - 1)])}
+            remark = f"{len(ids):,} tokens, {len(ids) - 1:,} learned"
+            made.append(Example(title=f"window {index + 1}", texts=texts, remark=remark))
+        return made
+
+    def _origins(self, windows: Packed) -> Origins:
+        return Origins.from_json(self.rows.about["origins"][windows is self.held_out], windows.samples)
 
     def encode(self, text: str) -> list[int]:
-        return self._tokenizer.encode(text)
+        return self.tokenizer.encode(text)
 
     def decode(self, tokens: Sequence[int]) -> str:
-        return self._tokenizer.decode(tokens)
+        return self.tokenizer.decode(tokens)
 
     def baselines(self) -> Mapping[str, float]:
         """Entropies of the training tokens in nats per token (`shoal.data.baselines`), computed on first use."""
@@ -92,27 +132,27 @@ class TextCorpus(Corpus):
     @cached_property
     def _baselines(self) -> Mapping[str, float]:
         if self._marked is None:
-            return entropies(self.rows.train, self._tokenizer.vocab)
+            return entropies(self.rows.train, self.tokenizer.vocab)
         row = self.rows.train[:LIMIT]
         learned = row[row < self._marked]  # neighbours among these need not be neighbours in a sample
         return {"unigram": entropies(learned, self._marked)["unigram"]} if len(learned) > 1 else {}
 
     def digest(self) -> str:
         """Depends on all tokens, training and held-out, on the tokenizer and on the windows; not on paths or times."""
-        parts = (self.rows.digest, len(self.rows.train), self._tokenizer.digest, self.tokens_per_sample)
+        parts = (self.rows.digest, len(self.rows.train), self.tokenizer.digest, self.tokens_per_sample)
         parts += (self.train.together,) if isinstance(self.train, Packed) else ()
         return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
 
 def load_text(
-    files: Sequence[Path], *, tokenizer: Tokenizer, sequence: int, held_out: float, encoding: str | None = None
+    files: Sequence[Path] | Splits, *, tokenizer: Tokenizer, sequence: int, held_out: float, encoding: str | None = None
 ) -> TextCorpus:
     """The corpus of `files`, each one document. Tokens are read from the cache, or written there first.
 
-    Documents follow each other in the order of `files`, each ended by the tokenizer's end-of-text. Files of equal
-    content count once. About the share `held_out` of the bytes is held out: whole documents, chosen by a hash of their
-    content, or the end of the largest document if whole ones are too large. Training and held-out tokens are separate
-    arrays, so no window spans both.
+    Documents follow each other in the order of `files`, each between the tokenizer's beginning and end of text. Files
+    of equal content count once. Without validation files, about the share `held_out` of the bytes is held out: whole
+    documents, chosen by a hash of their content, or the end of the largest document if whole ones are too large.
+    Training and held-out tokens are separate arrays, so no window spans both.
 
     Args:
         held_out: share of the text in [0, 1); 0 holds out nothing.
@@ -121,19 +161,41 @@ def load_text(
     Raises:
         UserError: there is too little text for one window, or a file cannot be read.
     """
+    splits = files if isinstance(files, Splits) else Splits(train=files)
 
     def write(path: Path) -> None:
-        there = documents.find(files, encoding)
-        train, held = _hold_out(there.documents, held_out)
-        about = {"no_text": there.no_text, "damaged": there.damaged}
+        accounting = splits.accounting("file")
+        train, held = (_documents(paths, splits, encoding, accounting) for paths in (splits.train, splits.validation))
+        if not splits.validation:
+            train, held = _hold_out(train, held_out)
+        for part in train:
+            accounting.keep(Place(splits.name(part.path)))
+        trained = {part.digest for part in train}
+        for part in held:
+            if not part.start:  # otherwise it is the end of a file that is counted already
+                accounting.keep(place := Place(splits.name(part.path)), held_out=True)
+                if part.digest in trained:
+                    accounting.note(place, "in both the validation and the training data")
+        about = {"accounting": accounting.to_json(), "begin": tokenizer.begin}
         tokens.write(path, (part.read() for part in train), (part.read() for part in held), tokenizer, about)
 
-    found = cached(files, (FORMAT, tokenizer.digest, float(held_out), encoding), write)
-    return checked(TextCorpus(found, tokenizer=tokenizer, sequence=sequence), held_out)
+    found = cached(splits, (FORMAT, tokenizer.digest, tokenizer.begin, float(held_out), encoding), write)
+    corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence)
+    return checked(corpus, held_out, validation=bool(splits.validation))
 
 
-def cached(files: Sequence[Path], parts: Sequence[object], write: Callable[[Path], None]) -> tokens.Tokens:
-    """The cached tokens of `files`. On a cache miss, `write` creates the token file at the given path.
+def _documents(paths: Sequence[Path], splits: Splits, encoding: str | None, accounting: Accounting) -> list[Document]:
+    """The documents in `paths`; files without one are counted as dropped."""
+    found = documents.find(paths, encoding)
+    for path, reason in documents.problems(paths, found):
+        accounting.drop(Place(splits.name(path)), reason)
+    for place in found.damaged:
+        accounting.note(Place(splits.name(paths[place])), "UTF-8 with damaged characters")
+    return list(found.documents)
+
+
+def cached(splits: Splits, parts: Sequence[object], write: Callable[[Path], None]) -> tokens.Tokens:
+    """The cached tokens of `splits`. On a cache miss, `write` creates the token file at the given path.
 
     Args:
         parts: the rest of the cache key.
@@ -142,7 +204,8 @@ def cached(files: Sequence[Path], parts: Sequence[object], write: Callable[[Path
         UserError: a file cannot be read, or the cache cannot be written.
     """
     try:
-        path = tokens.cache_folder() / f"{tokens.key_of(files, *parts)}.tokens"
+        key = tokens.key_of(splits.files, len(splits.train), len(splits.validation), *parts)
+        path = tokens.cache_folder() / f"{key}.tokens"
         found = tokens.read(path)
         if found is None:
             write(path)
@@ -171,51 +234,6 @@ def load_tokens(path: Path, *, tokenizer: Tokenizer, sequence: int, pack: bool =
     return checked(TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack), 0.0)
 
 
-def find_files(patterns: Sequence[str], base: Path) -> list[Path]:
-    """The files that `patterns` name, relative to `base`; ``**`` matches any folders.
-
-    Patterns keep their order, each pattern's files are sorted, and duplicates are removed. An existing file name is
-    taken literally, and a folder means all files below it. Files in run folders are ignored unless nothing else
-    matches.
-
-    Raises:
-        UserError: no patterns, or one that matches no file.
-    """
-    if not patterns:
-        raise UserError("no files are named", key="data.files", hint='write e.g. files = ["texts/**/*.txt"]')
-    found: dict[str, None] = {}
-    place, left_behind = lru_cache(os.path.realpath), lru_cache(_is_in_run)  # computed per folder, not per file
-    for pattern in patterns:
-        wanted = _literal(os.path.expanduser(pattern), base)
-        if os.path.isdir(os.path.join(base, os.path.expanduser(pattern))):
-            wanted = os.path.join(wanted, "**", "*")
-        names = glob.glob(wanted, root_dir=base, recursive=True)
-        paths = [path for path in (os.path.join(base, name) for name in names) if os.path.isfile(path)]
-        if not paths:
-            hint = f"paths are relative to {base}"
-            raise UserError("no file matches", key="data.files", value=pattern, hint=hint)
-        data = [path for path in paths if not left_behind(os.path.dirname(path))] or paths
-        for path in sorted(data, key=lambda path: path.split(os.sep)):
-            folder, name = os.path.split(path)
-            found[os.path.realpath(path) if os.path.islink(path) else os.path.join(place(folder), name)] = None
-    return [Path(path) for path in found]
-
-
-def _is_in_run(folder: str) -> bool:
-    """Whether `folder` is a run folder or lies inside one."""
-    written = ("job.toml", "cluster.toml", "plan.json")
-    return any(all((above / name).is_file() for name in written) for above in (Path(folder), *Path(folder).parents))
-
-
-def _literal(pattern: str, base: Path) -> str:
-    """Escape glob characters in those components of `pattern` that exist as files or folders."""
-    here, parts = base, list[str]()
-    for part in Path(pattern).parts:
-        here = here / part
-        parts.append(glob.escape(part) if os.path.lexists(here) else part)
-    return os.path.join(*parts) if parts else pattern
-
-
 def _hold_out(whole: Sequence[Document], share: float) -> tuple[list[Document], list[Document]]:
     """Documents to train on and documents held out, in their order."""
     room = quota = round(share * sum(part.size for part in whole))
@@ -240,18 +258,21 @@ def _line_start(document: Document, at: int) -> int:
     return at - len(before) + (before.rfind(b"\n") + 1) if b"\n" in before else at
 
 
-def checked(corpus: TextCorpus, held_out: float) -> TextCorpus:
-    """Check that `corpus` has training samples, and held-out ones if `held_out` is non-zero; return it.
+def checked(corpus: TextCorpus, held_out: float, *, validation: bool = False) -> TextCorpus:
+    """Check that `corpus` has training samples, and held-out ones if a share or `validation` files ask for them.
 
     Raises:
         UserError: there is too little text.
     """
     if isinstance(corpus.train, Packed):
-        for key, part in {"files": corpus.train, "held_out": corpus.held_out if held_out else corpus.train}.items():
-            if not len(part):
-                whose = "training" if part is corpus.train else "held-out"
-                hint = "are their texts or answers empty, or beyond the first data.sequence tokens?"
-                raise UserError(f"no {whose} record has any target tokens", key=f"data.{key}", hint=hint)
+        hint = "are their texts or answers empty, or beyond the first data.sequence tokens?"
+        if not len(corpus.train) and corpus.accounting and corpus.accounting.dropped:
+            hint = "; ".join(f"{label} {text}" for label, text in corpus.accounting.rows() if label == "dropped")
+        if not len(corpus.train):
+            raise UserError("no training record has any target tokens", key="data.files", hint=hint)
+        if (held_out or validation) and not len(corpus.held_out):
+            key = "data.validation" if validation else "data.held_out"
+            raise UserError("no held-out record has any target tokens", key=key, hint=hint)
         return corpus
     needed = f"tokens do not fill one window of {corpus.tokens_per_sample + 1}"
     if not len(corpus.train):
@@ -261,6 +282,9 @@ def checked(corpus: TextCorpus, held_out: float) -> TextCorpus:
             value=corpus.tokens_per_sample,
             hint="give more text or write a shorter sequence",
         )
+    if validation and not len(corpus.held_out):
+        hint = "give more text or write a shorter sequence"
+        raise UserError(f"{len(corpus.rows.held_out)} held-out {needed}", key="data.validation", hint=hint)
     if held_out and not len(corpus.held_out):
         raise UserError(
             f"{len(corpus.rows.held_out)} held-out {needed}",

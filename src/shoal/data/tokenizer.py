@@ -1,36 +1,63 @@
-"""Text to token ids and back: bytes, or a Hugging Face ``tokenizer.json``."""
+"""Text to token ids and back: bytes, a ``tokenizer.json``, or a folder that ``AutoTokenizer`` reads."""
 
 from __future__ import annotations
 
 import codecs
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property, lru_cache
+from itertools import groupby
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.errors import UserError
+from shoal.utils.hub import TOKENIZER_FILES
+
+RENDERING = 2
+"""The default of ``data.rendering``. Increase it, and keep the old code, when the same data would give other tokens."""
 
 CHUNK = 1 << 20
 """Bytes per call of the Hugging Face tokenizer, split at line ends. It needs about 100 times its input in memory."""
 
 END_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
 """Tokens that mark the end of a document, in the vocabularies that have one."""
+VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "tokenizer.model", "spiece.model")
+"""A folder has a tokenizer if it has one of these files."""
 
+_NEVER = 1 << 62
 
 Part = tuple[str, bool]
 """A piece of text, and whether it counts towards the loss (a prompt does not)."""
 
 
 class Tokenizer(Protocol):
-    """`vocab` is the largest id plus one, `end` the ids written after each document, `digest` a hash of the mapping."""
+    """A mapping between text and token ids. No method adds special tokens by itself.
+
+    Attributes:
+        vocab: the largest id plus one.
+        begin, end: the ids written before and after each document.
+        digest: a hash of the mapping.
+        special: special tokens by the names that templates use, such as ``eos_token``.
+        added: the tokens that are never split.
+        templates: its chat templates, by name.
+    """
 
     vocab: int
+    begin: tuple[int, ...]
     end: tuple[int, ...]
     digest: str
+
+    @property
+    def special(self) -> Mapping[str, str]: ...
+    @property
+    def added(self) -> Sequence[str]: ...
+    @property
+    def templates(self) -> Mapping[str, str]: ...
 
     def pieces(self, document: bytes) -> Iterator[NDArray[Any]]:
         """The ids of a document, or of a part that ends after a line, in pieces."""
@@ -48,15 +75,19 @@ class Bytes:
     """Every byte is a token. A document ends with byte 0, which text does not contain."""
 
     vocab = 256
+    begin: tuple[int, ...] = ()
     end: tuple[int, ...] = (0,)
     digest = "bytes"
+    special: Mapping[str, str] = MappingProxyType({"bos_token": "", "eos_token": "\0"})
+    added: Sequence[str] = ()
+    templates: Mapping[str, str] = MappingProxyType({})
 
     def pieces(self, document: bytes) -> Iterator[NDArray[Any]]:
         yield np.frombuffer(document, np.uint8)
 
     def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
         texts = [text.encode(errors="replace") for text, _ in parts]
-        learned = np.repeat([learned for _, learned in parts], [len(text) for text in texts])
+        learned = np.repeat(np.array([learned for _, learned in parts], np.bool_), [len(text) for text in texts])
         return np.frombuffer(b"".join(texts), np.uint8), learned
 
     def encode(self, text: str) -> list[int]:
@@ -67,66 +98,214 @@ class Bytes:
 
 
 class HuggingFace:
-    """A ``tokenizer.json``, read by the `tokenizers` library. Bytes that are not UTF-8 become U+FFFD.
+    """A ``tokenizer.json``, or a folder with one, read by the `tokenizers` library.
 
-    Given a ``save_pretrained`` folder, the end-of-text token comes from its configuration.
+    Bytes that are not UTF-8 become U+FFFD. A chat template is taken from the file's folder.
     """
 
     def __init__(self, path: Path) -> None:
         try:
             import tokenizers
         except ImportError as error:
-            raise UserError(
-                "a tokenizer file needs the tokenizers library",
-                key="data.tokenizer",
-                value=str(path),
-                hint="pip install 'shoal[hf]', or write tokenizer = \"bytes\"",
-            ) from error
-        path, told = file_of(path), _end_in(path)
+            raise _needs_extra("a tokenizer file needs the tokenizers library", path) from error
+        path, configured = file_of(path), _end_in(path)
         try:
             content = path.read_bytes().removeprefix(codecs.BOM_UTF8)
-            self._inner = tokenizers.Tokenizer.from_buffer(content)
+            self._inner: Any = tokenizers.Tokenizer.from_buffer(content)
         except OSError as error:
-            raise UserError(
-                "cannot be read",
-                key="data.tokenizer",
-                value=str(path),
-                hint='write "bytes" or the path of a tokenizer.json',
-            ) from error
+            hint = "name a tokenizer.json, or a folder that a tokenizer's save_pretrained has written"
+            raise UserError("cannot be read", key="data.tokenizer", value=str(path), hint=hint) from error
         except Exception as error:  # the library raises Exception itself
             raise UserError(f"not a tokenizer.json ({error})", key="data.tokenizer", value=str(path)) from error
-        self._inner.no_truncation()
-        self._inner.no_padding()
-        ids = self._inner.get_vocab(with_added_tokens=True)
+        self._path = path
+        self._describe(self._inner.get_vocab(with_added_tokens=True), configured)
+        self.digest = hashlib.sha256(content + "".join(configured).encode()).hexdigest()[:16]
+
+    def _describe(self, ids: Mapping[str, int], end_tokens: Sequence[str | None]) -> None:
         self.vocab = max(ids.values()) + 1
-        self.end = next(((ids[token],) for token in (*told, *END_OF_TEXT) if token in ids), ())
-        self.digest = hashlib.sha256(content + "".join(told).encode()).hexdigest()[:16]
+        self.end: tuple[int, ...] = next(((ids[t],) for t in (*end_tokens, *END_OF_TEXT) if t and t in ids), ())
+        bare, framed = self.encode("a"), self._framed("a")
+        starts = (at for at in range(len(framed)) if bare and framed[at : at + len(bare)] == bare)
+        self.begin: tuple[int, ...] = tuple(framed[: next(starts, 0)])
+
+    @cached_property
+    def transformers(self) -> Any:
+        """The same tokenizer as a `transformers` object. It is shared, so copy it before changing it."""
+        library = _transformers(self._path)
+        if (self._path.parent / "tokenizer_config.json").is_file() and self._path == file_of(self._path.parent):
+            return library.PreTrainedTokenizerFast.from_pretrained(self._path.parent)
+        ends = {"bos_token": self.decode(self.begin[:1]), "eos_token": self.decode(self.end)}
+        made = library.PreTrainedTokenizerFast(tokenizer_object=self._inner, **{k: v for k, v in ends.items() if v})
+        if (file := self._path.parent / "chat_template.jinja").is_file():
+            made.chat_template = file.read_text(encoding="utf-8")
+        return made
+
+    @cached_property
+    def special(self) -> Mapping[str, str]:
+        return {name: token for name, token in self.transformers.special_tokens_map.items() if isinstance(token, str)}
+
+    @property
+    def added(self) -> Sequence[str]:
+        return [token.content for token in self.transformers.added_tokens_decoder.values()]
+
+    @property
+    def templates(self) -> Mapping[str, str]:
+        if not any((self._path.parent / name).is_file() for name in ("tokenizer_config.json", "chat_template.jinja")):
+            return {}
+        found = self.transformers.chat_template
+        return found if isinstance(found, dict) else {"default": found} if found else {}
 
     def pieces(self, document: bytes) -> Iterator[NDArray[Any]]:
         for piece in cut([document], CHUNK):
             yield np.array(self.encode(piece.decode(errors="replace")), np.uint32)
 
     def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        """A token that spans two parts belongs to the later one."""
-        found = self._inner.encode("".join(text for text, _ in parts), add_special_tokens=False)
-        last = np.array([stop for _, stop in found.offsets], np.int64) - 1
-        part = np.searchsorted(np.cumsum([len(text) for text, _ in parts]), last, side="right")
-        return np.array(found.ids, np.uint32), np.array([learned for _, learned in parts], np.bool_)[part]
+        """As in `transformers`, a token is learned if it overlaps a learned part."""
+        found = self._encoding("".join(text for text, _ in parts))
+        starts, stops = np.array(found.offsets, np.int64).reshape(-1, 2).T
+        ends = np.cumsum([len(text) for text, _ in parts]).tolist()
+        spans = [(end - len(text), end) for (text, learned), end in zip(parts, ends, strict=True) if learned and text]
+        opens, closes = np.array([*spans, (_NEVER, _NEVER)], np.int64).T
+        return np.array(found.ids, np.uint32), opens[np.searchsorted(closes, starts, side="right")] < stops
 
     def encode(self, text: str) -> list[int]:
-        return self._inner.encode(text, add_special_tokens=False).ids
+        return self._encoding(text).ids
 
     def decode(self, tokens: Sequence[int]) -> str:
         return self._inner.decode(list(tokens), skip_special_tokens=False)
 
+    def _framed(self, text: str) -> list[int]:
+        """The ids with the special tokens that the tokenizer adds."""
+        return self._encoding(text, special=True).ids
 
-def load_tokenizer(name: str, base: Path) -> Tokenizer:
-    """``"bytes"``, or the path of a ``tokenizer.json``, or of a folder with one, relative to `base`.
+    def _encoding(self, text: str, *, special: bool = False) -> Any:
+        self._inner.no_truncation()  # calls of `transformers` leave their settings behind
+        self._inner.no_padding()
+        return self._inner.encode(_encodable(text), add_special_tokens=special)
+
+
+class Pretrained(HuggingFace):
+    """A folder as ``AutoTokenizer`` reads it, which may differ from its ``tokenizer.json``, or not have one."""
+
+    def __init__(self, folder: Path) -> None:
+        library = _transformers(folder)
+        try:
+            made = library.AutoTokenizer.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
+        except Exception as error:  # each format's reader raises its own
+            problem = f"transformers cannot read it ({' '.join(str(error).split())[:200]})"
+            hint = "install what it asks for, or save it again with save_pretrained"
+            raise UserError(problem, key="data.tokenizer", value=str(folder), hint=hint) from error
+        self.transformers, self._inner = made, getattr(made, "backend_tokenizer", None)
+        self._describe(made.get_vocab(), [made.eos_token])
+        files = [(name, (folder / name).read_bytes()) for name in TOKENIZER_FILES if (folder / name).is_file()]
+        named = repr([(name, hashlib.sha256(content).hexdigest()) for name, content in files])
+        self.digest = hashlib.sha256(named.encode()).hexdigest()[:16]
+
+    @property
+    def templates(self) -> Mapping[str, str]:
+        found = self.transformers.chat_template
+        return found if isinstance(found, dict) else {"default": found} if found else {}
+
+    def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        if self._inner is not None:
+            return super().marked(parts)
+        # A tokenizer written in Python has no offsets: a part begins where the ids of the text before it end.
+        ids, before = self.encode("".join(text for text, _ in parts)), ""
+        mask = np.zeros(len(ids), np.bool_)
+        for text, learned in parts:
+            mask[common_prefix(ids, self.encode(before)) :] = learned
+            before += text
+        return np.array(ids, np.uint32), mask
+
+    def encode(self, text: str) -> list[int]:
+        if self._inner is not None:
+            return super().encode(text)
+        return self.transformers.encode(_encodable(text), add_special_tokens=False, verbose=False)
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        return self.transformers.decode(list(tokens)) if self._inner is None else super().decode(tokens)
+
+    def _framed(self, text: str) -> list[int]:
+        return self.transformers.encode(text)
+
+
+class _FirstRendering(HuggingFace):
+    """``data.rendering = 1``: no beginning-of-text token, and a token in two parts belongs to the later one."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.begin = ()
+
+    def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        found = self._encoding("".join(text for text, _ in parts))
+        last = np.array([stop for _, stop in found.offsets], np.int64) - 1
+        part = np.searchsorted(np.cumsum([len(text) for text, _ in parts]), last, side="right")
+        return np.array(found.ids, np.uint32), np.array([learned for _, learned in parts], np.bool_)[part]
+
+
+def load_tokenizer(name: str, base: Path, rendering: int = RENDERING) -> Tokenizer:
+    """``"bytes"``, or the path of a ``tokenizer.json`` or of a tokenizer's folder, relative to `base`.
+
+    Args:
+        rendering: the job's ``data.rendering``.
 
     Raises:
         UserError: the file cannot be read, or the library is not installed.
     """
-    return Bytes() if name == "bytes" else HuggingFace(base / name)
+    if name == "bytes":
+        return Bytes()
+    path = base / name
+    if rendering == 1:
+        return _FirstRendering(path)
+    if not has_tokenizer(path) or (file_of(path).is_file() and not (path / "tokenizer_config.json").is_file()):
+        return HuggingFace(path)
+    stats = [file.stat() for name in (*TOKENIZER_FILES, "config.json") if (file := path / name).is_file()]
+    return _pretrained(path.absolute(), tuple((s.st_size, s.st_mtime_ns, s.st_ino) for s in stats))
+
+
+@lru_cache(maxsize=2)
+def _pretrained(folder: Path, version: object) -> Pretrained:
+    """Loading takes up to seconds, and planning loads a corpus several times."""
+    return Pretrained(folder)
+
+
+def has_tokenizer(folder: Path) -> bool:
+    """Whether `folder` has a vocabulary. Without one, ``AutoTokenizer`` may build an empty tokenizer."""
+    return any((folder / name).is_file() for name in VOCABULARIES)
+
+
+def _transformers(path: Path) -> Any:
+    try:
+        import transformers
+    except ImportError as error:
+        raise _needs_extra("this tokenizer needs the transformers library", path) from error
+    return transformers
+
+
+def _needs_extra(problem: str, path: Path) -> UserError:
+    return UserError(problem, key="data.tokenizer", value=str(path), hint="pip install 'shoal[hf]'")
+
+
+def _encodable(text: str) -> str:
+    """`text` with "?" for each lone surrogate, which JSON can hold and UTF-8 cannot."""
+    return text if text.isascii() else text.encode(errors="replace").decode()
+
+
+def common_prefix(one: Sequence[object], other: Sequence[object]) -> int:
+    """The length of the common prefix of two texts or lists."""
+    size = min(len(one), len(other))
+    return size if one[:size] == other[:size] else next(at for at in range(size) if one[at] != other[at])
+
+
+def decoded_parts(tokenizer: Tokenizer, ids: Sequence[int], learned: Sequence[bool]) -> list[Part]:
+    """The inverse of ``marked``. Each part is decoded after the ids before it, on which its spaces may depend."""
+    parts, at = list[Part](), 0
+    for mark, group in groupby(learned):
+        stop, context = at + len(list(group)), max(0, at - 4)
+        before, text = tokenizer.decode(ids[context:at]), tokenizer.decode(ids[context:stop])
+        parts.append((text[len(before) :] if text.startswith(before) else tokenizer.decode(ids[at:stop]), bool(mark)))
+        at = stop
+    return parts
 
 
 def file_of(path: Path) -> Path:

@@ -10,7 +10,7 @@ import hashlib
 import json
 import os
 import struct
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -28,9 +28,10 @@ T = TypeVar("T", contravariant=True)
 
 
 class Writer(Protocol[T]):
-    """Converts pieces of a document to ids, as a tokenizer does with bytes. `end` is written after each document."""
+    """Converts pieces of a document to ids, as a tokenizer does with bytes. `begin` and `end` frame a document."""
 
     vocab: int
+    begin: tuple[int, ...]
     end: tuple[int, ...]
 
     def pieces(self, document: T) -> Iterator[NDArray[Any]]: ...
@@ -80,13 +81,14 @@ def write(
     train: Iterable[Iterable[T]],
     held_out: Iterable[Iterable[T]],
     writer: Writer[T],
-    about: Mapping[str, Any] | None = None,
+    about: Mapping[str, Any] | Callable[[], Mapping[str, Any]] | None = None,
     *,
     marks: int = 1,
 ) -> None:
     """Tokenize documents into a token file at `path`, with one piece of a document in memory at a time.
 
     Args:
+        about: metadata for the footer, or a function that returns it once the tokens are written.
         marks: n if `writer` encodes a mark k < n in each token, as id + k·vocab.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -100,14 +102,18 @@ def dtype_for(vocab: int) -> np.dtype[Any]:
 
 
 def _write_all(
-    file: BinaryIO, rows: Iterable[Iterable[Iterable[T]]], writer: Writer[T], marks: int, about: Mapping[str, Any]
+    file: BinaryIO,
+    rows: Iterable[Iterable[Iterable[T]]],
+    writer: Writer[T],
+    marks: int,
+    about: Mapping[str, Any] | Callable[[], Mapping[str, Any]],
 ) -> None:
     dtype, digest, counts = dtype_for(writer.vocab * marks), hashlib.sha256(), []
-    end, largest = np.array(writer.end, dtype), 0
+    begin, end, largest = np.array(writer.begin, dtype), np.array(writer.end, dtype), 0
     for documents in rows:
         count = 0
         for document in documents:
-            for piece in chain(chain.from_iterable(map(writer.pieces, document)), (end,)):
+            for piece in chain((begin,), chain.from_iterable(map(writer.pieces, document)), (end,)):
                 data = piece.astype(dtype, copy=False).tobytes()
                 file.write(data)
                 digest.update(data)
@@ -115,7 +121,7 @@ def _write_all(
                 largest = max(largest, int((piece if marks == 1 else piece % writer.vocab).max(initial=0)))
         counts.append(count)
     sizes = {"train": counts[0], "held_out": counts[1]}
-    found = {"digest": digest.hexdigest()[:16], "largest": largest, "about": about}
+    found = {"digest": digest.hexdigest()[:16], "largest": largest, "about": about() if callable(about) else about}
     footer = {"dtype": dtype.str, **sizes, **found}
     text = json.dumps(footer).encode()
     file.write(text + _TAIL.pack(len(text), MAGIC))

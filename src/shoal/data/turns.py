@@ -1,122 +1,217 @@
-"""Extracts a text or a conversation from a record, using the field names common in public datasets."""
+"""Conversations, and how they are read from the message formats of public datasets.
+
+Messages are normalised to the form that the chat templates of `transformers` take.
+"""
 
 from __future__ import annotations
 
 import ast
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict
+from dataclasses import dataclass, field
+from typing import Any, NotRequired, TypedDict
 
-from shoal.errors import UserError
+from shoal.data.accounting import is_empty
+from shoal.data.formats.json_values import MOST_DEPTH, is_too_deep
 
-ASSISTANT = "assistant"
-"""The only role whose turns count towards the loss."""
+SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
+"""Only the assistant's turns count towards the loss."""
+REASONING = ("reasoning_content", "thinking", "reasoning")
+"""Names of the reasoning that precedes an answer."""
+MARKS = ("weight", "train", "training", "loss", "loss_mask", "loss_weight", "label")
+"""Names of a mark that is false or 0 on what is not to be learned."""
 
-_FORMS = (
-    ("text",),
-    ("content",),
-    ("messages",),
-    ("conversations",),
-    ("conversation",),
-    ("prompt", "completion"),
-    ("prompt", "response"),
-    ("instruction", "input", "output"),
-    ("instruction", "output"),
-    ("instruction", "context", "response"),
-    ("instruction", "response"),
-    ("question", "answer"),
-    ("question", "response"),
-)
-"""Known field sets: a text, a conversation, or prompt fields followed by the answer."""
-_ROLES = {"human": "user", "gpt": ASSISTANT, "chatgpt": ASSISTANT, "bot": ASSISTANT, "model": ASSISTANT}
-_UNNAMED = ("", "Unnamed: 0")
-"""Names that table libraries give to the index column."""
+_CALLS = ("function_call", "tool_call")
+_ROLES = {
+    **dict.fromkeys((SYSTEM, "developer"), SYSTEM),
+    **dict.fromkeys((USER, "human", "prompter"), USER),
+    **dict.fromkeys((ASSISTANT, "gpt", "chatgpt", "bot", "model", "ai", *_CALLS), ASSISTANT),
+    **dict.fromkeys((TOOL, "function", "observation", "ipython", "function_response", "tool_response"), TOOL),
+}
+_ROLE_KEYS, _CONTENT_KEYS = ("role", "from", "speaker"), ("content", "value", "text")
+_KNOWN = {
+    *_ROLE_KEYS,
+    *_CONTENT_KEYS,
+    *REASONING,
+    *MARKS,
+    "masked",
+    "tool_calls",
+    "function_call",
+    "tool_call_id",
+    "name",
+}
 
 
 class Turn(TypedDict):
+    """A message. ``learned`` is False on an answer that is only context."""
+
     role: str
     content: str
+    reasoning_content: NotRequired[str]
+    tool_calls: NotRequired[list[dict[str, Any]]]
+    tool_call_id: NotRequired[str]
+    name: NotRequired[str]
+    learned: NotRequired[bool]
 
 
-def fields_of(records: Sequence[Mapping[str, Any]], name: str, given: Sequence[str] | None = None) -> tuple[str, ...]:
-    """The fields to read from a file, detected from its first records.
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """Turns, the JSON schemas of the tools that the assistant may call, and further variables for the template."""
+
+    turns: Sequence[Turn]
+    tools: Sequence[Mapping[str, Any]] = ()
+    variables: Mapping[str, Any] = field(default_factory=dict)
+
+
+def is_learned(turn: Turn) -> bool:
+    """Whether `turn` is an answer that counts towards the loss."""
+    if turn["role"] != ASSISTANT or not turn.get("learned", True):
+        return False
+    return not is_empty(turn["content"]) or "tool_calls" in turn or "reasoning_content" in turn
+
+
+def as_context(turns: Sequence[Turn]) -> list[Turn]:
+    """`turns` with none of their answers learned."""
+    return [{**turn, "learned": False} if turn["role"] == ASSISTANT else turn for turn in turns]
+
+
+def read_turns(messages: Sequence[Any], ignored: list[str] | None = None) -> list[Turn]:
+    """Normalise messages in the formats of OpenAI, ShareGPT and `transformers`.
 
     Args:
-        name: the file's name, for errors.
-        given: the job's ``data.fields``.
+        ignored: receives the names of keys, and the types of content parts, that are left out.
 
     Raises:
-        UserError: the fields are ambiguous, or a given one does not exist.
+        ValueError: a message is malformed. The text continues a sentence that begins with the record.
     """
-    there = list(dict.fromkeys(key for record in records for key in record))
-    listed = ", ".join(json.dumps(key, ensure_ascii=False)[:40] for key in there[:20])
-    if given is not None:
-        for field in given:
-            if field not in there:
-                raise UserError(f"{name} has no such field", key="data.fields", value=field, hint=f"it has {listed}")
-        return tuple(given)
-    plain = {key.strip().casefold(): key for key in there}
-    fits = [tuple(plain[part] for part in form) for form in _FORMS if plain.keys() >= set(form)]
-    fits = [form for form in fits if not any(set(form) < set(other) for other in fits)]
-    if not fits:
-        texts = [key for key in there if key not in _UNNAMED and any(isinstance(r.get(key), str) for r in records)]
-        fits = [(key,) for key in texts]
-    if len(fits) == 1:
-        return fits[0]
-    hint = 'write fields = ["…"] for a text or messages field, or fields = ["…", "…"] for a prompt and an answer'
-    raise UserError(
-        f"{name} has {listed or 'no fields'}, and it is not clear which to train on", key="data.fields", hint=hint
-    )
+    return [_turn(message, [] if ignored is None else ignored) for message in messages]
 
 
-def read(record: Mapping[str, Any], fields: Sequence[str]) -> str | list[Turn]:
-    """The text or the turns of a record; empty if something is missing.
+def _turn(message: Any, ignored: list[str]) -> Turn:
+    given = {_plain(key): value for key, value in message.items()} if isinstance(message, Mapping) else {}
+    if not isinstance(role := _first(given, _ROLE_KEYS), str):
+        raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
+    turn = Turn(role=_ROLES.get(_plain(role), role), content="")
+    content, reasoning = _first(given, _CONTENT_KEYS), text_of(_first(given, REASONING))
+    calls = _first(given, ("tool_calls", "function_call"))
+    if _plain(role) in _CALLS and calls is None:
+        calls = content
+    elif isinstance(content, list) and all(map(_is_part, content)):
+        turn["content"], thought = _joined(content, ignored)
+        reasoning = reasoning or thought
+    elif turn["role"] == TOOL and isinstance(content, list | dict):
+        turn["content"] = json.dumps(content, ensure_ascii=False, default=str)
+    else:
+        turn["content"] = text_of(content)
+    if not is_empty(reasoning):
+        turn["reasoning_content"] = reasoning
+    if not is_empty(calls) and (calls := json_list(calls, "tool calls")):
+        turn["tool_calls"] = [_call(call) for call in calls]
+    for key in ("tool_call_id", "name"):
+        if not is_empty(given.get(key)):
+            turn[key] = text_of(given[key])
+    if turn["role"] == ASSISTANT:
+        marks = {key: mark_of(given[key]) for key in MARKS if not is_empty(given.get(key))}
+        ignored += [key for key, mark in marks.items() if mark is None]
+        if False in marks.values() or given.get("masked") is True:
+            turn["learned"] = False
+    ignored += [key for key, value in given.items() if key not in _KNOWN and not is_empty(value)]
+    return turn
 
-    Raises:
-        ValueError: it is neither.
-    """
-    *asked, last = (record.get(field) for field in fields)
-    if not asked:
-        last = _unpacked(last)
-        return _turns(last) if isinstance(last, list) else _text(last)
-    questions = _turns(asked[0]) if isinstance(asked[0], list) else []
-    if not questions:
-        question = "\n\n".join(filter(None, map(_text, asked)))
-        questions = [Turn(role="user", content=question)] if question else []
-    answers = _turns(last) if isinstance(last, list) else [Turn(role=ASSISTANT, content=_text(last))]
-    return [*questions, *answers] if questions and any(turn["content"] for turn in answers) else []
+
+def _is_part(part: Any) -> bool:
+    return isinstance(part, str) or (isinstance(part, Mapping) and ("type" in part or "text" in part))
 
 
-def _turns(given: list[Any]) -> list[Turn]:
-    turns: list[Turn] = []
-    for each in given:
-        role = each.get("role", each.get("from")) if isinstance(each, Mapping) else None
-        if not isinstance(role, str):
-            raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
-        content = each.get("content", each.get("value"))
-        if isinstance(content, list):  # images and other non-text parts are skipped
-            content = "".join(_text(part.get("text")) for part in content if isinstance(part, Mapping))
-        turns.append(Turn(role=_ROLES.get(role, role), content=_text(content)))
-    return turns
+def _joined(parts: Sequence[Any], ignored: list[str]) -> tuple[str, str]:
+    """The text and the reasoning in a list of content parts."""
+    texts, thoughts = list[str](), list[str]()
+    for part in parts:
+        if isinstance(part, str):
+            texts.append(part)
+        elif part.get("type") in REASONING:
+            thoughts.append(text_of(_first(part, (*REASONING, "text"))))
+        elif part.get("text") is not None:
+            texts.append(text_of(part["text"]))
+        else:
+            ignored.append(f"content.{part.get('type')}")
+    return "".join(texts), "".join(thoughts)
 
 
-def _unpacked(value: Any) -> Any:
-    """Parse messages that a table stores as a JSON or Python string; return other values unchanged."""
-    if not (isinstance(value, str) and value.startswith("[{") and value.rstrip().endswith("}]")):
-        return value
-    for parse in (json.loads, ast.literal_eval):
-        try:
-            found = parse(value)
-        except (ValueError, SyntaxError, RecursionError, MemoryError):
-            continue
-        if all(isinstance(each, dict) and each.keys() & {"role", "from"} for each in found):
+def _call(call: Any) -> dict[str, Any]:
+    """A tool call with its arguments as a table: templates would quote a string of JSON once more."""
+    function = (call.get("function") or call) if isinstance(call, Mapping) else None
+    if not isinstance(function, Mapping) or not isinstance(function.get("name"), str):
+        raise ValueError('has a tool call without a name; write it as {"name": "…", "arguments": {…}}')
+    arguments = _first(function, ("arguments", "parameters"))
+    arguments = {} if is_empty(arguments) else parsed(arguments)
+    made = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
+    return made | ({"id": call["id"]} if call.get("id") else {})
+
+
+def mark_of(value: Any) -> bool | None:
+    """Whether a mark says to learn; None if it is neither true nor false, like a weight of 0.5."""
+    word = value.strip().casefold() if isinstance(value, str) else value
+    if word in (False, "false", "no", "0", "0.0"):
+        return False
+    return True if word in (True, "true", "yes", "1", "1.0") else None
+
+
+def is_messages(value: Any) -> bool:
+    """Whether `value` is a list of messages."""
+    if not (isinstance(value, list) and value and isinstance(value[0], Mapping)):
+        return False
+    return any(_plain(key) in _ROLE_KEYS for key in value[0])
+
+
+def unpacked(value: Any) -> Any:
+    """Parse messages that a table stores as a string; return other values unchanged."""
+    if isinstance(value, str) and value.startswith("[") and value[1:20].lstrip().startswith("{"):
+        found = parsed(value) if value.rstrip().endswith("]") else None
+        if isinstance(found, list) and all(is_messages([each]) for each in found):
             return found
     return value
 
 
-def _text(value: Any) -> str:
+def parsed(value: Any) -> Any:
+    """The list or table that a string holds as JSON or as a Python literal; otherwise `value`.
+
+    Raises:
+        ValueError: it is nested too deeply.
+    """
+    if not isinstance(value, str):
+        return value
+    for parse in (json.loads, ast.literal_eval):
+        try:
+            found = parse(value)
+        except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+            continue
+        if is_too_deep(found):
+            raise ValueError(f"has a value that is nested more than {MOST_DEPTH} levels deep")
+        return found if isinstance(found, list | dict) else value
+    return value
+
+
+def json_list(value: Any, what: str) -> list[Any]:
+    """A list that may be stored as a string, or as its only element. Raises `ValueError` otherwise."""
+    found = parsed(value)
+    if not isinstance(found, list | dict):
+        raise ValueError(f"has {what} that cannot be read as a JSON list")
+    return found if isinstance(found, list) else [found]
+
+
+def text_of(value: Any) -> str:
+    """A text or a number as text. Raises `ValueError` for other values."""
     if value is None or isinstance(value, str):
         return value or ""
     if isinstance(value, int | float):
         return str(value)
     raise ValueError(f"has a {type(value).__name__} where text is expected")
+
+
+def _first(values: Mapping[str, Any], keys: Sequence[str]) -> Any:
+    return next((values[key] for key in keys if values.get(key) is not None), None)
+
+
+def _plain(name: Any) -> str:
+    return str(name).strip().casefold()

@@ -26,6 +26,13 @@ class Data(Table):
         description='Paths, folders or globs for "files", "records", "images" and "tokens", relative to the job\'s'
         " folder.",
     )
+    validation: list[str] | None = Field(
+        default=None,
+        min_length=1,
+        examples=[["validation.jsonl"]],
+        description="Paths, folders or globs of the data to evaluate on. Nothing of data.files is then held out"
+        " (default: the validation split of a folder in data.files, else the share data.held_out).",
+    )
     encoding: str | None = Field(
         default=None,
         min_length=1,
@@ -37,8 +44,8 @@ class Data(Table):
         default="bytes",
         min_length=1,
         examples=["bytes"],
-        description='"bytes" (256 tokens), the path of a tokenizer.json or of a folder that contains one, or a name on'
-        " the Hugging Face Hub (needs shoal[hf]). A folder also provides the special tokens. Default: the tokenizer of"
+        description='"bytes" (256 tokens), the path of a tokenizer.json or of a tokenizer\'s folder, or a name on the'
+        " Hugging Face Hub (needs shoal[hf]). A folder also provides the special tokens. Default: the tokenizer of"
         " model.pretrained, else bytes.",
     )
     sequence: int = Field(
@@ -56,11 +63,18 @@ class Data(Table):
         description='For source = "records": the field that holds the text or the chat messages, or the prompt fields'
         " followed by the answer field (default: recognised by their names).",
     )
-    template: Literal["plain", "none"] | None = Field(
+    template: str | None = Field(
         default=None,
+        min_length=1,
         examples=["plain"],
         description='For source = "records": how a conversation is rendered as text. "plain" puts each message below'
-        ' its role; "none" concatenates the messages (default: the tokenizer\'s chat template, else "plain").',
+        ' its role; "none" concatenates the messages; anything else is the path of a Jinja chat template (default: the'
+        ' tokenizer\'s chat template, else "plain").',
+    )
+    rendering: Literal[1, 2] = Field(
+        default=2,
+        description="Version of the rules that turn data into tokens. A resumed run keeps its own. Version 1, of Shoal"
+        " 0.1.0, has no beginning-of-text token and ignores system fields, tools and marks.",
     )
     pack: bool = Field(
         default=True,
@@ -85,6 +99,8 @@ class Data(Table):
             raise WrongValueError(
                 f'only used with source = "files", but source is "{self.source}"', 'write source = "files"', key="files"
             )
+        if self.validation and self.rendering == 1:
+            raise WrongValueError("needs rendering = 2", "leave it out, or start a new run", key="validation")
         if self.source not in ("stdlib", *of_files) and ":" not in self.source:
             hint = schema.nearest(self.source, ["stdlib", *of_files, "package.module:callable"])
             raise WrongValueError("no such source", hint, key="source")

@@ -26,6 +26,7 @@ KEPT: Mapping[str, Any] = {
     "model.kernels": "legacy",
     "model.task": "custom",
     "data.encoding": None,
+    "data.rendering": 1,
     "data.pack": None,
     "batch.micro": None,
     "plan.recompute": None,

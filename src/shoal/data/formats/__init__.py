@@ -33,4 +33,10 @@ def reader(path: Path) -> Reader | None:
     return TEXTUAL.get(plain_name(path).suffix.lower()) or BINARY.get(path.suffix.lower())
 
 
-__all__ = ["BINARY", "TEXTUAL", "Reader", "Record", "reader"]
+def is_metadata(path: Path) -> bool:
+    """Whether `path` is a metadata or cache file of the `datasets` library."""
+    names = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
+    return path.name in names or path.name.startswith("cache-")
+
+
+__all__ = ["BINARY", "TEXTUAL", "Reader", "Record", "is_metadata", "reader"]

@@ -13,7 +13,11 @@ from shoal.errors import UserError
 CHUNK = 1 << 20
 """Characters read at once."""
 MOST = 1 << 26
-"""Maximum characters per record; a longer one that does not parse is reported as invalid."""
+"""Maximum characters per record."""
+MOST_DEPTH = 100
+"""Maximum levels of lists and tables in a record."""
+_LONGEST_WORD = 16
+"""An error this near the end of what was read may be a number, a keyword or an escape that continues."""
 _BETWEEN = re.compile(r"[\s,]*")
 
 
@@ -44,19 +48,48 @@ def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
             continue
         try:
             value, stop = decode(text, at)
+        except RecursionError:
+            raise _too_deep(name, line) from None
         except json.JSONDecodeError as error:
-            more = file.read(size) if len(text) - at < MOST else ""
+            unfinished = error.msg.startswith("Unterminated") or len(text) - error.pos <= _LONGEST_WORD
+            if unfinished and len(text) - at > MOST:
+                raise too_long(name, line) from None
+            more = file.read(min(size, MOST + 1 - (len(text) - at))) if unfinished else ""
             if more:
-                text, at, size = text[at:] + more, 0, 2 * size
+                text, at, size = text[at:] + more, 0, 4 * size
                 continue
             if at == len(text) and not depth:
                 return
             what = "ends too early" if at == len(text) else f"is not valid JSON ({error.msg})"
             hint = "is the file complete? Each record is written as {…}, with double quotes"
             raise UserError(f"{name}:{line} {what}", key="data.files", hint=hint) from None
+        except ValueError:
+            raise UserError(f"{name}:{line} has a number with too many digits", key="data.files") from None
+        if text.count("[", at, stop) + text.count("{", at, stop) > MOST_DEPTH and is_too_deep(value):
+            raise _too_deep(name, line)
         yield line, value
         line += text.count("\n", at, stop)
         at, size = stop, CHUNK
+
+
+def is_too_deep(value: Any) -> bool:
+    """Whether `value` has more than `MOST_DEPTH` levels of lists and tables."""
+    level = [value]
+    for _ in range(MOST_DEPTH + 1):
+        if not (nested := [each for each in level if isinstance(each, list | dict)]):
+            return False
+        level = [inner for each in nested for inner in (each.values() if isinstance(each, dict) else each)]
+    return True
+
+
+def too_long(name: str, line: int) -> UserError:
+    hint = 'split it, or save it as plain text and write source = "files"'
+    return UserError(f"{name}:{line} is a record of more than {MOST:,} characters", key="data.files", hint=hint)
+
+
+def _too_deep(name: str, line: int) -> UserError:
+    problem = f"{name}:{line} is nested more than {MOST_DEPTH} levels deep"
+    return UserError(problem, key="data.files", hint="write a record as a table of texts and messages")
 
 
 def _between(text: str, at: int) -> int:

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 
 from shoal.data.documents import Document, opened
+from shoal.data.formats import json_values
 from shoal.errors import UserError
 
 SEPARATORS = ",;\t|"
@@ -22,7 +23,7 @@ _NONE = "\x1f"
 
 
 def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, str]]:
-    csv.field_size_limit(2**31 - 1)
+    csv.field_size_limit(json_values.MOST)
     name = document.path.name
     with opened(document, newline="") as file:
         separator = _separator(file.read(_HEAD))
@@ -42,6 +43,8 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
                     raise UserError(problem, key="data.files", hint=hint)
                 yield dict(zip(names, row, strict=False))
         except csv.Error as error:
+            if "field limit" in str(error):
+                raise json_values.too_long(name, rows.line_num) from None
             raise UserError(f"{name}:{rows.line_num} is not valid CSV ({error})", key="data.files") from None
 
 

@@ -1,0 +1,202 @@
+"""A Jinja chat template, from a tokenizer or a file, rendered by `transformers` in its sandbox."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from shoal.data.chat.spans import Layout, Span
+from shoal.data.chat.template import CALLS, REASONING, RESULTS, TOOLS, Template, features_of, inlined
+from shoal.data.tokenizer import Part, Tokenizer
+from shoal.data.turns import ASSISTANT, SYSTEM, TOOL, USER, Conversation, Turn, is_learned
+from shoal.errors import UserError
+
+_DATE = {"Y": "2024", "y": "24", "m": "07", "-m": "7", "B": "July", "b": "Jul", "d": "26", "-d": "26", "e": "26"}
+_DATE |= {"A": "Friday", "a": "Fri", "F": "2024-07-26", "H": "00", "I": "12", "M": "00", "S": "00", "p": "AM"}
+_FILLED = "".join(f" | replace('%{code}', '{text}')" for code, text in _DATE.items())
+FIXED_DATE = "{% macro strftime_now(format) %}{{ format" + _FILLED + " }}{% endmacro %}\n"
+"""Prepended to templates that use the date, so that tokens do not depend on the day of tokenisation."""
+MOST_BYTES = 1 << 20
+"""Size of a template file."""
+_GENERATION = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
+_PROBE = "probe_word"
+
+
+class Jinja(Template):
+    """Where a template has ``{% generation %}`` blocks, these are learned; otherwise see `shoal.data.chat.spans`.
+
+    Args:
+        sources: by name. "tool_use" is for conversations with tools, and "default" for all others.
+    """
+
+    def __init__(self, sources: Mapping[str, str], tokenizer: Tokenizer) -> None:
+        self.tokenizer, self.source = tokenizer, sources.get("default") or next(iter(sources.values()))
+        both = (self.source, sources.get("tool_use", self.source))
+        self._sources = [FIXED_DATE * ("strftime_now" in source) + source for source in both]
+        self.digest = hashlib.sha256(repr((self._sources, sorted(tokenizer.special.items()))).encode()).hexdigest()[:16]
+
+    def prompt(self, conversation: Conversation) -> str:
+        return self._render(self._adapted(conversation, []), opening=True)[0]
+
+    def _parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
+        conversation = self._adapted(conversation, notes)
+        turns = conversation.turns
+        whole, blocks = self._render(conversation)
+
+        def render(some: Sequence[Turn], opening: bool) -> str:
+            return self._render(replace(conversation, turns=some), opening=opening)[0]
+
+        layout = Layout(turns, whole, render, self._control)
+        notes += [f"the chat template leaves out the text of {_kind(turn)}" for turn in layout.left_out()]
+        if any(turn.get("reasoning_content", "").strip() not in whole for turn in turns):
+            notes.append("the chat template leaves out some reasoning")
+        if blocks and all(turn.get("learned", True) for turn in turns):
+            return _cut(whole, blocks)
+        spans = [layout.answer(index) for index, turn in enumerate(turns) if is_learned(turn)]
+        if blocks:
+            spans = _overlapping(blocks, spans)
+        elif spans and self._control and not any(token in whole[slice(*spans[-1])] for token in self._control):
+            notes.append("the chat template ends the answer without a special token, so a model may not learn to stop")
+        return _cut(whole, spans)
+
+    def _adapted(self, conversation: Conversation, notes: list[str]) -> Conversation:
+        """`conversation` with what this template would drop written as text."""
+        lacking = [feature for feature in features_of(conversation) if feature not in self._features]
+        if lacking:
+            notes.append(f"{', '.join(lacking)} written as text, since the chat template has no place for them")
+        return inlined(conversation, lacking)
+
+    @cached_property
+    def _features(self) -> set[str]:
+        """The features whose text appears when a trial conversation is rendered."""
+        asked = Turn(role=USER, content="a")
+        schema = {"type": "object", "properties": {"x": {"type": "string", "description": "b"}}, "required": ["x"]}
+
+        def tools(name: str) -> list[dict[str, Any]]:
+            return [{"type": "function", "function": {"name": name, "description": "c", "parameters": schema}}]
+
+        def call(value: str) -> Turn:
+            function = {"name": "d", "arguments": {"x": value}}
+            made = [{"type": "function", "function": function, "id": "call00001"}]
+            return Turn(role=ASSISTANT, content="", tool_calls=made)
+
+        answer = Turn(role=ASSISTANT, content="e")
+        result = Turn(role=TOOL, content=_PROBE, name="d", tool_call_id="call00001")
+        trials = {
+            TOOLS: Conversation([asked, answer], tools(_PROBE)),
+            CALLS: Conversation([asked, call(_PROBE)], tools("d")),
+            RESULTS: Conversation([asked, call("f"), result, answer], tools("d")),
+            REASONING: Conversation([asked, Turn(role=ASSISTANT, content="e", reasoning_content=_PROBE)]),
+        }
+        found = set[str]()
+        for feature, trial in trials.items():
+            try:
+                trial = inlined(trial, {CALLS} - found) if feature == RESULTS else trial
+                found |= {feature} if _PROBE in self._render(trial)[0] else set()
+            except ValueError:
+                continue
+        return found
+
+    @cached_property
+    def _control(self) -> list[str]:
+        """The special tokens that the template may write, the longest first."""
+        text = "".join(self._sources)
+        found = {token for token in self.tokenizer.added if token in text and not token.isspace()}
+        return sorted(found | {self.tokenizer.special.get("eos_token", "")} - {""}, key=lambda t: (-len(t), t))
+
+    def _render(self, conversation: Conversation, *, opening: bool = False) -> tuple[str, list[Span]]:
+        """The text, and the spans of its ``{% generation %}`` blocks."""
+        source = self._sources[bool(conversation.tools)]
+        render = _renderer()
+        try:
+            texts, blocks = render(
+                conversations=[[_message(turn) for turn in conversation.turns]],
+                tools=list(conversation.tools) or None,
+                chat_template=source,
+                return_assistant_tokens_mask=_GENERATION.search(source) is not None,
+                add_generation_prompt=opening,
+                **{**self.tokenizer.special, **conversation.variables},
+            )
+        except Exception as error:  # a template may raise anything
+            raise ValueError(f"does not fit the chat template ({' '.join(str(error).split())[:200]})") from error
+        return texts[0], blocks[0] if blocks else []
+
+
+def read_template(name: str, base: Path) -> str:
+    """The source in the template file `name`.
+
+    Raises:
+        UserError: it cannot be read, or is not a chat template.
+    """
+
+    def error(problem: str, hint: str) -> UserError:
+        return UserError(problem, key="data.template", value=name, hint=hint)
+
+    try:
+        with (base / Path(name).expanduser()).open("rb") as file:
+            content = file.read(MOST_BYTES + 1)
+        encoding = "utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
+        source = "" if len(content) > MOST_BYTES else content.decode(encoding).replace("\r\n", "\n")
+    except OSError as cause:
+        hint = f'write "plain", "none" or the path of a Jinja file, relative to {base}'
+        raise error(f"cannot be read ({cause.strerror})", hint) from cause
+    except UnicodeError as cause:
+        raise error("is not UTF-8", "save it as UTF-8") from cause
+    if "messages" not in source or name.lower().endswith(".json"):
+        hint = (
+            f"name a Jinja file of at most {MOST_BYTES >> 20} MiB that renders `messages`, like a chat_template.jinja"
+        )
+        raise error("is not a chat template", hint)
+    render = _renderer()
+    try:
+        render(conversations=[], chat_template=source)
+    except Exception as cause:  # Jinja's syntax errors, or `RecursionError`
+        line = f"line {number}: " if (number := getattr(cause, "lineno", None)) else ""
+        raise error(f"is not valid Jinja ({line}{' '.join(str(cause).split())[:200]})", "correct the file") from cause
+    return source
+
+
+def _renderer() -> Any:
+    try:
+        from transformers.utils.chat_template_utils import render_jinja_template
+    except ImportError as error:
+        hint = "pip install 'shoal[hf]', or write template = \"plain\""
+        raise UserError("a chat template needs the transformers library", key="data.template", hint=hint) from error
+    return render_jinja_template
+
+
+def _message(turn: Turn) -> dict[str, Any]:
+    """A turn as templates take it. Some know reasoning as ``thinking``."""
+    message: dict[str, Any] = {key: value for key, value in turn.items() if key != "learned"}
+    return message | ({"thinking": turn["reasoning_content"]} if "reasoning_content" in turn else {})
+
+
+def _kind(turn: Turn) -> str:
+    return (
+        f"{turn['role']} messages" if turn["role"] in (SYSTEM, USER, ASSISTANT, TOOL) else "messages with other roles"
+    )
+
+
+def _overlapping(blocks: Sequence[Span], spans: Sequence[Span]) -> list[Span]:
+    """The `blocks` whose second half overlaps one of `spans`. Both are in order."""
+    found, left = list[Span](), list(reversed(spans))
+    for start, stop in blocks:
+        while left and left[-1][1] <= (start + stop) // 2:
+            left.pop()
+        if left and left[-1][0] < stop - 1:
+            found.append((start, stop))
+    return found
+
+
+def _cut(whole: str, spans: Sequence[Span]) -> list[Part]:
+    parts, at = list[Part](), 0
+    for start, stop in spans:
+        if stop > (start := max(start, at)):
+            parts += [(whole[at:start], False), (whole[start:stop], True)]
+            at = stop
+    return [*parts, (whole[at:], False)]

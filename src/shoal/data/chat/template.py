@@ -1,0 +1,109 @@
+"""The interface of chat templates, and the text that stands in for what a template cannot render."""
+
+from __future__ import annotations
+
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.data.tokenizer import Part, Tokenizer
+from shoal.data.turns import SYSTEM, TOOL, USER, Conversation, Turn
+
+TOOLS, CALLS, RESULTS, REASONING = "tools", "tool calls", "tool results", "reasoning"
+"""Features of a conversation that not every template renders."""
+MOST_CHARACTERS = 1 << 22
+"""Length of a rendered conversation. It is tokenised at once, which takes about 100 bytes of memory per character."""
+
+
+class Template(ABC):
+    """A chat template for `tokenizer`.
+
+    `digest` identifies it. `source` is its Jinja source, as a tokenizer stores it. Methods raise `ValueError` if the
+    template does not accept a conversation; the text continues a sentence that begins with the record.
+    """
+
+    tokenizer: Tokenizer
+    digest: str
+    source: str
+
+    def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]:
+        """The text of `conversation`. The answers and their terminators are learned.
+
+        Args:
+            notes: receives a description of anything that the template changes or leaves out.
+        """
+        parts = self._parts(conversation, [] if notes is None else notes)
+        if (length := sum(len(text) for text, _ in parts)) > MOST_CHARACTERS:
+            raise ValueError(f"is a conversation of {length:,} characters, and the limit is {MOST_CHARACTERS:,}")
+        return parts
+
+    def encode(
+        self, conversation: Conversation, *, generation_prompt: bool = False
+    ) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        """The token ids of `conversation`, and the mask of those that are learned.
+
+        Args:
+            generation_prompt: end with the opening of the assistant's next turn. Nothing is then learned.
+        """
+        parts = [(self.prompt(conversation), False)] if generation_prompt else self.parts(conversation)
+        return self.tokenizer.marked(parts)
+
+    @abstractmethod
+    def prompt(self, conversation: Conversation) -> str:
+        """The text of `conversation`, followed by the opening of the assistant's next turn."""
+
+    @abstractmethod
+    def _parts(self, conversation: Conversation, notes: list[str]) -> list[Part]: ...
+
+
+def features_of(conversation: Conversation) -> list[str]:
+    """The features that `conversation` uses."""
+    turns = conversation.turns
+    used = {
+        TOOLS: bool(conversation.tools),
+        CALLS: any("tool_calls" in turn for turn in turns),
+        RESULTS: any(turn["role"] == TOOL for turn in turns),
+        REASONING: any("reasoning_content" in turn for turn in turns),
+    }
+    return [feature for feature, is_used in used.items() if is_used]
+
+
+def inlined(conversation: Conversation, features: Collection[str]) -> Conversation:
+    """`conversation` with these features written into the messages' text, in the tags that many open models use."""
+    if not features:
+        return conversation
+    turns = list[Turn]()
+    for given in conversation.turns:
+        turn = given.copy()
+        if REASONING in features and (reasoning := turn.pop("reasoning_content", None)):
+            turn["content"] = f"<think>\n{reasoning.strip()}\n</think>\n\n{turn['content']}"
+        if CALLS in features and (calls := turn.pop("tool_calls", None)):
+            tagged = [_tagged("tool_call", _json(call["function"])) for call in calls]
+            turn["content"] = "\n".join(filter(None, [turn["content"], *tagged]))
+        if RESULTS in features and turn["role"] == TOOL:
+            turn = Turn(role=USER, content=_tagged("tool_response", turn["content"]))
+            if turns and turns[-1]["role"] == USER:  # roles must often alternate
+                turn["content"] = f"{turns.pop()['content']}\n{turn['content']}"
+        turns.append(turn)
+    if TOOLS not in features or not conversation.tools:
+        return replace(conversation, turns=turns)
+    listed = _tagged("tools", "\n".join(map(_json, conversation.tools)))
+    if turns and turns[0]["role"] in (SYSTEM, USER):
+        texts = (turns[0]["content"], listed) if turns[0]["role"] == SYSTEM else (listed, turns[0]["content"])
+        turns[0]["content"] = "\n\n".join(texts)
+    else:
+        turns.insert(0, Turn(role=USER, content=listed))
+    return replace(conversation, turns=turns, tools=())
+
+
+def _tagged(tag: str, text: str) -> str:
+    return f"<{tag}>\n{text}\n</{tag}>"
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)

@@ -1,0 +1,329 @@
+"""Finds the text or the conversation in a record, by the field names of public datasets.
+
+The form is recognised for each record, so a file may mix forms.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import chain, product, takewhile
+from typing import Any
+
+from shoal.data.accounting import is_empty
+from shoal.data.turns import (
+    ASSISTANT,
+    MARKS,
+    REASONING,
+    SYSTEM,
+    USER,
+    Conversation,
+    Turn,
+    as_context,
+    is_learned,
+    is_messages,
+    json_list,
+    mark_of,
+    parsed,
+    read_turns,
+    text_of,
+    unpacked,
+)
+from shoal.errors import UserError
+
+MOST_TURNS = 10_000
+"""Messages in a conversation."""
+
+Form = tuple[str, ...]
+"""A field with a text or a conversation, or prompt fields followed by the answer field."""
+
+_CONVERSATIONS = ("messages", "conversations", "conversation")
+_PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input")
+_ANSWERS = ("completion", "response", "output", "answer", "solution", "target")
+_TIERS: tuple[tuple[Form, ...], ...] = (
+    *(((prompt, "chosen"),) for prompt in (*_PROMPTS, *_CONVERSATIONS)),
+    (("chosen",),),
+    (
+        *((name,) for name in ("text", "content", *_CONVERSATIONS)),
+        *(("prompt", "completion"), ("prompt", "response"), ("instruction", "output"), ("instruction", "response")),
+        *(("question", "answer"), ("question", "response")),
+    ),
+    tuple(product(_PROMPTS[:-1], _ANSWERS)),
+    tuple(product(_PROMPTS[-1:], _ANSWERS)),
+)
+"""Known forms. The first tier with a form that fits decides, and must have only one."""
+_CONTEXTS = ("context", "passage", "input")
+_SYSTEMS = ("system", "system_prompt")
+_TOOLS = ("tools", "functions")
+_SIDE = {*_SYSTEMS, "history"}
+"""Fields that keep their meaning where ``data.fields`` lists them before the answer."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reading:
+    """What a record holds: a `sample`, or else the reason why it is `dropped`.
+
+    Args:
+        used: the fields that were read.
+        ignored: keys inside its messages that were not.
+    """
+
+    used: Collection[str] = ()
+    ignored: Collection[str] = ()
+    sample: str | Conversation | None = None
+    dropped: str = ""
+
+
+class Forms:
+    """Reads the records of one file. Of a preference pair, it reads the chosen answer.
+
+    Args:
+        first: the file's first records.
+        name: the file's name, for errors.
+        given: the job's ``data.fields``.
+
+    Raises:
+        UserError: it is not clear which fields to read, or a given one does not exist.
+    """
+
+    def __init__(self, first: Sequence[Mapping[str, Any]], name: str, given: Sequence[str] | None = None) -> None:
+        there = list(dict.fromkeys(key for record in first for key in record))
+        check_given(given, there, name)
+        self._name, self._given = name, None if given is None else tuple(given)
+        self._guessed = list[list[Form]]()
+        if given is None and not any(_known(tuple(record)) for record in first):
+            self._guessed = [[_guess(first, there, name)]]
+        if given is not None and _plain(given[-1]) == "rejected" and "chosen" in map(_plain, given):
+            self._given = tuple(given[:-1])
+
+    def read(self, record: Mapping[str, Any]) -> Reading:
+        """The sample in `record`.
+
+        Raises:
+            ValueError: a value has the wrong type. The text continues a sentence that begins with the record.
+            UserError: the record has several forms.
+        """
+        tiers = [[self._given]] if self._given else _known(tuple(record)) or self._guessed
+        for tier in tiers:
+            whole = [form for form in tier if not _missing(record, form)]
+            if len(whole) > 1:
+                raise unclear(list(record), self._name)
+            if whole:
+                return read_form(record, whole[0], exact=self._given is not None)
+        nearest = max(chain(*tiers), key=lambda form: _filled(record, form), default=None)
+        if nearest is None:
+            return Reading(dropped="no known fields")
+        return Reading(used=nearest, dropped=f'"{_missing(record, nearest)[:60]}" is missing or empty')
+
+
+def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> Reading:
+    """The sample in the fields `form` of `record`, with the system prompt, history, tools and marks beside them.
+
+    ``read_form(record, ("prompt", "rejected"))`` reads the other answer of a preference pair.
+
+    Args:
+        exact: add no further text to the prompt.
+
+    Raises:
+        ValueError: as `Forms.read`.
+    """
+    fields = _Fields(record, form, exact=exact)
+    answer = unpacked(record.get(form[-1]))
+    answer = [answer] if is_messages([answer]) else answer
+    sample: str | Conversation
+    if len(form) == 1 and not isinstance(answer, list):
+        sample = text_of(answer)
+    else:
+        turns = _turns(fields, answer)
+        if len(turns) > MOST_TURNS:
+            raise ValueError(f"has {len(turns):,} messages, and the limit is {MOST_TURNS:,}")
+        variables = parsed(fields.take(("chat_template_kwargs",), always=True)) or {}
+        if not isinstance(variables, dict):
+            raise ValueError("has chat_template_kwargs that cannot be read as a JSON table")
+        tools = json_list(fields.take(_TOOLS, always=True) or [], "tools")
+        sample = Conversation(turns, tools, {key: value for key, value in variables.items() if value is not None})
+    dropped = _marked(fields, conversation=not isinstance(sample, str))
+    if not dropped and isinstance(sample, Conversation) and not any(map(is_learned, sample.turns)):
+        dropped = "no assistant message to learn"
+    return Reading(used=fields.used, ignored=fields.ignored, sample=None if dropped else sample, dropped=dropped)
+
+
+class _Fields:
+    """A record whose optional fields count as used once they are taken."""
+
+    def __init__(self, record: Mapping[str, Any], form: Form, *, exact: bool) -> None:
+        self.record, self.form, self.names, self._exact = record, form, _names(tuple(record)), exact
+        self.used, self.ignored = set(form), set[str]()
+
+    def take(self, names: Iterable[str], *, always: bool = False) -> Any:
+        """The first of these fields that is not empty. Where the job lists fields, only those, unless `always`."""
+        for plain in names:
+            name = self.names.get(plain)
+            if name is None or is_empty(self.record[name]):
+                continue
+            listed = name in self.form
+            if (listed and plain in _SIDE and name != self.form[-1]) or (not listed and (always or not self._exact)):
+                self.used.add(name)
+                return self.record[name]
+        return None
+
+    def turns(self, name: str, messages: Sequence[Any]) -> list[Turn]:
+        ignored = list[str]()
+        turns = read_turns(messages, ignored)
+        self.ignored.update(f"{name}.{key}" for key in ignored)
+        return turns
+
+
+def _turns(fields: _Fields, answer: Any) -> list[Turn]:
+    """The system prompt, the history, the prompt and the answer."""
+    prompt, last = _prompt(fields, _asked(fields.form)), fields.form[-1]
+    if isinstance(answer, list):
+        turns = _continued(prompt, fields.turns(last, answer))
+        if other := {"chosen": "rejected", "rejected": "chosen"}.get(_plain(last)):  # their common start is the prompt
+            rival = unpacked(fields.record.get(fields.names.get(other, other)))
+            shared = min(_shared(read_turns(rival), turns), len(turns) - 1) if is_messages(rival) else 0
+            turns = [*as_context(turns[:shared]), *turns[shared:]]
+    else:
+        turns = [*as_context(prompt), Turn(role=ASSISTANT, content=text_of(answer))]
+        if reasoning := _optional_text(fields, REASONING):
+            turns[-1]["reasoning_content"] = reasoning
+    system = list(takewhile(lambda turn: turn["role"] == SYSTEM, turns))
+    turns = [*as_context(_history(fields)), *turns[len(system) :]]
+    if not system and (text := _optional_text(fields, _SYSTEMS)):
+        system = [Turn(role=SYSTEM, content=text)]
+    return [*system, *turns]
+
+
+def _continued(prompt: Sequence[Turn], answer: Sequence[Turn]) -> list[Turn]:
+    """The prompt and the answer, which in some datasets is the whole conversation again."""
+    if _shared(prompt, answer) == len(prompt):
+        return [*as_context(prompt), *answer[len(prompt) :]]
+    if answer and answer[0]["role"] in (SYSTEM, USER) and prompt[-1]["role"] == USER:
+        return list(answer)
+    return [*as_context(prompt), *answer]
+
+
+def _asked(form: Form) -> list[str]:
+    return [name for name in form[:-1] if _plain(name) not in _SIDE]
+
+
+def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
+    """A context follows an instruction, as in Alpaca and Dolly, and precedes a question."""
+    values = [unpacked(fields.record.get(name)) for name in asked]
+    turns = list[Turn]()
+    if values and isinstance(values[0], list):
+        turns = fields.turns(asked[0], values.pop(0))
+    texts = [text_of(value) for value in values]
+    if texts and not turns:
+        contexts = [_optional_text(fields, (name,)) for name in _CONTEXTS]
+        texts = [*texts, *contexts] if _plain(asked[0]) == "instruction" else [*contexts, *texts]
+    question = "\n\n".join(filter(None, texts))
+    return turns + [Turn(role=USER, content=question)] * bool(question)
+
+
+def _optional_text(fields: _Fields, names: Sequence[str]) -> str:
+    """The text of the first of these fields. A list of texts is joined; other values are left unused."""
+    before = set(fields.used)
+    value = fields.take(names)
+    if isinstance(value, list) and all(isinstance(each, str) for each in value):
+        return "\n\n".join(value)
+    if isinstance(value, list | dict | bool | bytes):
+        fields.used = before
+        return ""
+    return "" if value is None else str(value)
+
+
+def _history(fields: _Fields) -> list[Turn]:
+    """Earlier turns: messages, or pairs of a prompt and its answer."""
+    history = parsed(fields.take(("history",))) or []
+    if is_messages(history):
+        return fields.turns("history", history)
+    if not (isinstance(history, list) and all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in history)):
+        raise ValueError("has a history that is neither messages nor pairs of a prompt and an answer")
+    roles = (USER, ASSISTANT)
+    return [Turn(role=role, content=text_of(text)) for pair in history for role, text in zip(roles, pair, strict=True)]
+
+
+def _shared(one: Sequence[Turn], other: Sequence[Turn]) -> int:
+    """The number of equal turns at the start of both."""
+    pairs = zip(as_context(one), as_context(other), strict=False)
+    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+
+
+def _marked(fields: _Fields, *, conversation: bool) -> str:
+    """The reason to drop a record that is marked as not to be learned; otherwise empty.
+
+    A ``label`` is a mark only beside an answer, and only as true or false. Otherwise it is a class.
+    """
+    for plain in MARKS:
+        name = fields.names.get(plain)
+        if name is None or name in fields.form or (mark := mark_of(fields.record[name])) is None:
+            continue
+        if plain == "label" and not (conversation and _plain(str(fields.record[name])) in ("true", "false")):
+            continue
+        fields.used.add(name)
+        if not mark:
+            return f'marked by "{name}" as not to be learned'
+    return ""
+
+
+def _missing(record: Mapping[str, Any], form: Form) -> str:
+    """The field that `record` lacks for this form; empty if there is none."""
+    asked = _asked(form)
+    if asked and not _filled(record, asked):
+        names = _names(tuple(record))
+        if _plain(asked[0]) != "instruction" or is_empty(record.get(names.get("input", ""))):
+            return asked[0]
+    return form[-1] if is_empty(record.get(form[-1])) else ""
+
+
+def _filled(record: Mapping[str, Any], names: Iterable[str]) -> int:
+    return sum(not is_empty(record.get(name)) for name in names)
+
+
+@lru_cache(maxsize=256)
+def _known(keys: tuple[str, ...]) -> list[list[Form]]:
+    """The known forms that a record with these keys may have, by tier."""
+    names = _names(keys)
+    tiers = [[tuple(map(names.__getitem__, form)) for form in tier if names.keys() >= {*form}] for tier in _TIERS]
+    return [tier for tier in tiers if tier]
+
+
+def _guess(first: Sequence[Mapping[str, Any]], there: Sequence[str], name: str) -> Form:
+    """The only field with messages, or the only text field beside numbers."""
+    values = {key: [record.get(key) for record in first] for key in there if key not in ("", "Unnamed: 0")}
+    fits = [key for key in values if any(is_messages(unpacked(value)) for value in values[key])]
+    fits = fits or [key for key in values if any(isinstance(value, str | list | dict) for value in values[key])]
+    if len(fits) != 1 or _plain(fits[0]) == "rejected":
+        raise unclear(there, name)
+    return (fits[0],)
+
+
+def check_given(given: Sequence[str] | None, there: Sequence[str], name: str) -> None:
+    """Raise a `UserError` unless the file `name`, which has the fields `there`, has all of ``data.fields``."""
+    for field in given or ():
+        if field not in there:
+            raise UserError(f"{name} has no such field", key="data.fields", value=field, hint=f"it has {_list(there)}")
+
+
+def unclear(there: Sequence[str], name: str) -> UserError:
+    """The error that asks for ``data.fields``."""
+    hint = 'write fields = ["…"] for a text or messages field, or fields = ["…", "…"] for a prompt and an answer'
+    problem = f"{name} has {_list(there) or 'no fields'}, and it is not clear which to train on"
+    return UserError(problem, key="data.fields", hint=hint)
+
+
+def _list(names: Sequence[str]) -> str:
+    return ", ".join(json.dumps(name, ensure_ascii=False)[:40] for name in names[:20])
+
+
+@lru_cache(maxsize=256)
+def _names(keys: tuple[str, ...]) -> dict[str, str]:
+    """Normalised name → the name in the record."""
+    return {_plain(key): key for key in keys}
+
+
+def _plain(name: str) -> str:
+    return name.strip().casefold()

@@ -1,0 +1,140 @@
+"""Divides files into training and validation files, by ``data.validation`` and by the names of published splits."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+
+from shoal.data import formats
+from shoal.data.accounting import Accounting
+from shoal.errors import UserError
+
+_WORDS = {
+    "train": {"train", "training"},
+    "validation": {"validation", "valid", "val", "dev"},
+    "test": {"test", "testing", "eval", "evaluation"},
+}
+"""The words by which the `datasets` library recognises a split in the name of a file or folder."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Splits:
+    """A job's files. With `validation` files, nothing of `train` is held out. `skipped` gives a reason per file."""
+
+    train: Sequence[Path]
+    validation: Sequence[Path] = ()
+    skipped: dict[Path, str] = field(default_factory=dict)
+    root: Path = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "root", Path(os.path.commonpath({path.parent for path in self.files} or {"."})))
+
+    @property
+    def files(self) -> list[Path]:
+        return [*self.train, *self.validation, *self.skipped]
+
+    def name(self, path: Path) -> str:
+        """A short name for one of the files, which reveals nothing about the folders above them all."""
+        return path.relative_to(self.root).as_posix()
+
+    def accounting(self, unit: str = "record") -> Accounting:
+        """A new accounting that lists the skipped files."""
+        made = Accounting(unit=unit)
+        for path, reason in self.skipped.items():
+            made.skip(self.name(path), reason)
+        return made
+
+
+def find_splits(
+    files: Sequence[str], validation: Sequence[str] | None, base: Path, *, held_out: float, records: bool = True
+) -> Splits:
+    """The files that the patterns of ``data.files`` and ``data.validation`` name.
+
+    Where a folder or glob holds a training split, its test split is skipped. Its validation split is held out, unless
+    `validation` is given or `held_out` is 0. A file that is named in full is always read.
+
+    Args:
+        records: the files hold records. Plain texts have splits only if every file belongs to one, because source code
+            has files named ``train.py`` and ``test.py``.
+
+    Raises:
+        UserError: a pattern matches no file, or no file is left for training.
+    """
+    found = find_files(files, base)
+    held = find_files(validation, base, key="data.validation") if validation else []
+    apart = set(held)
+    train = [path for path in found if path not in apart]
+    if not train:
+        hint = "name other files, or leave it out to hold out a share of data.files"
+        raise UserError("it names every file of data.files", key="data.validation", value=validation, hint=hint)
+    readable = [path for path in train if formats.reader(path) and not formats.is_metadata(path)] if records else train
+    root = Path(os.path.commonpath({path.parent for path in found}))
+    splits = {path: _split_of(path.relative_to(root)) for path in readable}
+    if "train" not in splits.values() or (not records and None in splits.values()):
+        return Splits(train=train, validation=held)
+    named = {Path(os.path.realpath(base / os.path.expanduser(pattern))) for pattern in files}
+    others = {path: split for path, split in splits.items() if split in ("validation", "test") and path not in named}
+    if held_out and not held:
+        held = [path for path, split in others.items() if split == "validation"]
+    apart = set(held)
+    skipped = {path: f"the {split} split" for path, split in others.items() if path not in apart}
+    return Splits(train=[path for path in train if path not in others], validation=held, skipped=skipped)
+
+
+def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") -> list[Path]:
+    """The files that `patterns` name, relative to `base`; ``**`` matches any folders.
+
+    Patterns keep their order, each pattern's files are sorted, and duplicates are removed. An existing file name is
+    taken literally, and a folder means all files below it. Files in run folders are ignored unless nothing else
+    matches.
+
+    Raises:
+        UserError: no patterns, or one that matches no file.
+    """
+    if not patterns:
+        raise UserError("no files are named", key=key, hint='write e.g. files = ["texts/**/*.txt"]')
+    found: dict[str, None] = {}
+    place, left_behind = lru_cache(os.path.realpath), lru_cache(_is_in_run)  # computed per folder, not per file
+    for pattern in patterns:
+        wanted = _literal(os.path.expanduser(pattern), base)
+        if os.path.isdir(os.path.join(base, os.path.expanduser(pattern))):
+            wanted = os.path.join(wanted, "**", "*")
+        names = glob.glob(wanted, root_dir=base, recursive=True)
+        paths = [path for path in (os.path.join(base, name) for name in names) if os.path.isfile(path)]
+        if not paths:
+            hint = f"paths are relative to {base}"
+            raise UserError("no file matches", key=key, value=pattern, hint=hint)
+        data = [path for path in paths if not left_behind(os.path.dirname(path))] or paths
+        for path in sorted(data, key=lambda path: path.split(os.sep)):
+            folder, name = os.path.split(path)
+            found[os.path.realpath(path) if os.path.islink(path) else os.path.join(place(folder), name)] = None
+    return [Path(path) for path in found]
+
+
+def _is_in_run(folder: str) -> bool:
+    """Whether `folder` is a run folder or lies inside one."""
+    written = ("job.toml", "cluster.toml", "plan.json")
+    return any(all((above / name).is_file() for name in written) for above in (Path(folder), *Path(folder).parents))
+
+
+def _literal(pattern: str, base: Path) -> str:
+    """Escape glob characters in those components of `pattern` that exist as files or folders."""
+    here, parts = base, list[str]()
+    for part in Path(pattern).parts:
+        here = here / part
+        parts.append(glob.escape(part) if os.path.lexists(here) else part)
+    return os.path.join(*parts) if parts else pattern
+
+
+def _split_of(path: Path) -> str | None:
+    """The split in the file's name, or else in that of the nearest folder."""
+    for part in reversed(path.parts):
+        words = set(re.split(r"[-._ 0-9]+", part.casefold()))
+        if split := next((split for split, known in _WORDS.items() if words & known), None):
+            return split
+    return None
