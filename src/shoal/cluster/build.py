@@ -8,7 +8,7 @@ from shoal.cluster.cluster import Cluster, Device, Host, Island
 from shoal.cluster.file import ClusterFile, DeviceTable, HostTable
 from shoal.cluster.links import fastest, resolve_links
 from shoal.errors import UserError
-from shoal.utils import schema
+from shoal.utils import limits, schema
 from shoal.utils.files import Source, check
 from shoal.utils.toml import KeyPath
 
@@ -36,22 +36,35 @@ def parse(text: str, *, file: str = "cluster.toml") -> Cluster:
 
 def _build(source: Source, *, name: str) -> Cluster:
     spec = source.validate(ClusterFile)
+    _check_size(source, spec)
     places = _Places(source, spec)
     places.islands_and_hosts()
     places.devices()
     check(places.problems, file=source.file)
     links = resolve_links(source, spec, places.island, places.members)
-    limits = fastest(links)
+    bandwidths = fastest(links)
     memory = dict.fromkeys(places.island, 0.0)
     for device in places.made:
         memory[device.host] += device.memory_bytes
     return Cluster(
         name=spec.name or name,
         devices=tuple(places.made),
-        hosts={host: _host(host, places, limits[host], memory[host]) for host in places.island},
+        hosts={host: _host(host, places, bandwidths[host], memory[host]) for host in places.island},
         islands={island: Island(name=island, number=n) for n, island in enumerate(places.islands)},
         links=links,
     )
+
+
+def _check_size(source: Source, spec: ClusterFile) -> None:
+    """Refuse too many hosts or devices, before any of their names is made."""
+    hosts = {table.name: table.count for table in spec.host}
+    devices = [max(table.count or 0, (table.per_host or 1) * hosts.get(table.host or "", 1)) for table in spec.device]
+    for kind, counts in (("host", [table.count for table in spec.host]), ("device", devices)):
+        if sum(counts) > limits.DEVICES:
+            largest = (kind, counts.index(max(counts)))
+            key = "count" if source.value((*largest, "count")) == max(counts) else "per_host"
+            problem = f"the cluster would have {sum(counts):,} {kind}s, and the limit is {limits.DEVICES:,}"
+            raise source.error((*largest, key), problem, hint="write fewer")
 
 
 def expand(name: str, count: int) -> list[str]:

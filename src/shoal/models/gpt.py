@@ -19,6 +19,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from shoal.utils import limits
+
 
 class Decoder(nn.Module):
     """Validation and weight initialisation shared by `GPT` and its variants. Arguments are as for `GPT`."""
@@ -27,6 +29,8 @@ class Decoder(nn.Module):
         super().__init__()
         if min(vocab, sequence, layers, width, heads) < 1 or not 0 <= dropout < 1:
             raise ValueError("sizes must be at least 1 and dropout in [0, 1)")
+        if layers > limits.LAYERS or width > limits.WIDTH:
+            raise ValueError(f"the limits are {limits.LAYERS:,} layers and a width of {limits.WIDTH:,}")
         if width % (2 * heads):
             raise ValueError(f"width {width} must be a multiple of 2 x heads = {2 * heads}, for rotary positions")
         self.sequence, self.head_width = sequence, width // heads

@@ -16,7 +16,7 @@ from pydantic import Field
 
 from shoal.topology._protocol import Peer
 from shoal.topology._rounds import Link, Round, Rounds
-from shoal.utils import registry
+from shoal.utils import limits, registry
 
 Places = tuple[int, ...]
 Steps = list[list[Link]]
@@ -27,6 +27,7 @@ class Options(registry.Options):
     k: int = Field(
         default=1,
         ge=1,
+        le=limits.DEVICES,
         description="Most partners per step. Raise it to reach consensus in fewer steps, with more traffic in each.",
     )
 

@@ -19,13 +19,14 @@ from pydantic import Field
 from shoal.topology._protocol import Peer
 from shoal.topology._rounds import Round, Rounds
 from shoal.topology._weights import metropolis
-from shoal.utils import registry
+from shoal.utils import limits, registry
 
 
 class Options(registry.Options):
     degree: int = Field(
         default=1,
         ge=1,
+        le=limits.DEVICES,
         description="Matchings per step, and so the most partners per worker. Raise it for faster consensus.",
     )
     seed: int = Field(default=0, ge=0, description="Seed of the matchings.")

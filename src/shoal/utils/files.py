@@ -23,19 +23,20 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from shoal.errors import UserError
-from shoal.utils import schema
-from shoal.utils.toml import KeyPath, dotted, inline, is_table, key_path, positions
+from shoal.utils import limits, schema
+from shoal.utils.toml import KeyPath, dotted, inline, is_table, key_path, positions, too_deep
 from shoal.utils.units import FILE, WrongValueError
 
 M = TypeVar("M", bound=BaseModel)
 
 _AT_LINE = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _RANGES = {
-    "greater_than": "must be more than {gt:g}",
-    "greater_than_equal": "must be at least {ge:g}",
-    "less_than": "must be less than {lt:g}",
-    "less_than_equal": "must be at most {le:g}",
+    "greater_than": "must be more than {gt:,.15g}",
+    "greater_than_equal": "must be at least {ge:,.15g}",
+    "less_than": "must be less than {lt:,.15g}",
+    "less_than_equal": "must be at most {le:,.15g}",
 }
+_TOO_LARGE = "a whole number has more than 64 bits"
 _TYPES = {
     "int_type": "must be a whole number",
     "float_type": "must be a number",
@@ -84,7 +85,8 @@ class Source:
         """Read a file and overlay `overrides`.
 
         Raises:
-            UserError: the file is missing, unreadable, empty or not TOML, or an override is not ``key=value``.
+            UserError: the file is missing, unreadable, empty, not TOML or past a limit of `shoal.utils.limits`, or an
+                override is not ``key=value``.
         """
         return cls.parse(_text(Path(path)), file=str(path), overrides=overrides)
 
@@ -93,7 +95,7 @@ class Source:
         """As `read`, from `text`; `file` is only used in messages."""
         text = text.replace("\r\n", "\n")
         try:
-            raw = tomllib.loads(text)
+            raw = _parse(text, file)
         except tomllib.TOMLDecodeError as error:
             raise _syntax_error(str(error), text, file) from None
         if not raw:
@@ -319,10 +321,46 @@ def _path(key: str) -> KeyPath:
         return (key,)
 
 
+def _parse(text: str, file: str) -> dict[str, Any]:
+    """``tomllib.loads``, within the limits on nesting and on integers.
+
+    Raises:
+        UserError: a limit is exceeded.
+        tomllib.TOMLDecodeError: it is not TOML.
+    """
+    if line := too_deep(text, limits.NESTING):
+        raise _nested_too_deeply(file, line if "\n" in text else None)
+    try:
+        raw = tomllib.loads(text)
+    except tomllib.TOMLDecodeError:
+        raise
+    except ValueError:  # Python does not convert thousands of digits
+        raise UserError(_TOO_LARGE, file=file, hint="write a smaller one") from None
+    level: list[tuple[KeyPath, Any]] = [((), raw)]
+    while level:
+        for path, value in level:
+            if len(path) > limits.NESTING:  # dotted keys inside brackets add up
+                raise _nested_too_deeply(file, None)
+            if isinstance(value, int) and value.bit_length() > 64:
+                raise UserError(_TOO_LARGE, file=file, key=dotted(path), hint="write a smaller one")
+        level = [((*path, key), item) for path, value in level for key, item in _entries(value)]
+    return raw
+
+
+def _entries(value: Any) -> Iterable[tuple[str | int, Any]]:
+    return value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
+
+
+def _nested_too_deeply(file: str, line: int | None) -> UserError:
+    problem = f"tables and lists are nested more than {limits.NESTING} deep"
+    return UserError(problem, file=file, line=line, hint="look for repeated brackets or dots")
+
+
 def _text(path: Path) -> str:
     """The text of the file at `path`; a `UserError` says why it cannot be read."""
     try:
-        return path.read_text(encoding="utf-8-sig")
+        with path.open(encoding="utf-8-sig") as file:
+            text = file.read(limits.SETTINGS_BYTES + 1)
     except FileNotFoundError:
         beside = [p.name for p in path.parent.glob("*.toml")] if path.parent.is_dir() else []
         near = difflib.get_close_matches(path.name, beside, n=1, cutoff=0.5)
@@ -336,6 +374,10 @@ def _text(path: Path) -> str:
         raise UserError(
             f"cannot be read: {error.strerror}", file=str(path), hint="check the path and its permissions"
         ) from None
+    if len(text) > limits.SETTINGS_BYTES:
+        problem = f"it is larger than {limits.SETTINGS_BYTES // 10**6} MB, the limit for a file of settings"
+        raise UserError(problem, file=str(path), hint="name the TOML file, not the data")
+    return text
 
 
 def _syntax_error(message: str, text: str, file: str) -> UserError:
@@ -349,13 +391,17 @@ def _syntax_error(message: str, text: str, file: str) -> UserError:
         hint = 'put text and quantities in quotes, as in key = "20 ms"'
     elif "overwrite" in reason or "twice" in reason:
         hint = "it is written a second time here; delete one of the two"
-    return UserError(f"not TOML: {reason} in `{lines[line - 1].strip()}`", file=file, line=line, hint=hint)
+    return UserError(
+        f"not TOML: {reason} in `{_shortened(lines[line - 1].strip(), 200)}`", file=file, line=line, hint=hint
+    )
 
 
 def _override(raw: dict[str, Any], text: str) -> KeyPath:
     """Set the key in `raw` that `text` (``run.steps=20``) names; returns its path."""
     name, equals, said = text.partition("=")
-    flag = f"--set {text}"
+    flag = f"--set {_shortened(text, 200)}"
+    if too_deep(name, limits.NESTING):
+        raise _nested_too_deeply(flag, None)
     try:
         path = key_path(name)
     except ValueError:
@@ -374,7 +420,7 @@ def _override(raw: dict[str, Any], text: str) -> KeyPath:
 def _override_value(said: str, flag: str) -> Any:
     """Parse `said` as a TOML value. Text whose quotes the shell removed (``20 ms``, ``gossip``) is a string."""
     try:
-        parsed = tomllib.loads(f"value = {said}")
+        parsed = _parse(f"value = {said}", flag)
     except tomllib.TOMLDecodeError as error:
         if said and said[0] not in "[{\"'":
             return said
@@ -387,5 +433,8 @@ def _override_value(said: str, flag: str) -> Any:
 
 
 def _short(value: Any) -> str:
-    text = inline(value)
-    return text if len(text) <= 60 else f"{text[:57]}..."
+    return _shortened(inline(value), 60)
+
+
+def _shortened(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 3]}..."

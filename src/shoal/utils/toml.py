@@ -28,6 +28,28 @@ _LITERAL = re.compile(r"'[^']*'")
 _LONG_BASIC = re.compile(r'"""(?:[^"\\]|\\.|"{1,2}(?!"))*"""(?:"{0,2})', re.DOTALL)
 _LONG_LITERAL = re.compile(r"'''(?:[^']|'{1,2}(?!'))*'''(?:'{0,2})", re.DOTALL)
 _SCALAR = re.compile(r"[^,\]}#\n]*")
+_STRUCTURE = re.compile(
+    "|".join([*(text.pattern for text in (_LONG_BASIC, _LONG_LITERAL, _BASIC, _LITERAL)), r"#[^\n]*|[\"'\[\]{}.,=\n]"]),
+    re.DOTALL,
+)
+
+
+def too_deep(text: str, limit: int) -> int | None:
+    """The first line on which more than `limit` brackets are open, or a key has more than `limit` parts.
+
+    ``tomllib`` recurses into brackets and takes quadratic time for a dotted key, so this check comes before it.
+    """
+    brackets = dots = 0
+    for token in _STRUCTURE.finditer(text):
+        mark = token[0]
+        if mark in ('"', "'"):  # an unclosed string, which the parser reports before it reads further
+            return None
+        if mark in ("[", "{", "]", "}", ",", "=", "\n"):
+            brackets, dots = max(0, brackets + (mark in "[{") - (mark in "]}")), 0
+        dots += mark == "."
+        if brackets > limit or dots >= limit:
+            return text.count("\n", 0, token.start()) + 1
+    return None
 
 
 def positions(text: str) -> dict[KeyPath, int]:
