@@ -17,6 +17,7 @@ from shoal.cli.options import JobFile, Overrides, Recipe, all_overrides, read
 from shoal.cli.training import AsJson, Runs, Steps
 from shoal.cli.waiting import PLANNING, starting, waiting
 from shoal.errors import UserError
+from shoal.utils import limits
 from shoal.utils.devices import gpus, listed_gpus, use_only
 from shoal.utils.units import byte_count, seconds
 
@@ -59,7 +60,10 @@ Address = Annotated[
     typer.Option("--address", help="Public host name or IP address of that port, if it cannot be detected."),
 ]
 Here = Annotated[
-    int | None, typer.Option("--workers", min=1, help="Workers on this machine (default: one per GPU, or 1).")
+    int | None,
+    typer.Option(
+        "--workers", min=1, max=limits.PROCESSES, help="Workers on this machine (default: one per GPU, or 1)."
+    ),
 ]
 Memory = Annotated[
     str | None,
@@ -68,7 +72,10 @@ Memory = Annotated[
     ),
 ]
 Threads = Annotated[
-    int | None, typer.Option("--threads", min=1, help="CPU threads per worker (default: its share of the cores).")
+    int | None,
+    typer.Option(
+        "--threads", min=1, max=limits.THREADS, help="CPU threads per worker (default: its share of the cores)."
+    ),
 ]
 Device = Annotated[
     str | None,

@@ -10,6 +10,7 @@ import typer
 
 from shoal.cli.completion import complete_key, complete_recipe, complete_run, complete_toml
 from shoal.errors import UserError
+from shoal.utils import limits
 
 JobFile = Annotated[Path, typer.Argument(metavar="JOB", help="The job file.", autocompletion=complete_toml)]
 Overrides = Annotated[
@@ -29,7 +30,10 @@ ClusterFile = Annotated[
     typer.Option("--cluster", help="Use this cluster file instead of the job's.", autocompletion=complete_toml),
 ]
 Workers = Annotated[
-    int | None, typer.Option("--workers", min=1, help="Workers on this machine, for a job without a cluster file.")
+    int | None,
+    typer.Option(
+        "--workers", min=1, max=limits.DEVICES, help="Workers on this machine, for a job without a cluster file."
+    ),
 ]
 ClusterArgument = Annotated[Path, typer.Argument(help="A cluster file.", autocompletion=complete_toml)]
 Run = Annotated[Path, typer.Argument(help="A run's folder.", autocompletion=complete_run)]

@@ -14,6 +14,7 @@ import typer
 from shoal.cli.completion import complete_toml
 from shoal.cli.options import check_target, read
 from shoal.errors import UserError
+from shoal.utils import limits
 from shoal.utils.text import plural
 
 if TYPE_CHECKING:
@@ -43,7 +44,10 @@ def probe(
         typer.Option("--out", help="File to write (default: cluster.toml, or the file given to --update)."),
     ] = None,
     workers: Annotated[
-        int | None, typer.Option("--workers", min=1, help="Processes on this machine (default: 1, or one per GPU).")
+        int | None,
+        typer.Option(
+            "--workers", min=1, max=limits.PROCESSES, help="Processes on this machine (default: 1, or one per GPU)."
+        ),
     ] = None,
     cluster: Annotated[
         Path | None,

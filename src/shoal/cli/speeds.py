@@ -12,6 +12,7 @@ from shoal.cli.models import NAME, named_device
 from shoal.cli.options import AsJson, RunOrRuns, check_target
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
+from shoal.utils import limits
 
 if TYPE_CHECKING:
     from shoal.core.durations import Curve
@@ -44,7 +45,9 @@ def operators(
         str | None, typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: a GPU if any).')
     ] = None,
     precision: Annotated[str, typer.Option("--precision", help="float32 or bfloat16, as run.precision.")] = "float32",
-    threads: Annotated[int, typer.Option("--threads", min=1, help="CPU threads; use as many as a worker will.")] = 1,
+    threads: Annotated[
+        int, typer.Option("--threads", min=1, max=limits.THREADS, help="CPU threads; use as many as a worker will.")
+    ] = 1,
     seconds: Annotated[float, typer.Option("--seconds", min=1.0, help="Approximate total measuring time.")] = 90.0,
     traces: Annotated[
         Path | None,

@@ -16,6 +16,7 @@ from shoal.cli.commands import Group
 from shoal.cli.completion import complete_toml, complete_topology
 from shoal.cli.options import AsJson, read
 from shoal.errors import UserError
+from shoal.utils import limits
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
@@ -61,7 +62,8 @@ def show(
         ),
     ],
     workers: Annotated[
-        int | None, typer.Option("--workers", min=1, help=f"Number of identical workers (default: {WORKERS}).")
+        int | None,
+        typer.Option("--workers", min=1, max=limits.DEVICES, help=f"Number of identical workers (default: {WORKERS})."),
     ] = None,
     islands: Annotated[int, typer.Option("--islands", min=1, help="Number of islands to spread them over.")] = 1,
     cluster: Annotated[
