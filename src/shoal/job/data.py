@@ -7,7 +7,7 @@ from typing import Any, Literal
 from pydantic import Field, model_validator
 
 from shoal.job.tables import ATTRIBUTE, Table
-from shoal.utils import schema
+from shoal.utils import limits, schema
 from shoal.utils.units import Share, WrongValueError
 
 
@@ -51,6 +51,7 @@ class Data(Table):
     sequence: int = Field(
         default=128,
         ge=2,
+        le=limits.TOKENS,
         description="Sequence length in tokens. Lower it if memory runs out; raise it for a longer context.",
     )
     held_out: Share = Field(
