@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from typing import Any, BinaryIO, Protocol, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.utils.cache import cache_folder as cache_folder
 from shoal.utils.files import writing
 
 MAGIC = b"shoaltok"
@@ -48,12 +48,6 @@ class Tokens:
     digest: str
     largest: int
     about: Mapping[str, Any]
-
-
-def cache_folder() -> Path:
-    """``$XDG_CACHE_HOME/shoal``, or ``~/.cache/shoal``. Everything in it may be deleted at any time."""
-    home = os.environ.get("XDG_CACHE_HOME", "")
-    return (Path(home) if home else Path.home() / ".cache") / "shoal"
 
 
 def read(path: Path) -> Tokens | None:

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from shoal.errors import UserError
-from shoal.models import accuracy
+from shoal.models import accuracy, routing
 from shoal.models.lean.head import Logits, deferring
 
 _MASKED_PERCENT = 15
@@ -18,7 +18,7 @@ IGNORE = -100
 
 
 def next_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
-    """Cross entropy in nats of the next token.
+    """Cross entropy in nats of the next token; in training, plus the balancing loss that a mixture of experts asks for.
 
     Args:
         model: maps inputs [B, T] to logits [B, T, V].
@@ -28,8 +28,11 @@ def next_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
     """
     inputs, targets = batch[:2]
     with deferring(model):
-        logits = logits_of(_forward_packed(model, inputs, batch[2]) if len(batch) > 2 else model(inputs))
-    return of_tokens(logits, targets)
+        output = _forward_packed(model, inputs, batch[2]) if len(batch) > 2 else model(inputs)
+    total, count = of_tokens(logits_of(output), targets)
+    if (balancing := routing.balancing_loss(model, output, targets)) is not None:
+        total = total + balancing * count
+    return total, count
 
 
 def _forward_packed(model: nn.Module, inputs: Tensor, positions: Tensor) -> Any:

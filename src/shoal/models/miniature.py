@@ -24,6 +24,7 @@ WINDOW = 8
 MOST_PARAMETERS = 40_000_000
 _HEADS, _EXPERTS, _WIDTH, _FEED_FORWARD, _POSITIONS = 2, 4, 128, 48, 128
 
+_SHORT_DEPTHS = (3, 6, 10)
 _HIDDEN = ("hidden_size", "d_model", "n_embd", "emb_dim", "embed_dim")
 _QUERY_HEADS = ("num_attention_heads", "n_head", "n_heads", "decoder_attention_heads", "attention_heads", "num_heads")
 _DEPTH = re.compile(r"(conf_)?num_(hidden_|encoder_|decoder_)?layers|n_layers?|(en|de)coder_layers|depth|num_blocks")
@@ -31,12 +32,12 @@ _RULES = {
     "random": r".*(dropout|pdrop|layerdrop|drop_path|jitter).*",
     "token": r".*token_(id|index)",
     "vocabulary": r".*vocab(_size.*)?|vocab_offset",
-    "proportional": r"mamba_(n_heads|num_heads|headdim)|hidden_sizes",
-    "fixed": r"n_mamba_heads",
+    "proportional": r"mamba_(n_heads|num_heads|headdim|d_ssm)|hidden_sizes",
+    "fixed": r"n_mamba_heads|mamba_d_head|index(er)?_(n|num)_heads",
     "state_groups": r"(mamba_)?n_?groups",
     "key_heads": r".*(key_value|kv|key)_(n_)?heads|num_query_groups",
     "heads": r"n_head|.*_heads(_per_layer)?",
-    "few": r".*experts_per_tok(en)?|moe_(top_?)?k|top_k_experts|num_selected_experts|(n|num)_group|o_groups|depths",
+    "few": r".*experts_per_tok(en)?|moe_(top_?)?k|(top_k|num_selected)_experts|(n|num|o)_(expert_)?groups?|depths",
     "expert_groups": r"topk_group",
     "experts": r"(moe_)?(num|n)_(local_|routed_)?experts|zero_expert_num",
     "feed_forward": r".*(intermediate_size.*|ffn_dim|ffn_hidden_size|_lora_rank)|d_ff|dff|dim_ff|[dn]_inner|mlp_dim",
@@ -71,7 +72,8 @@ def configuration(real: Any, build: Build, *, sequence: int) -> Any:
         raise NoMiniature(describe(error)) from error
     kinds = _layer_kinds(model)
     needed = max([2, *(stack.index(kind) + 1 for stack in kinds for kind in stack)])
-    for depth in (needed, needed + 1, 3 * needed):  # the last layer may be special, or share weights with another
+    fewer = [depth for depth in _SHORT_DEPTHS if 2 * depth < needed]  # if it is only the last layers that differ
+    for depth in (*fewer, needed, needed + 1, 3 * needed):
         with suppress(Exception):  # then it keeps all layers
             shallow, smaller = _on_meta(real, _truncated(narrow, depth), build)
             if {*itertools.chain(*_layer_kinds(smaller))} >= {*itertools.chain(*kinds)}:
@@ -156,7 +158,7 @@ def _narrowed(settings: dict[str, Any], widths: dict[int, int], sequence: int, i
             return value if value < TOKENS else min(next(ids), VOCAB - 1)
         if role in sizes:
             return min(value, sizes[role])
-        if re.search("size|dim|width|embd|d_model|d_ssm", name) and not re.search("head_?(dim|size)", name):
+        if re.search("size|dim|width|embd|d_model", name) and not re.search("head_?(dim|size)", name):
             return next((new * k for old, new in widths.items() for k in (1, 2) if value == old * k), value)
         return value
 
@@ -181,6 +183,8 @@ def _truncated(settings: dict[str, Any], depth: int) -> dict[str, Any]:
             return value[:depth]
         if isinstance(value, list) and re.search("_(layers|layer_ids|idxs|indexes|indices)$", name):
             return [layer for layer in value if not isinstance(layer, int) or layer < depth]
+        if name == "num_kv_shared_layers" and value:
+            return min(value, depth // 2)
         return min(value, depth) if type(value) is int and _DEPTH.fullmatch(name) else value
 
     return {name: kept(str(name), value) for name, value in settings.items()}

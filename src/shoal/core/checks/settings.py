@@ -16,6 +16,7 @@ from shoal.errors import Notice
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN, PRETRAINED
 from shoal.models.miniature import NoMiniature
+from shoal.utils import registry
 
 _FACTORIES = (PRETRAINED, "shoal.models.hugging_face:causal")
 _OTHER: dict[Execution, Execution] = {"modules": "graph", "graph": "modules"}
@@ -44,6 +45,17 @@ def with_checked_model(job: Job, *, stored: Job | None = None) -> Job:
         return job if task_of(job) == "custom" else _with_checked_kernels(job, verdicts)
     except NoMiniature as error:
         return _with_safe_settings(job, str(error), may_pad=may_pad)
+
+
+def without_unreachable_losses(job: Job) -> Job:
+    """`job` without a balancing loss if its planner cuts the model: it needs the routers of all layers at once."""
+    config = published.configuration(job) or job.model.args
+    if not _is_checked(job) or not config.get("output_router_logits") or job.plan.execution == "graph":
+        return job
+    if getattr(registry.load("planners", job.plan.name), "whole", False):
+        return job
+    _notify(f"the routers' balancing loss is left out, because it needs all layers on one device; to keep it, {_WHOLE}")
+    return _with(job, "model", args={**job.model.args, "output_router_logits": False})
 
 
 def with_checked_execution(job: Job, planned: Execution) -> Job:

@@ -15,10 +15,10 @@ import torch
 import shoal
 from shoal.core.checks.trials import Trials
 from shoal.core.tasks import task_of
-from shoal.data.tokens import cache_folder
 from shoal.job import Job, published
 from shoal.models import hugging_face
 from shoal.models.miniature import NoMiniature
+from shoal.utils.cache import cache_folder
 from shoal.utils.files import write_whole
 
 _FORMAT = 1

@@ -14,7 +14,7 @@ from typing import Any, Literal, TypeVar
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
-from shoal.core.checks import with_checked_execution, with_checked_model
+from shoal.core.checks import with_checked_execution, with_checked_model, without_unreachable_losses
 from shoal.core.plan import Plan
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import with_task
@@ -147,6 +147,7 @@ def prepare(
         job = settle(open_defaults(job) if elastic else job, cluster)
         if job.run.on_failure == "continue" or world == "open":
             _check_survivable(job)
+        job = without_unreachable_losses(job)
         nominal = world == "open" and is_pooled(job)
         devices = ample_pool(job) if nominal else cluster
         fitted = located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
