@@ -21,17 +21,18 @@ from shoal.core.costs import Loss
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.data.packing import Packed
+from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import file_of, load_tokenizer
 from shoal.data.tokens import cache_folder
 from shoal.errors import Notice, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
-from shoal.models import hugging_face, lean, local, lora, weight_files
+from shoal.models import hugging_face, lean, local, lora, vocabulary, weight_files
 from shoal.models.compact import compact
 from shoal.models.losses import IGNORE, masked_token
 from shoal.models.partial import if_partial
 from shoal.models.trained import digests
-from shoal.utils import cgroups, hub, placeholders, registry
+from shoal.utils import added_tokens, cgroups, hub, placeholders, registry
 from shoal.utils.gpu import AUTOCAST
 from shoal.utils.imports import call, explained, resolve
 from shoal.utils.tensors import is_base_weight, is_dense, pieces, plain, sketch
@@ -209,6 +210,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
     adapt = job.model.adapt
     if adapt.name == "lora":
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets", "routers"})
+        settings |= {"tokens": _new_tokens(job, corpus, model), "initial": adapt.initial and job.base / adapt.initial}
         model = lora.adapt(
             model, **settings, freeze_a=adapt.average == "frozen-a", whole=tasks.before_adapting(job, model)
         )
@@ -221,6 +223,13 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
     fused = job.model.pretrained is not None and job.model.kernels == "lean" and not _may_slice(job)
     lean.apply(model, fused=fused, labelled=labelled)
     return model
+
+
+def _new_tokens(job: Job, corpus: data.Corpus, model: nn.Module) -> list[int]:
+    """The ids whose embeddings an adapter must learn. Spare tokens that the data never uses need none."""
+    grown, added = vocabulary.new_tokens(model), published.added_ids(job)
+    unused = isinstance(corpus, TextCorpus) and corpus.rows.largest < grown.start
+    return [] if unused and not added else sorted({*grown, *added})
 
 
 def _labelled(corpus: data.Corpus) -> float:
@@ -256,8 +265,8 @@ def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     folder, named = published.model_folder(job), job.data.tokenizer
     if corpus.vocab is None or named == job.model.pretrained or not file_of(folder).is_file():
         return
-    own = load_tokenizer(str(folder), job.base)
-    if own.vocab != corpus.vocab and "vocab_size" not in job.model.args:
+    own, used = load_tokenizer(str(folder), job.base), job.base / published.tokenizer(job)
+    if own.vocab != corpus.vocab and "vocab_size" not in job.model.args and not added_tokens.extends(used, folder):
         problem = f"the data's vocabulary has {corpus.vocab} tokens, but the pretrained model's has {own.vocab}"
         raise UserError(problem, key="data.tokenizer", value=named, hint="leave it out, to use the model's own")
 

@@ -14,6 +14,7 @@ from typing import Any, Self
 from pydantic import BaseModel, Field, PrivateAttr, ValidationError, model_validator
 
 from shoal.errors import UserError
+from shoal.job.adapters import continuing, is_adapter
 from shoal.job.data import Data
 from shoal.job.model import Model
 from shoal.job.tables import (
@@ -188,6 +189,9 @@ def from_source(source: Source) -> Job:
     """Build the job from a parsed file. Errors as for `load`."""
     job = source.validate(Job)
     folder = Path(source.file).parent / (job.folder if "folder" in job.model_fields_set else ".")
+    if job.model.pretrained is not None and is_adapter(adapter := folder.resolve() / job.model.pretrained):
+        source = continuing(source, adapter, folder.resolve())
+        job = source.validate(Job)
     placed = job.model_copy(update={"folder": str(folder.resolve())})
     placed._source = source
     return placed

@@ -33,6 +33,13 @@ class Adapt(Table):
         examples=[["q_proj", "v_proj"]],
         description="Name suffixes of the modules that get adapters (default: all linear layers except the last).",
     )
+    initial: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["adapter"],
+        description="Folder of a saved LoRA adapter to go on training; its rank and targets are used. Naming it"
+        " in model.pretrained sets this key, and finds the base model.",
+    )
     routers: bool = Field(
         default=False,
         description="Whether the default targets include the routers of a mixture of experts. Training them without a"
@@ -111,7 +118,8 @@ class Model(Table):
         min_length=1,
         examples=["HuggingFaceTB/SmolLM2-135M-Instruct", "trained"],
         description="Model to fine-tune: a name on the Hugging Face Hub, or a folder written by save_pretrained,"
-        " relative to the job's folder. A local folder takes precedence. Its tokenizer is used by default, no factory"
+        " relative to the job's folder. A local folder takes precedence. A LoRA adapter is trained further, on its base"
+        " model. Its tokenizer is used by default, no factory"
         " is needed, and args override keys of its configuration (needs shoal[hf]).",
     )
     revision: str | None = Field(

@@ -6,8 +6,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from shoal.job.job import Job
-from shoal.utils import hub
+from shoal.errors import UserError
+from shoal.job.adapters import continuing
+from shoal.job.job import Job, from_source
+from shoal.utils import added_tokens, hub
 
 TEXT_SOURCES = ("stdlib", "files", "records", "tokens")
 """Values of ``data.source`` whose tokens are those of ``data.tokenizer``."""
@@ -40,7 +42,27 @@ def configuration(job: Job) -> dict[str, Any]:
 
 
 def tokenizer(job: Job) -> str:
-    """``data.tokenizer``, with a name on the Hub replaced by its cache folder. Errors as for `model_folder`."""
+    """``data.tokenizer``, with a name on the Hub replaced by its cache folder, and with ``model.add_tokens``.
+
+    Raises:
+        UserError: as `model_folder`, or the tokens cannot be added.
+    """
+    name = _named_tokenizer(job)
+    if not job.model.add_tokens:
+        return name
+    if name == "bytes":
+        problem, hint = "tokens cannot be added to bytes", "name a Hugging Face tokenizer in data.tokenizer"
+        raise UserError(problem, key="model.add_tokens", hint=hint)
+    return str(added_tokens.extended(job.base / name, job.model.add_tokens))
+
+
+def added_ids(job: Job) -> list[int]:
+    """The ids of ``model.add_tokens``. Errors as for `tokenizer`."""
+    ids = added_tokens.vocabulary(job.base / tokenizer(job)) if job.model.add_tokens else {}
+    return [ids[token] for token in job.model.add_tokens or ()]
+
+
+def _named_tokenizer(job: Job) -> str:
     name = job.data.tokenizer
     if not hub.is_name(name, job.base):
         return name
@@ -59,8 +81,15 @@ def origin(job: Job) -> tuple[str, str | None] | None:
 
 
 def pinned(job: Job, *, weights: bool) -> Job:
-    """`job` with its Hub model pinned to a commit, whose files are downloaded to the cache. See `model_folder`."""
+    """`job` with its Hub model pinned to a commit, whose files are downloaded to the cache. See `model_folder`.
+
+    An adapter on the Hub is downloaded and replaced by its base model; see `shoal.job.adapters`.
+    """
     if job.model.pretrained is None or not hub.is_name(job.model.pretrained, job.base):
         return job
+    if (adapter := hub.adapter_snapshot(job.model.pretrained, job.model.revision, key="model.pretrained")) is not None:
+        job = from_source(continuing(job.source, adapter, job.base)).model_copy(update={"folder": job.folder})
+        if origin(job) is None:
+            return job
     model = job.model.model_copy(update={"revision": model_folder(job, weights=weights).name})
     return job.model_copy(update={"model": model})

@@ -69,6 +69,7 @@ def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
 def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
     """The storage format of each weight that is not kept in float32."""
     head: Any = getattr(model, "get_output_embeddings", lambda: None)()
+    head = head.original_module if hasattr(head, "token_adapter") else head  # with trainable rows
     read = set[str]().union(*map(_weights_read_by, {type(module) for module in model.modules()}))
     found: dict[Tensor, Kind] = {}
     wide, unquantised, users = set[Tensor](), set[Tensor](), set[Tensor]()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -24,8 +25,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from shoal.errors import UserError
-from shoal.models import heads, trained, weight_files
+from shoal.errors import Notice, UserError
+from shoal.models import heads, trained, vocabulary, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
@@ -76,7 +77,8 @@ def pretrained(
 
     Args:
         folder: contains ``config.json`` and safetensors (one file or shards) or a ``pytorch_model.bin``.
-        vocab, sequence: the data's vocabulary size and sequence length, checked against the model's limits.
+        vocab: the data's vocabulary size. Smaller embeddings grow to it.
+        sequence: the data's sequence length, checked against the model's limit.
         fresh: name patterns of parameters to initialise randomly.
         as_saved: keep the checkpoint's dtype.
         skeleton: use placeholders for the weights, whose files need not exist until they are read.
@@ -89,36 +91,35 @@ def pretrained(
     library = _library()
     where: dict[str, Any] = {"key": "model.pretrained", "value": str(folder)}
     if not (folder / "config.json").is_file():
-        there = (folder / "adapter_config.json").is_file()
-        problem = "it holds an adapter, not a model" if there else "no folder with a config.json"
-        hint = (
-            "write it with shoal export --merge"
-            if there
-            else "name a folder written by save_pretrained, or owner/name on the Hub"
-        )
-        raise UserError(problem, **where, hint=hint)
+        if (folder / hub.ADAPTER_CONFIG).is_file():
+            raise UserError("it holds an adapter, not a model", **where, hint="name it in model.adapt.initial")
+        hint = "name a folder written by save_pretrained, or owner/name on the Hub"
+        raise UserError("no folder with a config.json", **where, hint=hint)
     try:
         known = library.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError, KeyError) as error:
         raise UserError(f"its config.json cannot be used: {_first_line(error)}", **where) from error
     _refuse_unknown(known, known.model_type, config)
+    _refuse_bitsandbytes(known, where)
     known._attn_implementation = known._experts_implementation = None  # the library's own, not one to be downloaded
     for name, value in {"use_cache": False, **config}.items():
         setattr(known, name, value)
-    _check_limits(known.get_text_config(), vocab, sequence)
+    _check_length(known.get_text_config(), sequence)
     keeps_head = labels is None or heads.set_labels(known, labels, pad)
     with _no_kernel_downloads(library):
         made = heads.class_for(library, known, task) or _class_of(library, known)
         if isinstance(empty := torch.empty(0), FakeTensor) or empty.is_meta:  # the caller needs only shapes
-            return from_config(made, known)
+            return _with_vocabulary(from_config(made, known), vocab)
         indexed = hub.has_weights(folder) or (folder / MANIFEST).is_file()
         if (indexed or not skeleton) and (sources := sources_in(folder)):
             sources = sources if keeps_head else heads.without_head(sources, made)
-            model = _with_placeholders(
-                library, made, known, sources, as_saved=as_saved, fresh=fresh, task=task, where=where
-            )
+            load = partial(_with_placeholders, library, made, as_saved=as_saved, fresh=fresh, task=task, where=where)
+            model = load(known, sources)
+            if loaded := _sources_of_fresh(model, fresh):
+                model = load(known, {name: source for name, source in sources.items() if source not in loaded})
         else:
             model = _from_config_alone(made, known, folder)
+    model = _with_vocabulary(model, vocab)
     model.name_or_path = model.config.name_or_path = str(folder)
     if model.can_generate() and (folder / "generation_config.json").is_file():
         with suppress(OSError, ValueError):  # training does not use it
@@ -261,7 +262,10 @@ def _class_of(library: Any, config: Any) -> Any:
     """The transformers class, with a head, of the model saved with `config`."""
     saved: Any = getattr(library, next(iter(config.architectures or ()), ""), None)
     named = isinstance(saved, type) and issubclass(saved, library.PreTrainedModel)
-    if named and saved.config_class is type(config) and type(config) in library.AutoModel._model_mapping:
+    own = named and saved.config_class is type(config)
+    if own and saved.__name__.endswith("ForCausalLM"):
+        return saved
+    if own and type(config) in library.AutoModel._model_mapping:
         headless = library.AutoModel._model_mapping[type(config)]
         if saved not in (headless if isinstance(headless, tuple) else (headless,)):
             return saved
@@ -272,13 +276,41 @@ def _class_of(library: Any, config: Any) -> Any:
         raise UserError(f"{config.model_type} has no language model", key="model.pretrained", hint=hint) from None
 
 
-def _check_limits(config: Any, vocab: int | None, sequence: int | None) -> None:
-    """Raise `UserError` if the data's vocabulary or sequence length exceeds the model's."""
-    ids, longest = getattr(config, "vocab_size", None), getattr(config, "max_position_embeddings", None)
-    if vocab is not None and ids is not None and vocab > ids:
-        problem = f"it has {vocab} tokens, but the pretrained model's vocabulary has {ids}"
-        raise UserError(problem, key="data.tokenizer", hint="leave it out to use the model's tokenizer")
-    if sequence is not None and longest is not None and sequence > longest:
+def _with_vocabulary(model: Any, vocab: int | None) -> Any:
+    rows = getattr(model.config.get_text_config(), "vocab_size", None)
+    if vocab is not None and rows is not None and vocab > rows:
+        text = f"the tokenizer has {vocab} tokens and the model {rows}: its embeddings grow, and keep their rows"
+        warnings.warn(text, Notice, stacklevel=2)
+        vocabulary.grow(model, vocab)
+    return model
+
+
+def _sources_of_fresh(model: nn.Module, fresh: Sequence[str]) -> list[Any]:
+    """The saved tensors that parameters named by `fresh` were loaded from. A tied one needs all its names listed."""
+    named = [*model.named_parameters(remove_duplicate=False)]
+    kept = {p for name, p in named if not trained.is_fresh(name, fresh)}
+    if tied := [name for name, p in named if p in kept and trained.is_fresh(name, fresh)]:
+        text = f"model.fresh: {tied[0]} keeps its values, because it is tied to a parameter that is not listed"
+        warnings.warn(text, Notice, stacklevel=2)
+    return [source for _, p in named if p not in kept for source in placeholders.sources(p)]
+
+
+def _refuse_bitsandbytes(config: Any, where: dict[str, Any]) -> None:
+    settings = getattr(config, "quantization_config", None)
+    markers = ("load_in_4bit", "load_in_8bit")
+    if isinstance(settings, dict) and (
+        settings.get("quant_method") == "bitsandbytes" or any(map(settings.get, markers))
+    ):
+        hint = 'name the unquantised model, and write model.adapt.frozen = "nf4" or "int8" to save as much memory'
+        raise UserError(
+            "its weights are quantised with bitsandbytes, whose format Shoal cannot read", **where, hint=hint
+        )
+
+
+def _check_length(config: Any, sequence: int | None) -> None:
+    """Raise `UserError` if the data's sequence length exceeds the model's."""
+    longest = getattr(config, "max_position_embeddings", None)
+    if sequence is not None and longest is not None and 0 < longest < sequence:
         problem = f"the pretrained model supports at most {longest} tokens"
         raise UserError(problem, key="data.sequence", value=sequence, hint=f"write {longest} or less")
 

@@ -13,14 +13,16 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Literal
 
 import torch
 from torch import nn
 
 from shoal.errors import UserError
-from shoal.models import lora_targets
+from shoal.models import adapter_files, lora_targets, vocabulary
 from shoal.utils.tensors import mark_base_weight
+from shoal.utils.torch_private import is_fake
 
 Factor = Literal["A", "B"]
 _NAMES: dict[Factor, tuple[str, ...]] = {
@@ -39,6 +41,8 @@ def adapt(
     freeze_a: bool,
     whole: Sequence[str] = (),
     routers: bool = False,
+    tokens: Sequence[int] = (),
+    initial: Path | None = None,
 ) -> nn.Module:
     """Freeze `model` and add a trainable adapter. B starts at 0, so the outputs are initially unchanged.
 
@@ -47,6 +51,8 @@ def adapt(
         freeze_a: keep A at its initial value.
         whole: paths of modules that are trained in full and saved with the adapter, such as a new head.
         routers: the default targets include the routers of a mixture of experts.
+        tokens: ids whose rows of the embedding and of the output head are trained and saved with the adapter.
+        initial: the folder of a saved adapter to continue. It decides the rank and the targets.
 
     Raises:
         UserError: `peft` is not installed, or no module matches.
@@ -58,11 +64,19 @@ def adapt(
         raise UserError("adapters need peft", key="model.adapt.name", value="lora", hint=hint) from error
     for parameter in model.parameters():
         mark_base_weight(parameter)
-    wanted: Any = "all-linear" if targets is None else list(targets)
-    config = peft.LoraConfig(r=rank, lora_alpha=alpha, target_modules=wanted)  # type: ignore[arg-type]
-    config.modules_to_save = list(whole) or None
-    config.exclude_modules = lora_targets.excluded(model) if targets is None else None
-    spared = [] if routers or targets is not None else lora_targets.routers(model)
+    if initial is None:
+        settings: dict[str, Any] = {
+            "r": rank,
+            "lora_alpha": alpha,
+            "target_modules": list(targets or ()) or "all-linear",
+        }
+        settings["exclude_modules"] = None if targets else lora_targets.excluded(model)
+    else:
+        settings = adapter_files.settings(initial)
+    config = peft.LoraConfig(**settings)
+    config.modules_to_save = list(dict.fromkeys([*(config.modules_to_save or ()), *whole])) or None
+    _train_rows(model, config, tokens)
+    spared = [] if routers or targets or initial else lora_targets.routers(model)
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft handles GPT-2's transposed weights itself
@@ -72,7 +86,10 @@ def adapt(
         raise UserError(why, key="model.adapt.targets", value=targets, hint=lora_targets.linear_names(model)) from error
     config = adapted.active_peft_config
     lora_targets.remove_adapters(model, config, spared)
-    lora_targets.report_unmatched(model, config, targets or ())
+    lora_targets.report_unmatched(model, config, targets if targets and not initial else ())
+    vocabulary.prepare_rows(model)
+    if initial is not None and not is_fake(torch.empty(0)):
+        adapter_files.load_into(adapted, initial)
     if dropout:
         lora_targets.add_dropout(model, config, dropout)
     torch.backends.mha.set_fastpath_enabled(False)  # in evaluation mode the fast path would bypass adapters
@@ -80,6 +97,20 @@ def adapt(
         for parameter in factors(adapted)["A"]:
             parameter.requires_grad_(False)
     return adapted
+
+
+def _train_rows(model: Any, config: Any, tokens: Sequence[int]) -> None:
+    """Add `tokens` to the rows that the `peft` configuration trains, unless it trains the whole embedding."""
+    if not tokens or not hasattr(model, "get_input_embeddings"):
+        return
+    path = next(path for path, module in model.named_modules() if module is model.get_input_embeddings())
+    if any(path.endswith(name) for name in config.modules_to_save or ()):
+        return
+    if (saved := config.trainable_token_indices) is None:
+        config.trainable_token_indices = vocabulary.trainable_rows(model, tokens)
+    elif any({*tokens} - {*ids} for ids in (saved.values() if isinstance(saved, dict) else [saved])):
+        problem = "the adapter that is continued has added tokens of its own, and cannot take more"
+        raise UserError(problem, key="model.add_tokens", hint="continue from `shoal export --merge` instead")
 
 
 def factors(model: nn.Module) -> dict[Factor, list[nn.Parameter]]:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import Notice
-from shoal.models import lora, weight_files
+from shoal.models import adapter_files, lora, vocabulary, weight_files
 from shoal.models.deferred import Deferred
 from shoal.utils import hub, placeholders
 
@@ -31,6 +31,7 @@ def merged(model: Any) -> nn.Module:
     from peft.tuners.lora import LoraLayer
     from peft.utils import ModulesToSaveWrapper
 
+    vocabulary.merge_rows(model)
     layers: list[Any] = [module for module in model.modules() if isinstance(module, LoraLayer)]
     uses = Counter[Any](parameter for _, parameter in model.named_parameters(remove_duplicate=False))
     tied = [layer.base_layer for layer in layers if uses[getattr(layer.base_layer, "weight", None)] > 1]
@@ -109,7 +110,7 @@ def save_adapter(model: Any, out: Path, *, embeddings: bool, base: tuple[str, st
         for config in model.peft_config.values():
             config.base_model_name_or_path, config.revision = base
         model.get_base_model().config.name_or_path = base[0]
-    embeddings = embeddings and hasattr(model, "get_input_embeddings")
+    embeddings = (embeddings or adapter_files.has_own_embeddings(model)) and hasattr(model, "get_input_embeddings")
     if embeddings:
         placeholders.materialize(nn.ModuleList([model.get_input_embeddings(), model.get_output_embeddings()]))
     model.save_pretrained(out, save_embedding_layers=embeddings)

@@ -48,7 +48,7 @@ def load_into(model: nn.Module, file: Path, *, fresh: Sequence[str] = ()) -> Non
     check(missing, extra, mismatched, key="model.weights", value=str(file), fresh=fresh)
     with torch.no_grad():
         for name, value in found.items():
-            if name in mine and not _is_fresh(name, fresh):
+            if name in mine and not is_fresh(name, fresh):
                 fill(mine[name], weight_files.read(value))
 
 
@@ -117,10 +117,10 @@ def check(
     Raises:
         UserError: lists missing keys, unexpected keys and shape mismatches.
     """
-    wrong = {name: sizes for name, sizes in mismatched.items() if not _is_fresh(name, fresh)}
+    wrong = {name: sizes for name, sizes in mismatched.items() if not is_fresh(name, fresh)}
     problems = [
-        _listed("missing keys", sorted(name for name in missing if not _is_fresh(name, fresh))),
-        _listed("unexpected keys", sorted(name for name in extra if not _is_fresh(name, fresh))),
+        _listed("missing keys", sorted(name for name in missing if not is_fresh(name, fresh))),
+        _listed("unexpected keys", sorted(name for name in extra if not is_fresh(name, fresh))),
         _listed("shape mismatches", [f"{n} (file {(*a,)}, model {(*b,)})" for n, (a, b) in sorted(wrong.items())]),
     ]
     if any(problems):
@@ -134,7 +134,8 @@ def _listed(what: str, names: Collection[str]) -> str:
     return f"{what}: {', '.join([*names][:SHOWN])}{more}" if names else ""
 
 
-def _is_fresh(name: str, fresh: Sequence[str]) -> bool:
+def is_fresh(name: str, fresh: Sequence[str]) -> bool:
+    """Whether one of the patterns `fresh` matches `name`."""
     return any(fnmatchcase(name, pattern) for pattern in fresh)
 
 

@@ -13,6 +13,7 @@ import time
 import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from http import HTTPStatus
@@ -29,6 +30,8 @@ TOKENIZER_FILES = (
 )
 WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")
 """What ``save_pretrained`` calls the weights, in order of preference. Shards are listed in ``NAME.index.json``."""
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = ("adapter_model.safetensors", "adapter_model.bin")
 ANSWER_S = 20.0
 """Deadline for the Hub to describe a repository."""
 STALL_S = 120.0
@@ -38,8 +41,8 @@ REPORT_S = 3.0
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.json)")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 
-Want = Literal["tokenizer", "config", "weights"]
-"""Each includes the files of those before it that the repository has."""
+Want = Literal["tokenizer", "config", "weights", "adapter"]
+"""Each includes the files of those before it that the repository has; an adapter comes with its tokenizer alone."""
 T = TypeVar("T")
 
 
@@ -114,6 +117,20 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
 _resolved: dict[tuple[str, str | None, str], str] = {}
 
 
+class IsAdapter(UserError):
+    """The repository holds an adapter, and no model."""
+
+
+def adapter_snapshot(name: str, revision: str | None, *, key: str) -> Path | None:
+    """As `snapshot`, if the repository holds an adapter; None if it holds a model."""
+    repository = _Repository(name, revision, key)
+    if repository.cached("adapter") is None or repository.cached("config") is not None:
+        with suppress(IsAdapter):
+            snapshot(name, revision, "config", key=key)
+            return None
+    return snapshot(name, revision, "adapter", key=key)
+
+
 class Unavailable(Exception):
     """The Hub does not provide a file; the message says why."""
 
@@ -176,6 +193,8 @@ class _Repository:
         if marker not in there:
             raise self._lacks(marker, there)
         names = TOKENIZER_FILES if want == "tokenizer" else (*TOKENIZER_FILES, *CONFIG_FILES)
+        if want == "adapter":
+            names = (*TOKENIZER_FILES, *[name for name in ADAPTER_WEIGHTS if name in there][:1])
         self._get([name for name in names if name in there and name != marker], info.sha)
         folder = self._get([marker], self.revision).parent  # last, since it marks completion; this records the branch
         if want == "weights":
@@ -196,9 +215,10 @@ class _Repository:
         return Path(path)
 
     def _lacks(self, what: str, there: Collection[str]) -> UserError:
-        adapter = "adapter_config.json" in there
-        hint = "it is an adapter: name its base model" if adapter else "name one in the format of transformers"
-        return UserError(f"this repository has no {what}", key=self.key, value=self.name, hint=hint)
+        kind, hint = UserError, "name one in the format of transformers"
+        if ADAPTER_CONFIG in there:
+            kind, hint = IsAdapter, "it is an adapter: name its base model"
+        return kind(f"this repository has no {what}", key=self.key, value=self.name, hint=hint)
 
     def explain(self, error: BaseException) -> UserError:
         hub, causes = _library(), _causes(error)
@@ -267,7 +287,7 @@ class _Transfer:
 
 
 def _marker(want: Want) -> str:
-    return "tokenizer.json" if want == "tokenizer" else "config.json"
+    return {"tokenizer": "tokenizer.json", "adapter": ADAPTER_CONFIG}.get(want, "config.json")
 
 
 def _causes(error: BaseException | None) -> list[BaseException]:

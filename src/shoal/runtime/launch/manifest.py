@@ -29,7 +29,7 @@ from shoal.data import tokens
 from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
 from shoal.job import Job, published
-from shoal.job.model import PRETRAINED
+from shoal.job.model import PRETRAINED, Model
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in
 from shoal.runtime.launch import consent, published_files
 from shoal.runtime.launch.fetching import Fetcher
@@ -43,7 +43,11 @@ from shoal.utils import pieces
 from shoal.utils.files import Source, write_whole
 from shoal.utils.pieces import Artifact
 
-MOST_BYTES = {"manifest": 64e6, "job": 1e6, "tokens": math.inf, published_files.WEIGHTS: math.inf}
+MOST_BYTES = {
+    "manifest": 64e6,
+    "job": 1e6,
+    **dict.fromkeys(("tokens", published_files.WEIGHTS, published_files.ADAPTER_WEIGHTS), math.inf),
+}
 """Size limit for each downloaded artifact, disk space permitting. Others are limited to `SETTINGS_BYTES`."""
 SETTINGS_BYTES = 256e6
 T = TypeVar("T")
@@ -103,6 +107,9 @@ def pack(prepared: Prepared, folder: Path) -> None:
     begun = {"pretrained": published_files.PRETRAINED, "weights": published_files.WEIGHTS}
     named_here = {key: name for key, name in begun.items() if getattr(job.model, key) is not None}
     changes["model"] = job.model.model_copy(update=named_here)
+    if adapter := published_files.adapter_of(job, folder):
+        held |= adapter
+        changes["model"] = _with_adapter(changes["model"], published_files.ADAPTER)
     changes["run"] = job.run.model_copy(update={"threads": None})
     changes["plan"] = job.plan.model_copy(update={"profile": None})
     write_whole(held["job"], jobs.dump(job.model_copy(update={"folder": ".", "cluster": None, **changes})))
@@ -253,6 +260,8 @@ async def take(
         wanted = manifest.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
         fetcher, coming_bytes = Fetcher(copy, {}, downloader), copy.bytes_of(copy.missing(wanted))
         job = _changed(job, "model", pretrained=str(copy.folder))
+    if job.model.adapt.initial is not None:
+        job = job.model_copy(update={"model": _with_adapter(job.model, str(await get_folder(published_files.ADAPTER)))})
     large = ["tokens"] * (job.data.source == "tokens") + [published_files.WEIGHTS] * (job.model.weights is not None)
     pieces.check_room(
         cache, coming_bytes + sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
@@ -285,6 +294,10 @@ async def take(
 
 def _changed(job: Job, table: str, **values: Any) -> Job:
     return job.model_copy(update={table: getattr(job, table).model_copy(update=values)})
+
+
+def _with_adapter(model: Model, folder: str) -> Model:
+    return model.model_copy(update={"adapt": model.adapt.model_copy(update={"initial": folder})})
 
 
 def _checked_copy(held: Mapping[str, Path], manifest: RunManifest) -> Copy:

@@ -15,12 +15,14 @@ from typing import Any
 from shoal.core import loading
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED as FACTORY
-from shoal.models import hugging_face, trained, weight_files
+from shoal.models import adapter_files, hugging_face, trained, weight_files
 from shoal.models.partial import MANIFEST, Extent, Manifest, Origin, manifest_in
 from shoal.utils import hub, pieces
 from shoal.utils.files import write_whole
 
 PRETRAINED, TOKENIZER, WEIGHTS = "pretrained", "tokenizer", "weights.safetensors"
+ADAPTER = "adapter"
+ADAPTER_WEIGHTS = f"{ADAPTER}/{hub.ADAPTER_WEIGHTS[0]}"
 _NAME = re.compile(r"\w[\w.-]*\.(?:json|safetensors|jinja|txt|model)")
 
 
@@ -46,6 +48,16 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
     for file in settings.values():
         shutil.copyfile(file, aside / PRETRAINED / file.name)
     return _there(PRETRAINED, aside / PRETRAINED, [*hub.CONFIG_FILES, single])
+
+
+def adapter_of(job: Job, aside: Path) -> dict[str, Path]:
+    """The files of the adapter that `job` continues, with its weights as safetensors in the folder `aside`."""
+    if job.model.adapt.initial is None:
+        return {}
+    folder, name = job.base / job.model.adapt.initial, hub.ADAPTER_WEIGHTS[0]
+    if not (weights := folder / name).is_file():
+        weight_files.write(weights := aside / name, adapter_files.sources(folder), weight_files.read)
+    return {f"{ADAPTER}/{hub.ADAPTER_CONFIG}": folder / hub.ADAPTER_CONFIG, ADAPTER_WEIGHTS: weights}
 
 
 def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Extent], dict[str, list[Extent]]]:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from shoal.core import loading
@@ -118,10 +119,16 @@ def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
     lazy = {p: saved[key] for p, key in keys.items() if key in saved and _alike(p, saved[key])}
     unread = {*lazy.values()}
     placeholders.replace(model, lambda p: lazy.get(p, p))
+    if adapt.name != "none":  # the rows of added tokens
+        placeholders.replace(model, lambda p: nn.Parameter(torch.zeros(p.shape)) if _is_unread(p) else p)
     tensors = {key: p if p in unread else placeholders.values(p) for key, p in saved.items()}
     unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
     snapshot.restore(model, (), unused | tensors, {})
     return model
+
+
+def _is_unread(parameter: Tensor) -> bool:
+    return parameter.requires_grad and placeholders.is_placeholder(parameter)
 
 
 def _embeddings(model: Any) -> list[nn.Module]:
