@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from shoal.job.tables import ATTRIBUTE, Table
+from shoal.utils import limits
 from shoal.utils.units import WrongValueError
 
 GPT = "shoal.models.gpt:GPT"
@@ -24,7 +25,7 @@ class Adapt(Table):
     name: Literal["none", "lora"] = Field(
         default="none", description='"lora" trains low-rank adapters with peft (needs shoal[hf]).'
     )
-    rank: int = Field(default=8, ge=1, description="LoRA rank. Raise it if the model underfits.")
+    rank: int = Field(default=8, ge=1, le=limits.RANK, description="LoRA rank. Raise it if the model underfits.")
     alpha: float = Field(default=16.0, gt=0, description="LoRA scaling: adapter outputs are scaled by alpha / rank.")
     dropout: float = Field(default=0.0, ge=0, lt=1, description="Dropout probability on the adapters' inputs.")
     targets: list[str] | None = Field(
