@@ -8,7 +8,7 @@ READY := $(VENV)/.ready
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help train finetune adapt test test-system test-all gpu quick all lint style types format docs bench setup clean
+.PHONY: help train finetune adapt test test-system test-all versions gpu quick all lint style types format docs bench setup clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -54,6 +54,9 @@ quick: $(READY)
 
 all: $(READY)
 	@$(BIN)/python -m pytest -n auto -m 'not gpu' $(ARGS)
+
+versions: $(READY) ## the smoke tests on the oldest and newest supported torch and Python; downloads 4 GB
+	@$(BIN)/python tests/versions.py $(ARGS)
 
 gpu: $(READY) ## the tests that need a GPU; at most ten minutes on one
 	@$(BIN)/python -m pytest -n 0 -m gpu -rs $(ARGS)

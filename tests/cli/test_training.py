@@ -162,6 +162,7 @@ def test_failed_rehearsal_has_a_summary_a_timeline_and_one_line(shoal: Shoal, ti
     assert (summary["status"], summary["exit_status"]) == ("failed", 4) and summary["failures"]
 
 
+@pytest.mark.smoke
 @pytest.mark.quick
 def test_train_in_processes_equals_the_rehearsal_and_replays(shoal: Shoal, tiny_job: Path) -> None:
     """One job, three ways, the same bits."""

@@ -32,6 +32,7 @@ def test_gossip_is_the_loop_over_mixed_parameters_to_the_bit(loops: Loops, n: in
             assert equal(found[rank][k], expected[rank]), (name, rank)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("collective", ["ring", "engine"])
 @pytest.mark.quick(cases=1)
 def test_all_reduce_is_one_process_on_the_joined_batch(loops: Loops, collective: str) -> None:

@@ -61,7 +61,8 @@ ELSEWHERE = {
 SETUP = {
     "make setup": "it made the environment of this run",
     "source .venv/bin/activate": "tests start the same program by its module",
-    "pip install '.[hf,open]'": "make setup installs these extras in the same way",
+    "pip install -c constraints.txt '.[hf,open]'": "make setup installs these extras in the same way",
+    "pip install '.[hf,open]'": "make versions installs a wheel beside other torch releases",
     "make test": "this run",
     "make lint": "a part of make test",
     "make train": "tests run its job for fewer steps",

@@ -77,6 +77,7 @@ def test_with_compact_weights_dropout_and_recomputation(kind: Any, dropout: floa
         assert_equal_training(model, plain)
 
 
+@pytest.mark.smoke
 @pytest.mark.system
 @pytest.mark.parametrize("make", [adapted, miniature])
 def test_in_bfloat16_the_error_is_no_larger(make: Callable[[str], nn.Module]) -> None:
@@ -93,6 +94,7 @@ def test_in_bfloat16_the_error_is_no_larger(make: Callable[[str], nn.Module]) ->
     assert 0 < error(leaner(plain)) < 1.5 * error(plain)
 
 
+@pytest.mark.smoke
 def test_an_mlp_saves_two_of_its_four_wide_activations() -> None:
     plain = adapted("llama")
     fewer, usual = (saved_by(model, partial(next_token, model, PACKED)) for model in (leaner(plain), plain))

@@ -23,6 +23,7 @@ def graph_of(name: str) -> OpGraph:
     return capture(model, loss, batch(3)).graph
 
 
+@pytest.mark.smoke
 def test_a_gpt_falls_into_its_blocks() -> None:
     graph = graph_of("gpt")
     names = [layer.name for layer in graph.layers]
@@ -55,6 +56,7 @@ def test_what_needs_no_gradient_is_marked() -> None:
     assert graph.by_name["twice"].kind == "variable"
 
 
+@pytest.mark.smoke
 def test_flops_and_saved_bytes_by_hand() -> None:
     model, loss, batch = mlp()
     graph = capture(model, loss, batch(3)).graph
@@ -94,6 +96,7 @@ def test_a_module_that_is_called_twice_is_two_layers() -> None:
     assert graph.by_name["a.weight"].kind == "variable"
 
 
+@pytest.mark.smoke
 def test_a_branch_on_a_value_names_its_line() -> None:
     with pytest.raises(UserError, match=r"graph/models\.py:\d+, in branching: it branches on a value") as caught:
         capture(Branching(), losses.regression, (torch.randn(3, 6), torch.randn(3, 2)))

@@ -88,6 +88,7 @@ def test_dropout_stays_and_does_not_depend_on_the_cut(kind: str) -> None:
     assert first == second != plainly(copy.deepcopy(without), LOSS[kind], batch(3))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", sorted(SMALL))
 def test_layers_are_the_models_own(kind: str) -> None:
     names = [layer.name for layer in captured(kind)[1].graph.layers]

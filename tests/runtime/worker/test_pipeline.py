@@ -29,6 +29,7 @@ PLANS = [
 ]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan[5:60])
 @pytest.mark.quick(cases=1)
 def test_a_pipeline_trains_like_one_process(job_file: Path, plan: str) -> None:

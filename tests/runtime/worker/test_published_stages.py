@@ -63,6 +63,7 @@ def _parameters(found: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     return {peer: {name: t for name, t in own.items() if "inv_freq" not in name} for peer, own in found.items()}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", CONFIGS)
 def test_lora_in_three_stages_equals_one_process(job_file: Path, tmp_path: Path, kind: str) -> None:
     assert difference(published(job_file, tmp_path, kind, LORA), 3) < 1e-4
