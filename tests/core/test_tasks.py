@@ -40,7 +40,7 @@ def job_of(folder: Path, config: dict[str, Any], fields: str, **keys: Any) -> Jo
         (LLAMA, "text category", {}, "causal-lm"),
         (LLAMA, "prompt completion label", {}, "causal-lm"),
         (BERT, "text", {}, "masked-lm"),
-        (BERT, "text label", {"loss": f"{LOSSES}masked_token"}, "masked-lm"),
+        (BERT, "text label", {"loss": f"{LOSSES}masked_token", "data": {"tokenizer": "bytes"}}, "custom"),
         (BERT, "text", {"data": {"source": "files"}}, "masked-lm"),
         (BERT, "text category", {}, "classification"),
         (BERT, "review stars", {"data": {"fields": ["review", "stars"]}}, "classification"),

@@ -344,7 +344,7 @@ def load_corpus(job: Job) -> data.Corpus:
     """
     settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
     with explained(job.data.source, key="data.source"):
-        corpus = data.load(**settings, base=job.base)
+        corpus = tasks.corpus_of(job) or data.load(**settings, base=job.base)
     if len(corpus.train) == 0:
         raise UserError("no training samples", key="data", hint="give more data or a shorter data.sequence")
     return corpus

@@ -7,7 +7,9 @@ from typing import Any
 
 from torch import nn
 
-from shoal.data import Corpus, task_fields, text
+from shoal.data import Corpus
+from shoal.data.tasks import TEXT_TASKS, fields, load_images, load_sequences
+from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN, PRETRAINED, Task
@@ -37,7 +39,7 @@ def task_of(job: Job) -> Task:
         return task
     if source == "images":
         return "image-classification"
-    if job.model.factory != PRETRAINED or job.model.pretrained is None or source not in published.TEXT_SOURCES:
+    if job.model.factory != PRETRAINED or job.model.pretrained is None or source not in ("stdlib", "files", "records"):
         return "causal-lm" if loss == NEXT_TOKEN else "custom"
     if loss == _CLASSIFICATION and source == "records":
         return "classification"
@@ -45,13 +47,54 @@ def task_of(job: Job) -> Task:
         return "custom"
     saved = _saved_task(published.configuration(job))
     if loss == _MASKED_TOKEN:
-        return "masked-lm" if saved == "masked-lm" else "custom"
+        has_mask = saved == "masked-lm" and "mask_token" in load_tokenizer(published.tokenizer(job), job.base).special
+        return "masked-lm" if has_mask else "custom"
     return _suggested(job, saved) if source == "records" else saved
 
 
 def with_task(job: Job) -> Job:
     """`job` with its task resolved, as a run stores it. Errors as for `task_of`."""
     return job.model_copy(update={"model": job.model.model_copy(update={"task": task_of(job)})})
+
+
+def corpus_of(job: Job) -> Corpus | None:
+    """The corpus in the form of the job's task; None for a causal language model, and for a source of the user's.
+
+    Raises:
+        UserError: the data does not suit the task, or cannot be read.
+    """
+    task, data = task_of(job), job.data
+    if ":" in data.source or (task in ("causal-lm", "custom") and data.source != "images"):
+        return None
+    for key in ("args", "collate", *(("fields", "template", "encoding") if data.source == "images" else ())):
+        if value := getattr(data, key):
+            raise UserError(
+                f'does not apply to the source "{data.source}"', key=f"data.{key}", value=value, hint="leave it out"
+            )
+    how: dict[str, Any] = {"base": job.base, "held_out": data.held_out, "saved_labels": _saved_labels(job)}
+    if task in TEXT_TASKS:
+        how |= data.model_dump(include={"source", "files", "validation", "sequence", "encoding", "fields", "template"})
+        return load_sequences(task, **how, tokenizer=published.tokenizer(job), add_tokens=job.model.add_tokens or ())
+    if data.source != "images":
+        hint = 'write source = "images", and name a folder with one subfolder per class in data.files'
+        raise UserError("an image classifier needs images", key="data.source", value=data.source, hint=hint)
+    if task == "causal-lm":
+        raise UserError("this task does not learn from images", key="model.task", value=task, hint="leave it out")
+    if job.model.pretrained is None:
+        hint = 'name an image model, such as "microsoft/resnet-50"'
+        raise UserError("images are read with a pretrained model's image processor", key="model.pretrained", hint=hint)
+    return load_images(data.files, data.validation, **how, model=published.model_folder(job))
+
+
+def _saved_labels(job: Job) -> list[str]:
+    """The classes of a model that was saved as a classifier, in order."""
+    config = published.configuration(job)
+    names = config.get("id2label")
+    if not isinstance(names, dict) or not any(
+        "Classification" in str(name) for name in config.get("architectures") or ()
+    ):
+        return []
+    return [str(names.get(str(number))) for number in range(len(names))]
 
 
 def loss_of(job: Job) -> Loss:
@@ -121,7 +164,7 @@ def _suggested(job: Job, saved: Task) -> Task:
     """The task that the fields of the records suggest for a model that was saved for the task `saved`."""
     if saved in ("classification", "image-classification"):
         return saved
-    records = task_fields.first_records(text.find_files(job.data.files, job.base), job.data.encoding)
-    if saved == "causal-lm" and task_fields.has_preferences(records, job.data.fields):
+    records = fields.first_records(job.data.files, job.base, job.data.encoding)
+    if saved == "causal-lm" and fields.has_preferences(records, job.data.fields):
         return "dpo"
-    return "classification" if task_fields.has_labels(records, job.data.fields, encoder=saved == "masked-lm") else saved
+    return "classification" if fields.has_labels(records, job.data.fields, encoder=saved == "masked-lm") else saved

@@ -14,7 +14,7 @@ from shoal.data import formats
 from shoal.data.accounting import Accounting
 from shoal.errors import UserError
 
-_WORDS = {
+SPLIT_NAMES = {
     "train": {"train", "training"},
     "validation": {"validation", "valid", "val", "dev"},
     "test": {"test", "testing", "eval", "evaluation"},
@@ -135,6 +135,6 @@ def _split_of(path: Path) -> str | None:
     """The split in the file's name, or else in that of the nearest folder."""
     for part in reversed(path.parts):
         words = set(re.split(r"[-._ 0-9]+", part.casefold()))
-        if split := next((split for split, known in _WORDS.items() if words & known), None):
+        if split := next((split for split, known in SPLIT_NAMES.items() if words & known), None):
             return split
     return None

@@ -165,7 +165,7 @@ def load_text(
 
     def write(path: Path) -> None:
         accounting = splits.accounting("file")
-        train, held = (_documents(paths, splits, encoding, accounting) for paths in (splits.train, splits.validation))
+        train, held = (documents_in(paths, splits, encoding, accounting) for paths in (splits.train, splits.validation))
         if not splits.validation:
             train, held = _hold_out(train, held_out)
         for part in train:
@@ -184,7 +184,7 @@ def load_text(
     return checked(corpus, held_out, validation=bool(splits.validation))
 
 
-def _documents(paths: Sequence[Path], splits: Splits, encoding: str | None, accounting: Accounting) -> list[Document]:
+def documents_in(paths: Sequence[Path], splits: Splits, encoding: str | None, accounting: Accounting) -> list[Document]:
     """The documents in `paths`; files without one are counted as dropped."""
     found = documents.find(paths, encoding)
     for path, reason in documents.problems(paths, found):

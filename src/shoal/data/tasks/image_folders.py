@@ -1,0 +1,111 @@
+"""Finds image files and their classes.
+
+A folder holds one subfolder per class, with images at any depth: ``pets/cat/1.jpg``. It may first be divided into
+splits: ``pets/train/cat/1.jpg`` and ``pets/val/cat/2.jpg``. A folder without subfolders is itself a class, and a file
+that is named directly has the class of its folder.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import unicodedata
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from shoal.data.accounting import Accounting
+from shoal.data.splits import SPLIT_NAMES
+from shoal.errors import UserError
+
+FORMATS = {
+    **dict.fromkeys((".jpg", ".jpeg", ".jfif"), "JPEG"),
+    **dict.fromkeys((".tif", ".tiff"), "TIFF"),
+    **dict.fromkeys((".ppm", ".pgm"), "PPM"),
+    **{f".{name}": name.upper() for name in ("png", "webp", "bmp", "gif")},
+}
+"""File extension → Pillow's name of the format. No other decoder runs, since some start programs."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageFile:
+    """`name` is its path from the folder that the job names."""
+
+    path: Path
+    name: str
+    label: str
+    validation: bool
+
+
+def find_images(
+    files: Sequence[str], validation: Sequence[str] | None, base: Path, accounting: Accounting, *, validates: bool
+) -> list[ImageFile]:
+    """The training images and then the validation images. Other files are counted as skipped.
+
+    Args:
+        validates: hold out a validation split that `files` has, unless `validation` names another.
+
+    Raises:
+        UserError: a pattern matches nothing.
+    """
+    found: dict[Path, tuple[str, str, str]] = {}
+    for key, patterns in (("data.files", files), ("data.validation", validation or ())):
+        for root in (root for pattern in patterns for root in _matches(pattern, base, key)):
+            for path, label, split in _classified(root):
+                name = path.relative_to(root.parent.parent if path == root else root.parent).as_posix()
+                found[path] = name, label, "named" if key == "data.validation" else split
+    wanted = ("train", "named", *["validation"] * (validates and not validation))
+    made = list[ImageFile]()
+    for path, (name, label, split) in found.items():
+        if _is_hidden(path.name) or path.suffix.lower() not in FORMATS or not path.is_file():
+            accounting.skip(name, "not an image in a supported format")
+        elif not label:
+            accounting.skip(name, "not in the folder of a class")
+        elif split not in wanted:
+            accounting.skip(name, f"the {split} split")
+        else:
+            label = unicodedata.normalize("NFC", os.fsencode(label).decode(errors="replace"))
+            made.append(ImageFile(path=path, name=name, label=label, validation=split != "train"))
+    return sorted(made, key=lambda file: file.validation)
+
+
+def _matches(pattern: str, base: Path, key: str) -> list[Path]:
+    wanted = os.path.expanduser(pattern)
+    names = [wanted] if (base / wanted).exists() else sorted(glob.glob(wanted, root_dir=base, recursive=True))
+    if not names:
+        raise UserError("no folder matches", key=key, value=pattern, hint=f"paths are relative to {base}")
+    return [Path(os.path.abspath(base / name)) for name in names]
+
+
+def _classified(root: Path) -> Iterator[tuple[Path, str, str]]:
+    """Each file at or below `root`, with its class (empty if it has none) and its split."""
+    if not root.is_dir():
+        yield root, root.parent.name, _split(root.parent.parent.name) or "train"
+        return
+    paths = [(path, path.relative_to(root).parts[:-1]) for path in _walk(root)]
+    shown = {folders for _, folders in paths if not any(map(_is_hidden, folders))}
+    divided = any(len(folders) > 1 and _split(folders[0]) == "train" for folders in shown)  # a train may be a class
+    for path, folders in paths:
+        split = _split(folders[0]) if divided and folders else "train"
+        classes = folders[divided:] if shown != {()} else (root.name,)
+        yield path, classes[0] if classes and split and folders in shown else "", split
+
+
+def _walk(root: Path) -> Iterator[Path]:
+    """The files below `root`, sorted. A link to a folder is followed unless the folder has been seen."""
+    seen = set[str]()
+    for folder, subfolders, names in os.walk(root, followlinks=True):
+        if (real := os.path.realpath(folder)) in seen:
+            subfolders.clear()
+            continue
+        seen.add(real)
+        subfolders.sort()
+        yield from (Path(folder, name) for name in sorted(names))
+
+
+def _split(folder: str) -> str:
+    return next((split for split, names in SPLIT_NAMES.items() if folder.casefold() in names), "")
+
+
+def _is_hidden(name: str) -> bool:
+    return name.startswith(".") or name == "__MACOSX"

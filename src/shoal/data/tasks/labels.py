@@ -1,0 +1,60 @@
+"""The names of a classifier's classes, and their order."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from shoal.data.accounting import Accounting, Place, escaped
+from shoal.errors import UserError
+
+MOST_CLASSES = 30_000
+MOST_CHARACTERS = 200
+_INTEGER = re.compile(r"(-?\d{1,18})(\.0*)?")
+
+
+def name_of(label: Any) -> str:
+    """A label's name, which is the same in a CSV file and in a typed one: 1, 1.0 and "1" are all "1".
+
+    Raises:
+        ValueError: it names no class. The text continues a sentence that begins with the record.
+    """
+    if not isinstance(label, str | int | float):
+        raise ValueError(f"has a {type(label).__name__} as its label; each record needs one name or whole number")
+    name = str(label).strip()
+    if whole := _INTEGER.fullmatch(name):
+        return whole[1]
+    if len(name) > MOST_CHARACTERS:
+        raise ValueError(f"has a label of {len(name):,} characters; name the text and then the label in data.fields")
+    return name.lower() if name.lower() in ("true", "false") else name
+
+
+def classes_of(found: Mapping[str, Place], saved: Sequence[str], accounting: Accounting) -> dict[str, str]:
+    """Label in the data → its name in the model, in the order of the model's outputs.
+
+    The `saved` classes of the model are kept if the data has the same ones, by name or by number. Otherwise the classes
+    are sorted.
+
+    Args:
+        found: label → its first sample.
+
+    Raises:
+        UserError: there are too few or too many classes.
+    """
+    if not 2 <= len(found) <= MOST_CLASSES:
+        has = f'only the class "{escaped(next(iter(found)))}"' if len(found) == 1 else f"{len(found):,} classes"
+        hint = "give each class a subfolder" if accounting.unit == "image" else "name the label last in data.fields"
+        raise UserError(f"the data has {has}; 2 to {MOST_CLASSES:,} are needed", key="data.files", hint=hint)
+    folded = dict[str, str]()
+    for label, place in found.items():
+        if (other := folded.setdefault(label.casefold(), label)) != label:
+            accounting.note(place, f'the first of the class "{label}", which is not the class "{other}"')
+    if len(saved) == len(found) and {name.casefold() for name in saved} == folded.keys() and len(folded) == len(found):
+        return {folded[name.casefold()]: name for name in saved}
+    numbers = [str(number) for number in range(len(saved))]
+    if found.keys() == {*numbers} and len({*saved}) == len(saved) and saved[0] != "LABEL_0":
+        accounting.note(found["0"], f'numbers stand for the classes that the model has, so 0 is "{saved[0]}"')
+        return dict(zip(numbers, saved, strict=True))
+    numeric = all(label.removeprefix("-").isascii() and label.removeprefix("-").isdigit() for label in found)
+    return {label: label for label in (sorted(found, key=int) if numeric else sorted(found))}

@@ -1,0 +1,119 @@
+"""Preference pairs for DPO: a prompt with a chosen and a rejected answer. Ids and masks are those of TRL."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from shoal.data.accounting import Place, is_empty
+from shoal.data.packing import IGNORE
+from shoal.data.records import blaming, digest_of, read_form
+from shoal.data.tasks import fields
+from shoal.data.tasks.reading import Request
+from shoal.data.tasks.store import Entry, Layout, Rows, padded
+from shoal.data.tokenizer import Part, Tokenizer, decoded_parts
+from shoal.data.turns import Conversation, is_learned
+
+Tokenised = tuple[list[int], list[int], list[int]]
+"""The ids of the prompt alone, of the prompt with the chosen answer, and with the rejected one."""
+
+
+class Preferred(Layout):
+    """Rows: the prompt, the prompt with the chosen answer, and with the rejected one. See `shoal.models.dpo`."""
+
+    rows, counts_tokens = 3, False
+
+    def batch(self, samples: Sequence[Rows], widths: Sequence[int]) -> tuple[Tensor, ...]:
+        both = [(ids, len(prompt)) for prompt, *conversations in samples for ids in conversations]
+        width = max(widths[1:]) - 1
+        inputs = padded((ids[:-1] for ids, _ in both), width, self.settings["pad"])
+        targets = padded((np.where(np.arange(len(ids)) < start, IGNORE, ids)[1:] for ids, start in both), width, IGNORE)
+        return inputs.view(-1, 2, width), targets.view(-1, 2, width)
+
+    def texts(self, sample: Rows, tokenizer: Tokenizer) -> dict[str, list[Part]]:
+        prompt, *conversations = sample
+        return {
+            name: decoded_parts(tokenizer, ids.tolist(), (np.arange(len(ids)) >= len(prompt)).tolist())
+            for name, ids in zip(fields.PREFERENCE, conversations, strict=True)
+        }
+
+
+def entries(request: Request) -> Iterator[Entry]:
+    """The pairs whose answers differ within the first `Request.limit` tokens."""
+    accounting, limit = request.accounting, request.limit
+    for file in request.files():
+        forms = fields.preference_fields(file.first, file.name, request.fields)
+        for place, record in file:
+            with blaming(place):
+                found = _tokenised(request, place, record, forms)
+            if found is None:
+                continue
+            prompt, *whole = found
+            start = min(_shared(prompt, ids) for ids in whole)
+            chosen, rejected, length = whole[0][:limit], whole[1][:limit], max(map(len, whole))
+            if chosen == rejected:
+                reason = f"within the first {limit:,} tokens" if whole[0] != whole[1] else "at all"
+                accounting.drop(place, f"the answers do not differ {reason}")
+                continue
+            if length > limit:
+                accounting.truncate(place, f"longer than {limit:,} tokens")
+            rows = prompt[:start], chosen, rejected
+            digest = digest_of(prompt if start > len(request.tokenizer.begin) else whole)
+            yield Entry(place=place, validation=file.validation, samples=[rows], digest=digest, tokens=length)
+
+
+def _tokenised(
+    request: Request, place: Place, record: Mapping[str, Any], forms: Sequence[tuple[str, ...]]
+) -> Tokenised | None:
+    """None if the record is dropped."""
+    accounting = request.accounting
+    readings = [read_form(record, form, exact=request.fields is not None) for form in forms]
+    accounting.fields(place, record, {name for reading in readings for name in reading.used})
+    for name in sorted({name for reading in readings for name in reading.ignored}):
+        accounting.ignore(place, name)
+    chosen, rejected = (reading.sample for reading in readings)
+    if missing := [form[-1] for form in forms if is_empty(record.get(form[-1]))]:
+        accounting.drop(place, f'"{missing[0][:60]}" is missing or empty')
+    elif chosen is None or rejected is None:
+        accounting.drop(place, readings[0].dropped or readings[1].dropped)
+    elif isinstance(chosen, str) and isinstance(rejected, str):
+        return _of_texts(chosen, rejected, request.tokenizer)
+    elif isinstance(chosen, str) or isinstance(rejected, str):
+        raise ValueError("has one answer as text and the other as messages")
+    elif is_learned(chosen.turns[0]):
+        accounting.drop(place, "no prompt before the answer")
+    else:
+        return _of_conversations(chosen, rejected, request, place)
+    return None
+
+
+def _of_conversations(chosen: Conversation, rejected: Conversation, request: Request, place: Place) -> Tokenised:
+    template, notes = request.template, list[str]()
+    assert template is not None
+    first = next(k for k, turn in enumerate(chosen.turns) if is_learned(turn))
+    texts = [template.prompt(replace(chosen, turns=chosen.turns[:first]))]
+    texts += ["".join(text for text, _ in template.parts(each, notes)) for each in (chosen, rejected)]
+    for note in dict.fromkeys(notes):
+        request.accounting.note(place, note)
+    prompt, better, worse = map(request.tokenizer.encode, texts)
+    return prompt, better, worse
+
+
+def _shared(one: Sequence[Any], other: Sequence[Any]) -> int:
+    """The length of their common beginning."""
+    return next((k for k, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
+
+
+def _of_texts(chosen: str, rejected: str, tokenizer: Tokenizer) -> Tokenised:
+    """Two whole transcripts, whose common beginning is the prompt."""
+    end = tokenizer.decode(tokenizer.end)
+    texts = (
+        chosen[: _shared(chosen, rejected)].removesuffix(" "),
+        *(t.removesuffix(end) + end for t in (chosen, rejected)),
+    )
+    prompt, better, worse = ([*tokenizer.begin, *tokenizer.encode(text)] for text in texts)
+    return prompt, better, worse

@@ -1,0 +1,55 @@
+"""What every text task needs to turn files into entries."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from shoal.data.accounting import Accounting, Place
+from shoal.data.chat import Template
+from shoal.data.records import RecordFile, open_records
+from shoal.data.splits import Splits
+from shoal.data.tokenizer import Tokenizer
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The files to read and the job's settings for them.
+
+    Args:
+        records: the files hold records, not plain text.
+        limit: the most tokens in a row.
+        template: for tasks that render conversations.
+    """
+
+    splits: Splits
+    records: bool
+    encoding: str | None
+    fields: Sequence[str] | None
+    tokenizer: Tokenizer
+    template: Template | None
+    limit: int
+    accounting: Accounting
+
+    def files(self) -> list[RecordFile]:
+        return open_records(self.splits, self.encoding, self.accounting)
+
+    @property
+    def transformers(self) -> Any:
+        """The tokenizer as a `transformers` object."""
+        return self.tokenizer.transformers  # type: ignore[attr-defined]
+
+    def framed(self, place: Place, what: str, **texts: str) -> tuple[Any, int]:
+        """The tokenizer's encoding of `texts`, with special tokens and truncated to the limit, and its whole length.
+
+        Args:
+            what: begins the reason that a truncation is counted under.
+            texts: arguments of the tokenizer, such as ``text`` and ``text_pair``.
+        """
+        texts = {name: text.encode(errors="replace").decode() for name, text in texts.items()}  # lone surrogates
+        found = self.transformers(**texts, verbose=False)
+        if (length := len(found["input_ids"])) > self.limit:
+            self.accounting.truncate(place, f"{what} longer than {self.limit:,} tokens")
+            found = self.transformers(**texts, truncation=True, max_length=self.limit)
+        return found, length

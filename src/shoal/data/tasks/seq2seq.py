@@ -1,0 +1,61 @@
+"""Encoder-decoder models: a record's prompt goes to the encoder, and its answer is the decoder's target."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from torch import Tensor
+
+from shoal.data.packing import IGNORE
+from shoal.data.records import Forms, blaming, digest_of
+from shoal.data.tasks import fields
+from shoal.data.tasks.reading import Request
+from shoal.data.tasks.store import Entry, Layout, Rows, attention_mask, padded
+from shoal.data.tokenizer import Part, Tokenizer
+from shoal.data.turns import is_learned
+from shoal.errors import UserError
+
+
+class Answered(Layout):
+    """Rows: the prompt and the answer. See `shoal.models.losses.seq2seq`."""
+
+    rows = 2
+
+    def batch(self, samples: Sequence[Rows], widths: Sequence[int]) -> tuple[Tensor, ...]:
+        prompts, answers = zip(*samples, strict=True)
+        inputs = padded(prompts, widths[0], self.settings["pad"]), attention_mask(prompts, widths[0])
+        return *inputs, padded(answers, widths[1], IGNORE)
+
+    def texts(self, sample: Rows, tokenizer: Tokenizer) -> dict[str, list[Part]]:
+        prompt, answer = (tokenizer.decode(row.tolist()) for row in sample)
+        return {"encoder": [(prompt, False)], "decoder": [(answer, True)]}
+
+
+def entries(request: Request) -> Iterator[Entry]:
+    """Of a conversation, the last answer is the target, and the messages before it are joined by empty lines."""
+    accounting, unknown = request.accounting, request.transformers.unk_token_id
+    for file in request.files():
+        forms = Forms(file.first, file.name, request.fields or fields.source_and_target(file.first))
+        for place, record in file:
+            with blaming(place):
+                reading = forms.read(record)
+            accounting.fields(place, record, reading.used)
+            if isinstance(reading.sample, str):
+                problem = f"{place} is a single text, but an encoder-decoder model needs a prompt and an answer"
+                raise UserError(problem, key="data.fields", hint='write fields = ["…", "…"] to name both')
+            turns = [] if reading.sample is None else reading.sample.turns
+            *earlier, last = [k for k, turn in enumerate(turns) if is_learned(turn)] or [0]
+            if not last:
+                accounting.drop(place, reading.dropped or "no prompt before the answer")
+                continue
+            if earlier:
+                accounting.note(place, "only the last of several answers is learned")
+            prompt = "\n\n".join(turn["content"] for turn in turns[:last])
+            source, length = request.framed(place, "prompt", text=prompt)
+            target, answer_length = request.framed(place, "answer", text_target=turns[last]["content"])
+            if unknown in target["input_ids"][:-1]:  # the end token may double as the unknown one
+                accounting.note(place, "the answer has characters that the tokenizer cannot write")
+            rows, longest = (source["input_ids"], target["input_ids"]), max(length, answer_length)
+            yield Entry(
+                place=place, validation=file.validation, samples=[rows], digest=digest_of(prompt), tokens=longest
+            )

@@ -1,0 +1,133 @@
+"""Loads the corpus of a text task from the job's files, or from the token file that a host has sent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from shoal.data import stdlib, text, tokens
+from shoal.data.chat import load_template
+from shoal.data.splits import Splits, find_splits
+from shoal.data.tasks import labelled, masked, preferences, seq2seq, store
+from shoal.data.tasks.reading import Request
+from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
+from shoal.data.tokenizer import Tokenizer, load_tokenizer
+from shoal.errors import UserError
+
+FORMAT = 1
+"""Cache version. Increase it when the same files would give other rows, another split or another accounting."""
+TEXT_TASKS: Mapping[str, tuple[Callable[[Request], Iterator[Entry]], type[Layout]]] = {
+    "classification": (labelled.entries, labelled.Labelled),
+    "dpo": (preferences.entries, preferences.Preferred),
+    "masked-lm": (masked.entries, masked.Masked),
+    "seq2seq": (seq2seq.entries, seq2seq.Answered),
+}
+SHORTEST = 8
+"""The least ``data.sequence``: special tokens must leave room for text."""
+
+
+def load_sequences(
+    task: str,
+    *,
+    source: str,
+    files: Sequence[str],
+    validation: Sequence[str] | None,
+    tokenizer: str,
+    sequence: int,
+    held_out: float,
+    base: Path,
+    encoding: str | None,
+    fields: Sequence[str] | None,
+    template: str | None,
+    add_tokens: Sequence[str] = (),
+    saved_labels: Sequence[str] = (),
+) -> SequenceCorpus:
+    """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
+
+    Args:
+        saved_labels: the classes that the model was saved with.
+
+    Raises:
+        UserError: the source does not suit the task, or the files or the tokenizer cannot be used.
+    """
+    entries, layout = TEXT_TASKS[task]
+    load = partial(load_tokenizer, tokenizer, base, add_tokens)
+    if source == "tokens":
+        return _received(base / files[0], task, load)
+    _check(task, source, tokenizer, sequence, fields, template)
+    records, words = source == "records", load()
+    if source == "stdlib":
+        splits = Splits(train=stdlib.sources())
+    else:
+        splits = find_splits(files, validation, base, held_out=held_out, records=records)
+    renderer = load_template(template, words, base) if task == "dpo" else None
+    settings = {"task": task, "vocab": words.vocab, "pad": 0} | ({} if task == "dpo" else _special_tokens(words))
+    limit = sequence if task == "dpo" else min(sequence, words.transformers.model_max_length)  # type: ignore[attr-defined]
+
+    def write(path: Path) -> None:
+        accounting = splits.accounting("record" if records else "window")
+        request = Request(
+            splits=splits,
+            records=records,
+            encoding=encoding,
+            fields=fields,
+            tokenizer=words,
+            template=renderer,
+            limit=limit,
+            accounting=accounting,
+        )
+        share = 0.0 if splits.validation else held_out
+        store.write(path, entries(request), accounting, settings=settings, held_out=share, saved_labels=saved_labels)
+
+    key = (FORMAT, task, source, words.digest, renderer and renderer.digest, limit, float(held_out), encoding, fields)
+    corpus = SequenceCorpus(text.cached(splits, (*key, [*saved_labels]), write), layout, lambda: words)
+    corpus.accounting.warn()
+    return corpus
+
+
+def _check(
+    task: str, source: str, tokenizer: str, sequence: int, fields: Sequence[str] | None, template: str | None
+) -> None:
+    if source != "records" and task != "masked-lm":
+        hint = 'write source = "records" for a table or JSON Lines, or name another model.task'
+        raise UserError(f'the task "{task}" needs records', key="data.source", value=source, hint=hint)
+    if fields is not None and source != "records":
+        raise UserError("applies only to records", key="data.fields", value=fields, hint='write source = "records"')
+    if template is not None and task != "dpo":
+        raise UserError(
+            f'the task "{task}" has no chat template', key="data.template", value=template, hint="leave it out"
+        )
+    if tokenizer == "bytes" and task != "dpo":
+        hint = "name the model's tokenizer, or leave it out to use that of model.pretrained"
+        raise UserError(f'the task "{task}" needs special tokens', key="data.tokenizer", value=tokenizer, hint=hint)
+    if sequence < SHORTEST:
+        raise UserError(
+            "too short for this task", key="data.sequence", value=sequence, hint=f"write {SHORTEST} or more"
+        )
+
+
+def _special_tokens(tokenizer: Tokenizer) -> dict[str, Any]:
+    """A decoder's tokenizer often has no padding token, and then the end token pads. XLNet reads its last position."""
+    words: Any = tokenizer.transformers  # type: ignore[attr-defined]
+    return {
+        "pad": next(each for each in (words.pad_token_id, *tokenizer.end, 0) if each is not None),
+        "pads_left": words.padding_side == "left" and words.cls_token is not None,
+        "mask": words.mask_token_id,
+        "special": sorted(words.all_special_ids),
+    }
+
+
+def _received(path: Path, task: str, tokenizer: Callable[[], Tokenizer]) -> SequenceCorpus:
+    """The corpus in a token file, which fixes the held-out split."""
+    found = tokens.read(path)
+    try:
+        if found is None or found.about["settings"]["task"] != task:
+            raise ValueError(path)
+        corpus = SequenceCorpus(found, TEXT_TASKS[task][1], tokenizer)
+        corpus.train.batch([0])
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        problem, hint = f'not a Shoal token file for the task "{task}"', 'write source = "records" and name the records'
+        raise UserError(problem, key="data.files", value=str(path), hint=hint) from error
+    return corpus

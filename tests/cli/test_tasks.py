@@ -1,0 +1,66 @@
+"""Each task through the command line, against transformers: losses, accuracies, gradients, resuming and the export."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from shoal import job as jobs
+from shoal.core import loading
+from shoal.job.stored import load_stored
+from task_jobs import CASES
+
+pytestmark = pytest.mark.system
+
+RATE = 0.1
+SGD = {"optimizer__name": "sgd", "optimizer__lr": RATE, "schedule__name": "constant", "compress__name": "none"}
+
+
+def combinations() -> list[Any]:
+    """The system tier has each case in stages, and the main ones data parallel, with and without an adapter."""
+    every = [(name, plan, adapt) for name in CASES for plan in ("data-parallel", "even") for adapt in ("none", "lora")]
+    stages = {"texts": "lora", "text pairs": "none", "images": "none", "masked": "none", "bart": "none"}
+    whole = {"texts": "none", "images": "lora", "masked": "lora", "t5": "none", "dpo": "lora"}
+    chosen = {(name, "even", stages.get(name, "lora")) for name in CASES}
+    chosen |= {(name, "data-parallel", adapt) for name, adapt in whole.items()}
+    possible = [each for each in every if each[::2] != ("dpo", "none")]
+    return [pytest.param(*each, marks=() if each in chosen else pytest.mark.slow) for each in possible]
+
+
+@pytest.mark.parametrize(("name", "plan", "adapt"), combinations())
+def test_two_workers_train_what_transformers_trains(
+    shoal: Callable[..., Any], tmp_path: Path, name: str, plan: str, adapt: str
+) -> None:
+    case, folder = CASES[name], tmp_path / "runs/job-virtual/1"
+    file = case.write(tmp_path, plan__name=plan, model__adapt__name=adapt, **SGD)
+    for more in ((), ("--resume", "--steps", 2)):
+        ran = shoal("simulate", file, "--workers", 2, "--runs", tmp_path / "runs", "--json", *more)
+        assert ran.status == 0, ran.err
+    assert load_stored(folder / "job.toml").model.task == case.task
+    assert len(json.loads((folder / "plan.json").read_text())["routes"]) == (1 if plan == "even" else 2)
+
+    model: Any = loading.load(jobs.load(file, ['model.kernels="plain"'])).model
+    optimizer = torch.optim.SGD(model.parameters(), RATE)
+    reports = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    assert [report["step"] for report in reports] == [1, 2]
+    for report in reports:
+        loss, accuracy = case.oracle(model, tmp_path)
+        assert report["loss"] == pytest.approx(loss.item(), abs=1e-5)
+        assert report.get("accuracy") == pytest.approx(accuracy)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+    assert abs(reports[0]["loss"] - reports[1]["loss"]) > 1e-4
+    assert json.loads(ran.out.splitlines()[-1])["train_accuracy"] == reports[-1].get("accuracy")
+
+    ran = shoal("export", folder, "--out", tmp_path / "out", *["--merge"] * (adapt == "lora"))
+    assert ran.status == 0, ran.err
+    wanted = model.merge_and_unload() if adapt == "lora" else model
+    exported = type(wanted).from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(exported.state_dict(), wanted.state_dict(), atol=1e-5, rtol=0)
+    assert (exported.config.id2label, exported.config.label2id) == (wanted.config.id2label, wanted.config.label2id)
