@@ -32,7 +32,10 @@ class DCD(Estimates):
     label = "dcd"
 
     def base(self, block: Block, t: int) -> Tensor:
-        return self.estimate(block, t)
+        mixed = self.estimate(block, t)
+        if self.context.local_step is None:
+            return mixed
+        return mixed.add_(block.x - self.own(block).to(block.x.dtype))  # zero, unless the user's loop has written x
 
     def outgoing(self, block: Block, t: int) -> Tensor:
         return block.x - self.own(block)
