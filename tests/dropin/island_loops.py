@@ -93,7 +93,7 @@ def _islands(rank: int, size: int, inside: int, kind: str, topology: str | None,
                 "training": wrapped.training_state(),
             }
             mean = _whole(wrapped.mean_state_dict())
-            carried = [number for number, _ in enumerate(wrapped._blocks) if wrapped._island.carries(number)]
+            carried = [number for number, _ in enumerate(wrapped._replica.blocks) if wrapped._island.carries(number)]
             apart = (wrapped.consensus_distance, wrapped.drift)
     return after, mean, apart, carried
 

@@ -129,9 +129,8 @@ def in_a_loop(rank: int, folder: str, kind: str, cut: int) -> tuple[str, str]:
         optimizer = _optimizer(kind, parts.model, job.optimizer.lr)
         norm = job.batch.size * parts.corpus.tokens_per_sample / PEERS
         name, topology, options = MIXINGS[kind]
-        with DecentralizedDataParallel(
-            parts.model, optimizer, mixing=name, topology=topology, options=options, bucket_bytes=BUCKET, **WAITS
-        ) as ddp:
+        settings: dict[str, Any] = {"topology": topology, "options": options, "bucket_bytes": BUCKET, **WAITS}
+        with DecentralizedDataParallel(parts.model, optimizer, mixing=name, collective="ring", **settings) as ddp:
             if saved:
                 ddp.load_state_dict(saved["model"])
                 optimizer.load_state_dict(saved["optimizer"])

@@ -148,10 +148,10 @@ def test_every_valid_token_weighs_the_same(loops: Loops) -> None:
         ("codec", "options.codec"),
         ("closure", "evaluates its closure twice"),
         ("inside averaged", "while the model holds the mean"),
-        ("changed", "parameters were changed between steps"),
+        ("changed", "parameters were changed between steps, while an asynchronous algorithm"),
         ("cast", "has left its bucket"),
         ("weight", "batch_weight"),
-        ("unfrozen", "has gained a parameter of shape (2,)"),
+        ("unfrozen", "holds a parameter of shape (2,) that is not in the model"),
     ],
 )
 def test_mistakes_are_named(loops: Loops, case: str, words: str) -> None:

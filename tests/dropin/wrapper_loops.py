@@ -298,6 +298,8 @@ def _mistake(rank: int, case: str) -> None:
         settings["mixing"] = "ad-psgd"
         both: Any = [torch.optim.SGD(part.parameters(), lr=0.1) for part in (model[0], model[2:])]
         optimizer = both
+    if case == "changed":
+        settings |= {"mixing": "hop", "topology": "complete"}
     if case == "skip":
         settings |= {"mixing": "hop", "topology": "complete"}
     if case == "bounded":

@@ -1,11 +1,12 @@
 """`DecentralizedDataParallel`: a DDP-like wrapper for an existing training loop, started by torchrun or Slurm.
 
-The loop keeps its optimizer, schedulers, scaler, clipping and checkpoints. Three parts connect it to the
+The loop keeps its optimizer, schedulers, scaler, clipping and checkpoints. These parts connect it to the
 synchronisation algorithms, parameter buckets and `World` that `shoal.runtime.worker` also uses:
 
 * `Background` runs the world and its event loop in a thread.
 * `Rounds` runs the algorithm's bucket updates on that loop, and suspends them while the optimizer steps.
-* `Stepping` hooks both into ``backward()`` and ``optimizer.step()``.
+* `Stepping` hooks both into ``backward()`` and, through `Steps`, into ``optimizer.step()``.
+* `Replica` owns all of them, and follows what a framework does between steps: loading, unfreezing and evaluating.
 """
 
 from shoal.dropin.wrapper import DecentralizedDataParallel

@@ -26,7 +26,8 @@ from shoal.utils.gpu import Event, Gpu
 T = TypeVar("T")
 
 CALL_ORDER_HINT = (
-    "all processes must call step(), and the methods that average, save or load state, equally often and in order"
+    "all processes must call step(), and the methods that average, save or load state, equally often and in order "
+    "(to skip an update in one process, call zero_grad() and then step())"
 )
 
 EXIT_FLUSH_S = 5.0

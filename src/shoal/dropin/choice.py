@@ -38,6 +38,12 @@ class Choice:
     topology: Topology | None
     options: BaseModel
 
+    @property
+    def is_plain_all_reduce(self) -> bool:
+        """Whether it only sums gradients, which torch.distributed can do as well."""
+        options = self.options.model_dump(exclude_defaults=True)
+        return self.name == "all-reduce" and options.keys() <= {"feedback"}
+
     def make(self, context: Context) -> Mixing:
         return registry.strategy("mixing", self.name)(context)
 

@@ -7,8 +7,7 @@ thus crosses the slow links, spread over all its processes, as in `shoal.mixing.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, distributed, nn
@@ -58,9 +57,8 @@ class Island(Team[int]):
         if self.several:
             distributed.all_reduce(values, group=self._group)
 
-    def no_sync(self) -> AbstractContextManager[None]:
-        """Accumulate gradients without synchronising them within the island."""
-        return nullcontext()
+    def set_syncing(self, syncing: bool) -> None:
+        """Whether backward passes synchronise gradients within the island, or only accumulate them."""
 
 
 class Replicas(Island):
@@ -83,8 +81,8 @@ class Replicas(Island):
             if work is not None:
                 work.wait()
 
-    def no_sync(self) -> AbstractContextManager[None]:
-        return self._ddp.no_sync()
+    def set_syncing(self, syncing: bool) -> None:
+        self._ddp.require_backward_grad_sync = syncing
 
 
 class Shards(Island):
@@ -93,14 +91,9 @@ class Shards(Island):
     def carries(self, part: int) -> bool:
         return True
 
-    @contextmanager
-    def no_sync(self) -> Iterator[None]:
+    def set_syncing(self, syncing: bool) -> None:
         model: Any = self.model
-        model.set_requires_gradient_sync(False)
-        try:
-            yield
-        finally:
-            model.set_requires_gradient_sync(True)
+        model.set_requires_gradient_sync(syncing)
 
 
 def island_of(module: nn.Module, places: ProcessGroup | DeviceMesh | None) -> Island:

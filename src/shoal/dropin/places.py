@@ -18,6 +18,7 @@ from shoal.runtime.launch.gather import join
 from shoal.runtime.launch.ranks import place
 from shoal.runtime.worlds import process_addresses as addresses
 from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, keep_store
+from shoal.utils.torch_private import default_store
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -97,7 +98,7 @@ def _of_group(peers: Sequence[Peer], mine: int, deadline: float) -> Coordinator:
     If that store has no address (``file://``), the first peer hosts a TCP store until it exits and publishes its
     address there. Peers learn their own addresses by connecting to it.
     """
-    store: Any = distributed.distributed_c10d._get_default_store()
+    store: Any = default_store()
     while hasattr(store, "underlying_store"):  # a prefix
         store = store.underlying_store
     if hasattr(store, "port"):

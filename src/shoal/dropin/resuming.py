@@ -39,15 +39,24 @@ class Resuming:
 
     def state(self) -> dict[str, Any]:
         """The run's identity, step counts and the algorithm's state, as numbers, strings and tensors."""
-        for stepping in self.steppings:
-            stepping.settle()
+        if any(block.mixing_state for block in self.blocks):  # otherwise a resumed run repeats what is in flight
+            for stepping in self.steppings:
+                stepping.send()
+            for stepping in self.steppings:
+                stepping.settle()
         memory = {
             name: {field: v.clone() for field, v in fields.items() if field != MODEL and isinstance(v, Tensor)}
             for block in self.blocks
             if block.mixing_state
             for name, fields in block.state().items()
         }
-        return {**self._run(), "steps": [stepping.t for stepping in self.steppings], "memory": memory}
+        return {
+            **self._run(),
+            "steps": [stepping.t for stepping in self.steppings],
+            "memory": memory,
+            "sends_late": [stepping.sends_late for stepping in self.steppings],
+            "direct": any(stepping.direct is not None for stepping in self.steppings),
+        }
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Resume from `state`. If any process's state has other peers or another algorithm, all start from the mean.
@@ -65,10 +74,26 @@ class Resuming:
         memory = state["memory"]
         if self._reset_if_other_run(state):
             memory = {}
+        elif not state.get("direct", False):  # the ring rounds sums differently
+            for stepping in self.steppings:
+                stepping.use_ring()
+        for stepping, late in zip(self.steppings, state.get("sends_late", ()), strict=False):
+            stepping.sends_late = late
         for block in self.blocks:
             block.load(memory)
         for stepping, t in zip(self.steppings, state["steps"], strict=True):
             stepping.restart(int(t))
+
+    def reset(self) -> None:
+        """Discard the algorithm's state, which describes parameters that have been replaced. Collective."""
+        for stepping in self.steppings:
+            stepping.halt()
+        for block in self.blocks:
+            block.load({})
+        if self.traits.common:  # its shared state starts from the parameters, so they must be identical
+            self._average_all(())
+        for stepping in self.steppings:
+            stepping.restart()
 
     def _reset_if_other_run(self, state: Mapping[str, Any]) -> bool:
         """If any process loaded the state of a different run, reset all to the mean and return True."""

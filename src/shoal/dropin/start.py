@@ -8,8 +8,9 @@ from functools import partial
 from torch import Tensor, nn
 
 from shoal.core.decisions import decide_at_leader
-from shoal.core.state.lending import lent
 from shoal.core.world import Peer, Tag, Work, World, dense
+from shoal.dropin.background import Background
+from shoal.dropin.digests import differing
 from shoal.errors import UserError
 from shoal.runtime.worker.handshake import Hello, agree, engine
 from shoal.utils.gpu import is_graphed
@@ -31,7 +32,7 @@ async def compare(world: World, model: nn.Module, about: Sequence[tuple[str, str
         UserError: names the first peer that differs, and the difference.
     """
     described = [(name, _described(name, t)) for name, t in [*model.named_parameters(), *model.named_buffers()]]
-    hello = Hello(plan="", corpus="", engine=engine(), checkpoints=(), model=(*about, *described))
+    hello = Hello(plan="", corpus="", engine=engine(), checkpoints=(), model=(*described, *about))
     try:
         await agree(world, hello)
     except UserError as error:
@@ -55,15 +56,20 @@ async def islands(world: World, machine: str) -> Mapping[Peer, int]:
     return await decide_at_leader(world, peers, Tag("where"), {"machine": machine}, count)
 
 
-async def spread(world: World, model: nn.Module) -> None:
-    """Broadcast the first peer's parameters and buffers, including frozen and integer ones, along a binary tree.
+def spread(background: Background, tensors: Mapping[str, Tensor]) -> None:
+    """Give all peers the first peer's values of `tensors`. Those that are already identical everywhere are not sent.
 
-    For sharded parameters, all peers hold the same shard. Parameters that another wrapper trains are skipped.
+    For sharded parameters, all peers hold the same shard.
     """
+    unequal = differing(background, tensors)
+    background.call(broadcast(background.world, {name: t for name, t in tensors.items() if name in unequal}))
+
+
+async def broadcast(world: World, tensors: Mapping[str, Tensor]) -> None:
+    """Broadcast the first peer's `tensors`, of any dtype, along a binary tree."""
     mine, last = world.peers.index(world.me), len(world.peers)
     children = [world.peers[k] for k in (2 * mine + 1, 2 * mine + 2) if k < last]
-    tensors = [(name, t) for name, t in [*model.named_parameters(), *model.named_buffers()] if t not in lent]
-    for number, piece in enumerate(piece for name, tensor in tensors for piece in pieces(tensor, repr(name))):
+    for number, piece in enumerate(piece for name, tensor in tensors.items() for piece in pieces(tensor, repr(name))):
         if not piece.numel():
             continue
         tag, work = Tag("values", 0, (number,)), Work("values", lane="serve")

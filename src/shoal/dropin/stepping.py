@@ -2,9 +2,11 @@
 
 They run in the user's thread, inside ``backward()`` and ``optimizer.step()``. Only ``step()`` advances the step count.
 
-* *Parameter* algorithms (gossip) communicate between steps. ``step()`` waits for the averaged parameters, writes them,
-  lets the optimizer apply the local gradients, and starts the next exchange. Algorithms that average after the update
-  (local SGD, in some steps) are waited for at the end of ``step()``.
+* *Parameter* algorithms (gossip) communicate between steps. ``step()`` waits for the averaged parameters, writes them
+  and lets the optimizer apply the local gradients. The next exchange starts with the next forward pass, so whatever
+  the loop writes to the parameters until then is part of the step. A later write would be lost in the average: that
+  average is dropped, and from then on exchanges start in ``step()``. Algorithms that average after the update (local
+  SGD, in some steps) are waited for at the end of ``step()``.
 * *Optimizer* algorithms (1-bit Adam) perform the whole update in ``step()`` with the hyperparameters of the loop's
   AdamW, which then does nothing.
 * *Gradient* algorithms (all-reduce) start each bucket as soon as its gradients are complete, overlapping the backward
@@ -17,111 +19,158 @@ They run in the user's thread, inside ``backward()`` and ``optimizer.step()``. O
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
-from torch.autograd import Variable
 from torch.autograd.graph import Node
+from torch.utils.hooks import RemovableHandle
 
 from shoal.core.state import Block, Watch
 from shoal.core.state.lending import gather, lent, scatter
 from shoal.dropin.background import Background
+from shoal.dropin.direct import DirectSum
 from shoal.dropin.island import Island
 from shoal.dropin.optimizers import parameters_of
 from shoal.dropin.rounds import Parked, Rounds, Until
+from shoal.dropin.steps import Steps
+from shoal.dropin.writes import MissedSteps, Writes
 from shoal.errors import UserError
 from shoal.mixing import Mixing
 from shoal.mixing._protocol import LocalStep
 from shoal.utils.gpu import Event
-from shoal.utils.tensors import held
+from shoal.utils.torch_private import after_backward, current_backward_id, current_node
 
-MakeMixing = Callable[[Sequence[Block], LocalStep], Mixing]
+Numbered = Sequence[tuple[int, Block]]
+"""Buckets, each with its index in the model."""
+
+
+class Owner(Protocol):
+    """What a `Stepping` needs of its replica."""
+
+    background: Background
+    island: Island  # decides which buckets this process exchanges; it receives the others from their carriers
+    syncing: bool  # false inside ``no_sync``
+    batch_weight: float  # this process's weight in the gradient mean
+
+    @property
+    def holds_mean(self) -> bool: ...
+    def make_mixing(self, blocks: Sequence[Block], local_step: LocalStep) -> Mixing: ...
+    def prepare_step(self) -> None: ...
 
 
 class Stepping:
     """The hooks and exchange state of one optimizer.
 
     Args:
-        numbered: (index in the model, bucket) for the optimizer's trainable parameters.
-        make_mixing: builds the algorithm; called again after parameters are replaced, to drop stale state.
-        island: decides which buckets this process exchanges; it receives the others from their carriers.
-        may_sync: false inside ``no_sync``.
-        weight: this process's weight in the gradient mean.
+        numbered: the buckets of the optimizer's trainable parameters.
+        direct: sums the gradients instead of the algorithm.
     """
 
     def __init__(
-        self,
-        background: Background,
-        optimizer: torch.optim.Optimizer,
-        numbered: Sequence[tuple[int, Block]],
-        make_mixing: MakeMixing,
-        island: Island,
-        may_sync: Callable[[], bool],
-        weight: Callable[[], float],
+        self, owner: Owner, optimizer: torch.optim.Optimizer, numbered: Numbered, direct: DirectSum | None
     ) -> None:
-        self.paused = False
-        self.blocks = blocks = tuple(block for _, block in numbered)
-        self._carried = tuple(block for number, block in numbered if island.carries(number))
-        self._island, self._numbered = island, tuple(numbered)
-        self._background, self._optimizer, self._may_sync = background, optimizer, may_sync
-        self._weight = weight
-        self._rounds = Rounds(background.world, partial(make_mixing, self._carried))
-        self._traits = traits = self._rounds.mixing.traits
-        self._lent = {
-            p: (piece.name, _memory(p))
-            for block in blocks
-            for p, piece in zip(block.params, block.spec.slices, strict=True)
-        }
-        lent.update(dict.fromkeys(self._lent, True))
-        self._watch = Watch(self._carried)
+        self.optimizer, self.direct = optimizer, direct
+        self.sends_late = False
+        """The loop writes parameters during its passes, so exchanges start in ``step()``."""
+        self.in_flight = False
+        """The parameters have been released for the next step's exchange."""
+        self._owner, self._background, self._island = owner, owner.background, owner.island
+        self._numbered: Numbered = ()
+        self._set_blocks(numbered)
+        self._rounds = Rounds(self._background.world, lambda local_step: owner.make_mixing(self._carried, local_step))
+        self._traits = self._rounds.mixing.traits
         self._gathered: set[Block] = set()  # buckets whose gradient exchange has started
         self._computed = False  # autograd has added to a gradient since the last step
         self._exchanged = False  # the result of the exchange is in the parameters or their gradients
         self._passes: set[int] = set()  # autograd task ids of the running, nested backward passes
         self._early: bool | None = None  # whether buckets may start during backward; None until the first pass ends
-        self._withheld: list[tuple[Tensor, Tensor]] = []
-        self._written = self._begun = self._writes()  # after the last step, and just before the optimizer's update
-        self._hooks = [optimizer.register_step_pre_hook(self._before), optimizer.register_step_post_hook(self._after)]
-        if traits.gradients:
-            for block in self.blocks:
-                for k, p in enumerate(block.params):
-                    self._hooks.append(p.register_post_accumulate_grad_hook(partial(self._on_gradient, block, k)))
-        self._fused = bool(getattr(optimizer, "_step_supports_amp_scaling", False))
-        optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]  # GradScaler then always calls step()
-        background.at_end.append(self._end)
-        background.until_done()  # the first exchange may read parameters before this thread synchronises again
+        self._unsent = False  # the last step's updates are still parked
+        self._sent_by_pass = False  # a forward or backward pass has released them
+        self._stale: set[Block] = set()  # buckets that were written after their release
+        self._missed = MissedSteps(type(optimizer).__name__)
+        self._hooks: list[RemovableHandle] = []
+        self._hook(self.blocks)
+        self.steps = Steps.of(optimizer)
+        self.steps.add(self)
+        self._background.at_end.append(self._end)
+        self._background.until_done()  # the first exchange may read parameters before this thread synchronises again
+
+    def _set_blocks(self, more: Numbered) -> None:
+        self._numbered = (*self._numbered, *more)
+        self.blocks = tuple(block for _, block in self._numbered)
+        self._carried = tuple(block for number, block in self._numbered if self._island.carries(number))
+        self._parameters = [p for block in self.blocks for p in block.params]
+        self._ids = set(map(id, self._parameters))
+        self._watch, self._writes = Watch(self._carried), Writes(self.blocks)
+        lent.update(dict.fromkeys(self._parameters, id(self.optimizer)))
+        if self.direct is not None:
+            self.direct.add([block for _, block in more])
+
+    def _hook(self, blocks: Sequence[Block]) -> None:
+        for block in blocks:
+            if not self._traits.gradients:
+                self._hooks.append(block.params[0].register_post_accumulate_grad_hook(self._on_local_gradient))
+                continue
+            for k, p in enumerate(block.params):
+                self._hooks.append(p.register_post_accumulate_grad_hook(partial(self._on_gradient, block, k)))
 
     @property
     def t(self) -> int:
         """Number of optimizer steps taken."""
         return self._rounds.t
 
+    def new_parameters(self) -> list[torch.nn.Parameter]:
+        """The optimizer's trainable parameters that no wrapper trains, because they were unfrozen or added."""
+        return [
+            p for p in parameters_of(self.optimizer) if p.requires_grad and id(p) not in self._ids and p not in lent
+        ]
+
+    def extend(self, more: Numbered) -> None:
+        """Train more buckets from this step on. All peers must call this at the same step."""
+        self.halt()
+        self._set_blocks(more)
+        self._hook([block for _, block in more])
+        self.restart()
+
     def unhook(self) -> None:
         """Remove the hooks, and free the parameters for another wrapper."""
         for hook in self._hooks:
             hook.remove()
         self._hooks.clear()
-        for p in self._lent:
+        for p in self._parameters:
             lent.pop(p, None)
-        self._optimizer._step_supports_amp_scaling = self._fused  # type: ignore[attr-defined]
+        self._parameters = []
+        self.steps.remove(self)
+        self.use_ring()
+
+    def use_ring(self) -> None:
+        """Stop using `direct`."""
+        if self.direct is not None:
+            self.direct.close()
+        self.direct = None
 
     def moments(self) -> list[Tensor]:
         """The optimizer's elementwise state tensors, in parameter order."""
         found: list[Tensor] = []
-        for p in parameters_of(self._optimizer):
-            state = self._optimizer.state.get(p, {})
+        for p in parameters_of(self.optimizer):
+            state = self.optimizer.state.get(p, {})
             found += [state[key] for key in sorted(state, key=str) if _is_like(state[key], p)]
         return found
 
     def halt(self) -> None:
         """Drop the exchange in flight before parameters are replaced. All peers must call this at the same step."""
+        self.send()
+        if self.direct is not None:
+            self.direct.abandon()
         self._background.call(self._leave())
         self._gathered.clear()
-        self._exchanged = False
+        self._stale.clear()
+        self._exchanged = self.in_flight = False
 
     def restart(self, t: int | None = None) -> None:
         """After `halt`, continue from the current parameters at step `t`, as a new run would."""
@@ -131,10 +180,10 @@ class Stepping:
             block.fetch()
         self._background.until_done()
         self._rounds.renew()
-        self._written = self._writes()
+        self._writes.take()
 
     def settle(self) -> None:
-        """Wait until no exchange reads the parameters before the next step. All peers must call this."""
+        """Wait until no exchange reads the parameters. If any peer has called `send`, all must have."""
         self._background.call(self._settle())
 
     async def _settle(self) -> None:
@@ -147,27 +196,82 @@ class Stepping:
 
     async def _end(self) -> None:
         """Finish after the last step. Under an asynchronous algorithm, other workers may still have steps to do."""
+        if self._unsent:  # a peer that has begun another pass waits for this message
+            self._rounds.release(None)
         await (self._leave() if self._traits.asynchronous else self._rounds.stop())
+
+    # ------------------------------------------------------------------------------------------ between steps
+
+    def begin_pass(self) -> None:
+        """A forward or backward pass begins, so the loop has finished writing the parameters."""
+        if self._unsent and not self.sends_late:
+            self.send()
+            self._sent_by_pass = True
+
+    def send(self) -> None:
+        """Release the last step's updates, unless that has happened. Does not wait."""
+        if self._unsent:
+            self.absorb_writes()
+            self._unsent, self._sent_by_pass, self.in_flight = False, False, True
+            self._background.soon(partial(self._rounds.release, self._fence()))
+
+    def absorb_writes(self, *, load: bool = False) -> None:
+        """Continue from what has been written to the parameters.
+
+        Args:
+            load: they were loaded from a checkpoint, which is not a habit of the loop.
+
+        Raises:
+            UserError: a parameter was moved or cast, or written while peers may average with it.
+        """
+        written = self._writes.take()
+        for block in self.blocks if self._unsent else written:
+            block.fetch()
+        if written and not self._unsent:
+            self._background.until_done()
+        if not written or not self.in_flight:
+            return
+        if self._traits.asynchronous:
+            raise UserError(
+                "parameters were changed between steps, while an asynchronous algorithm's peers may average with them",
+                hint="change them with load_state_dict on all processes, or use a synchronous algorithm such as gossip",
+            )
+        self._stale |= written
+        if self._sent_by_pass and not load and not self.sends_late:
+            self.sends_late = True
+            warnings.warn(
+                "parameters were changed between the forward pass and step(), so their exchange no longer overlaps "
+                "with computation: if you can, change them after step() and before the next forward pass",
+                stacklevel=1,
+            )
 
     # ------------------------------------------------------------------------------------------ backward pass
 
+    def _on_local_gradient(self, p: Tensor) -> None:
+        """Hook of an algorithm that does not exchange gradients; it covers loops that bypass the wrapper's forward."""
+        self.steps.outside()
+        self._missed.gradient(p)
+        if not self._owner.holds_mean:
+            self.begin_pass()
+
     def _on_gradient(self, block: Block, k: int, p: Tensor) -> None:
         """Hook: autograd has added to the gradient of the bucket's parameter `k`."""
-        if torch._C._current_graph_task_id() not in self._passes:
+        if current_backward_id() not in self._passes:
             self._watch_backward()
         if block in self._gathered:
             self._cancel_exchange()
-        if self._early and self._may_sync():
+        if self._early and self._owner.syncing:
             self._watch.hear(block, k)
 
     def _watch_backward(self) -> None:
         """Register a callback for the end of the current backward pass, once."""
-        number = torch._C._current_graph_task_id()
+        number = current_backward_id()
         if number not in self._passes:
             self._passes.add(number)
             self._computed = True
             self._watch.arm(self._start)
-            Variable._execution_engine.queue_callback(self._after_backward)  # type: ignore[attr-defined]
+            self.steps.outside()
+            after_backward(self._after_backward)
 
     def _after_backward(self) -> None:
         """Callback at the end of a backward pass. After the outermost one, start all buckets.
@@ -175,7 +279,7 @@ class Stepping:
         The wait is queued behind other optimizers' callbacks: a process that used none of these parameters starts
         their buckets after those optimizers'.
         """
-        around = torch._C._current_autograd_node()  # the node whose backward started this pass, if it is nested
+        around = current_node()  # the node whose backward started this pass, if it is nested
         if around is not None:
             self._early = False
             for node, _ in around.next_functions:  # the enclosing pass continues at these nodes
@@ -184,13 +288,15 @@ class Stepping:
             return
         self._passes.clear()
         self._early = self._early is not False
-        if self._may_sync():
+        if self._owner.syncing:
             self.launch()
-            Variable._execution_engine.queue_callback(self.exchange)  # type: ignore[attr-defined]
+            after_backward(self.exchange)
 
     def _cancel_exchange(self) -> None:
         """Cancel the exchange, which new gradients have made stale."""
-        if self._gathered:
+        if self.direct is not None:
+            self.direct.abandon()
+        elif self._gathered:
             self._background.call(self._rounds.abandon())
         self._gathered.clear()
         self._exchanged = False
@@ -203,9 +309,12 @@ class Stepping:
                     self._start(block)
 
     def _start(self, block: Block) -> None:
-        gather(block, self._weight() if self._any_gradient() else 0.0)
+        gather(block, self._owner.batch_weight if self._any_gradient() else 0.0)
         self._gathered.add(block)
-        self._background.soon(partial(self._rounds.start, block, self._fence()))
+        if self.direct is not None:
+            self.direct.start(block, self.t)
+        else:
+            self._background.soon(partial(self._rounds.start, block, self._fence()))
 
     def exchange(self) -> None:
         """Wait for `launch`; afterwards ``p.grad`` is the mean."""
@@ -222,15 +331,20 @@ class Stepping:
             self.launch()
             self._scatter_means()
         else:
+            self.send()
             for block, base in self._run(self._carried, "parked"):
-                if base is not None:
+                if base is not None and block not in self._stale:
                     block.step(base)  # in this thread, whose stream has read the old parameters
             self._island.share([(number, block.x) for number, block in self._numbered])
         self._exchanged = True
 
     def _scatter_means(self) -> None:
         """Write each bucket's mean gradients as they arrive, while other buckets are still in flight."""
-        left, sparse = len(self._carried), isinstance(self._optimizer, torch.optim.SparseAdam)
+        left, sparse = len(self._carried), isinstance(self.optimizer, torch.optim.SparseAdam)
+        if self.direct is not None:
+            for block in self.direct.results():
+                scatter(block, sparse=sparse)
+            return
         while left:
             news = self._run((), "news")
             for block, _ in news:
@@ -242,13 +356,7 @@ class Stepping:
         for block in self.blocks:
             gather(block, 1.0)
         self._run(self._carried, "finished")
-        self._withhold([p for p in self._lent if p.grad is not None])
-
-    def _withhold(self, held: Sequence[Tensor]) -> None:
-        """Hide these parameters' gradients until `_after`."""
-        self._withheld = [(p, p.grad) for p in held]  # type: ignore[misc]  # all have one
-        for p in held:
-            p.grad = None
+        self.steps.hide_gradients(self._parameters)
 
     def _run(self, blocks: Sequence[Block], until: Until) -> Sequence[Parked]:
         """Call `Rounds.run` on the loop.
@@ -265,7 +373,9 @@ class Stepping:
         """
         if self._computed:
             return True
-        return any(p.grad is not None and _any(p.grad) for p in chain(self._lent, self._island.model.parameters()))
+        return any(
+            p.grad is not None and _any(p.grad) for p in chain(self._parameters, self._island.model.parameters())
+        )
 
     def _fence(self) -> Event | None:
         gpu = self._background.world.gpu
@@ -273,109 +383,36 @@ class Stepping:
 
     # --------------------------------------------------------------------------------------------------- step
 
-    def _before(
-        self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Step pre-hook: complete the exchange that the step depends on.
-
-        A closure is evaluated first, at the parameters before averaging, and the optimizer gets its loss.
-        """
-        if self.paused:
-            raise UserError("optimizer.step() while the model holds the mean", hint="leave averaged() first")
-        if kwargs.get("closure") is not None:
-            kwargs = {**kwargs, "closure": self._evaluated(kwargs["closure"])}
-        args = tuple(self._evaluated(argument) if callable(argument) else argument for argument in args)
-        self._check()
-        if self._traits.owns_optimizer and getattr(optimizer, "grad_scale", None) is not None:
+    def before_step(self) -> None:
+        """Complete the exchange that the step depends on."""
+        self._owner.prepare_step()
+        self._missed.step()
+        if self._traits.owns_optimizer and getattr(self.optimizer, "grad_scale", None) is not None:
             raise UserError("GradScaler does not work with algorithms that replace AdamW", hint="use bfloat16 instead")
+        self.absorb_writes()
         self._exchange()
-        self._apply_scaler(optimizer)
-        self._begun = self._writes()
-        return args, kwargs
 
-    def _after(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Step post-hook: release the buckets' updates.
-
-        If they only read the parameters, as gossip does to send them, the wait is deferred to the next step.
-        """
-        for p, gradient in self._withheld:
-            p.grad = gradient
-        self._withheld = []
-        for block in self.blocks:
-            block.fetch()
-        if self._traits.hides:
-            self._background.soon(partial(self._rounds.release, self._fence()))
+    def after_step(self) -> None:
+        """Finish the buckets' updates, or leave them parked if they only send the parameters, as in gossip."""
+        self._writes.take()
+        self.in_flight = False
+        if self._traits.gradients and self._traits.hides:
+            if self.direct is None:
+                self._background.soon(partial(self._rounds.release, self._fence()))
+        elif self._traits.hides and not self._traits.asynchronous:
+            self._unsent = True
         else:
+            for block in self.blocks:
+                block.fetch()
             self._run((), "finished")
             self._island.share([(number, block.x) for number, block in self._numbered])
         self._gathered.clear()
+        self._stale.clear()
         self._exchanged = self._computed = False
-        self._written = self._writes()
         self._rounds.t += 1
         if self._traits.asynchronous:
             self._run((), "begun")
-
-    def _apply_scaler(self, optimizer: torch.optim.Optimizer) -> None:
-        """Do what `GradScaler` delegates to optimizers that support scaling: unscale, and skip non-finite gradients.
-
-        The step's exchange is applied either way, so that no process falls a step behind.
-        """
-        found: Tensor | None = getattr(optimizer, "found_inf", None)
-        if found is None or self._fused:
-            return
-        scale: Tensor | None = getattr(optimizer, "grad_scale", None)
-        optimizer.found_inf = optimizer.grad_scale = None  # type: ignore[attr-defined]  # done here
-        held: list[Any] = [p for p in parameters_of(optimizer) if p.grad is not None]
-        if float(found):
-            self._withhold(held)
-            return
-        if scale is not None:
-            for p in held:
-                p.grad.mul_(scale.double().reciprocal().float().to(p.grad.device))
-
-    def _check(self) -> None:
-        """Raise `UserError` if the model or the optimizer has changed since wrapping."""
-        for p in parameters_of(self._optimizer):
-            if p.grad is not None and p not in self._lent:
-                raise UserError(
-                    f"{type(self._optimizer).__name__} has gained a parameter of shape {tuple(p.shape)}",
-                    hint="unfreeze and add parameters before wrapping the model",
-                )
-        for p, (name, memory) in self._lent.items():
-            if _memory(p) != memory:
-                raise UserError(
-                    f"parameter {name!r} has left its bucket: the model was moved or cast after it was wrapped",
-                    hint="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
-                )
-        self.check_written()
-
-    def check_written(self) -> None:
-        """Raise `UserError` if parameters were modified while they were being sent."""
-        if not self._traits.gradients and self._writes() != self._written:
-            raise UserError(
-                f"parameters were changed between steps, while being exchanged for step {self.t}",
-                hint="change them in a step post-hook registered before wrapping, or call the wrapper's "
-                "load_state_dict on all processes",
-            )
-
-    def _writes(self) -> int:
-        """Counts in-place writes of parameters that autograd knows of."""
-        return sum(p._version for p in self._lent)
-
-    def _evaluated(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """Call `closure` now, and return a single-use closure that gives its loss."""
-        with torch.enable_grad():
-            losses = [closure()]
-
-        def once() -> Any:
-            hint = "use an optimizer that evaluates it once per step, before it changes anything"
-            if not losses:
-                raise UserError("the optimizer evaluates its closure twice, each time at other parameters", hint=hint)
-            if self._writes() != self._begun:
-                raise UserError("the optimizer evaluates its closure at parameters that it has changed", hint=hint)
-            return losses.pop()
-
-        return once
+            self.in_flight = True
 
 
 def _when_reached(node: Node, then: Callable[[], None]) -> None:
@@ -386,10 +423,6 @@ def _when_reached(node: Node, then: Callable[[], None]) -> None:
         then()
 
     handle = node.register_prehook(reached)
-
-
-def _memory(p: Tensor) -> tuple[int, torch.dtype]:
-    return held(p).data_ptr(), p.dtype
 
 
 def _is_like(value: Any, p: Tensor) -> bool:

@@ -12,36 +12,29 @@ Start it like a DDP script: ``torchrun --nproc-per-node 2 train.py``.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor, nn
 
-from shoal.core.state import Block, Gate, plan_blocks
-from shoal.core.world import Owners
-from shoal.dropin import start
+from shoal.dropin import ddp_interface, start
 from shoal.dropin.background import Background
 from shoal.dropin.choice import choose
-from shoal.dropin.island import island_of
-from shoal.dropin.mean import Mean
-from shoal.dropin.optimizers import places_of
+from shoal.dropin.island import Shards, island_of
+from shoal.dropin.optimizers import optimizers_of, places_of, refuse_sharded_state
 from shoal.dropin.places import find
-from shoal.dropin.resuming import Resuming
-from shoal.dropin.stepping import Stepping
+from shoal.dropin.replica import Replica
 from shoal.errors import UserError
-from shoal.mixing import Context, Mixing
-from shoal.mixing._protocol import LocalStep
-from shoal.runtime.worker.consensus import sizes_of
 from shoal.runtime.worlds.process import run_process
-from shoal.runtime.worlds.process_addresses import machine_name
-from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
+from shoal.runtime.worlds.settings import WorldSettings
 from shoal.topology import Topology
 from shoal.utils.registry import Chosen
-from shoal.utils.tensors import held
+from shoal.utils.schema import nearest
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -49,8 +42,10 @@ if TYPE_CHECKING:
 
 Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 
+COLLECTIVES = ("auto", "ring", "engine")
 
-class DecentralizedDataParallel(nn.Module):
+
+class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
     """Data-parallel training like ``DistributedDataParallel`` (DDP), with a choice of synchronisation algorithm.
 
     As with DDP, the constructor broadcasts the first rank's parameters and buffers, each process reads its own data,
@@ -61,7 +56,7 @@ class DecentralizedDataParallel(nn.Module):
     * With gossip, the default, gradients stay local and each rank averages parameters with its neighbours, so replicas
       differ slightly: evaluate and export `mean_model`. With ``mixing="all-reduce"``, ``p.grad`` is the mean over
       ranks after ``backward()``, as in DDP.
-    * `forward` never communicates or broadcasts buffers, so any rank may evaluate at any time.
+    * `forward` never waits for other processes or broadcasts buffers, so any rank may evaluate at any time.
     * ``state_dict`` keys have no ``module.`` prefix, and other attributes are forwarded to the module.
     * ``init_process_group`` is optional.
 
@@ -69,7 +64,7 @@ class DecentralizedDataParallel(nn.Module):
         module: the model, already moved, cast, compiled and frozen as needed. With a 2-D `process_group`, first apply
             DDP or ``fully_shard`` over the mesh's second dimension.
         optimizer: an optimizer, not necessarily elementwise, or several with disjoint parameters, each with its own
-            step count.
+            step count. Several wrappers may share an optimizer.
         mixing: the synchronisation algorithm, from ``shoal list mixing``. Unsupported ones, such as those that let
             workers skip steps, are refused with the reason.
         topology: a name from ``shoal list topology``, a dict (``{"name": "base-k-plus-1", "k": 2}``) or a `Topology`.
@@ -78,7 +73,9 @@ class DecentralizedDataParallel(nn.Module):
         process_group: a process group or 1-D device mesh to train with; all processes by default. A 2-D mesh is
             (islands, ranks per island), and each island acts as one worker.
         bucket_bytes: size of a parameter bucket, the unit of communication; like DDP's ``bucket_cap_mb``.
-        collective: ``"ring"`` (bit-identical to ``shoal train``) or ``"engine"`` (Gloo; NCCL on GPUs).
+        collective: ``"ring"`` (bit-identical to ``shoal train``), ``"engine"`` (Gloo; NCCL on GPUs), or ``"auto"``:
+            uncompressed all-reduce uses torch.distributed where that is faster, within one machine, and prints its
+            choice. Everything else uses the ring.
         transport: a name from ``shoal list transport``.
         seed: the seed of random topologies.
         threads: torch threads for the algorithm's computations; by default the process's current number.
@@ -86,6 +83,7 @@ class DecentralizedDataParallel(nn.Module):
         wait_deadline: timeout in seconds of any single wait for a live process.
         start_deadline: timeout in seconds of the rendezvous.
         drift_alarm: warn once if `drift` exceeds this.
+        keywords: also DDP's arguments, such as `device_ids`, `bucket_cap_mb` and `find_unused_parameters`.
 
     Raises:
         UserError: the arguments are incompatible, or the processes hold different models.
@@ -96,7 +94,7 @@ class DecentralizedDataParallel(nn.Module):
     def __init__(
         self,
         module: nn.Module,
-        optimizer: Optimizers,
+        optimizer: Optimizers | None = None,
         *,
         mixing: str = "gossip",
         topology: Chosen | Topology | None = None,
@@ -104,104 +102,86 @@ class DecentralizedDataParallel(nn.Module):
         process_group: ProcessGroup | DeviceMesh | None = None,
         bucket_bytes: int = 4 * 1024 * 1024,
         drift_alarm: float = 0.1,
-        **chosen: Unpack[WorldKeywords],
+        collective: Literal["auto", "ring", "engine"] = "auto",
+        **keywords: Any,
     ) -> None:
         super().__init__()
         if isinstance(module, DecentralizedDataParallel):
             hint = "pass the plain model, which is the wrapper's .module after close()"
             raise UserError("the model is already wrapped in DecentralizedDataParallel", hint=hint)
+        optimizers = optimizers_of(optimizer)
+        chosen, self._ddp_arguments = ddp_interface.split_keywords(keywords)
+        if collective not in COLLECTIVES:
+            hint = nearest(collective, COLLECTIVES)
+            raise UserError("no such collective", key="collective", value=collective, hint=hint)
+        if process_group is None:
+            process_group = self._ddp_arguments["device_mesh"]
+        if self._ddp_arguments["bucket_cap_mb"] is not None:
+            bucket_bytes = int(self._ddp_arguments["bucket_cap_mb"] * 1024 * 1024)
         self.module = module
-        optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
-        self._island = within = island_of(module, process_group)
-        model = within.model
+        self._island = island = island_of(module, process_group)
+        model = island.model
         start.refuse_graphs(model)
-        place = places_of(model, optimizers)
+        places = places_of(model, optimizers)
+        if not places:
+            hint = "unfreeze some first"
+            raise UserError("no parameter to train: all the optimizer's parameters are frozen", hint=hint)
+        if getattr(model, "_ddp_params_and_buffers_to_ignore", None):
+            warnings.warn(_NOT_IGNORED, stacklevel=2)
+        device = _device_of(model)
+        ddp_interface.check_device_ids(self._ddp_arguments["device_ids"], device)
+        self._input_device = device if self._ddp_arguments["device_ids"] and device.type != "cpu" else None
+        self._ddp_arguments |= {"process_group": process_group, "device": device, "device_type": device.type}
+        chosen["collective"] = "ring" if collective == "auto" else collective
         settings = WorldSettings(**{"threads": torch.get_num_threads(), **chosen})
         me, peers, coordinator = find(process_group, settings.start_deadline)
-        choice = choose(mixing, topology, options or {}, optimizers, peers, averaged_inside=within.several)
-        device = _device_of(model)
-        self._syncing, self._is_mean, self._batch_weight = True, False, 1.0
-        self._mean: Mean | None = None
-        self._drift_alarm, self._begun = drift_alarm, sizes_of(model)
-        self._background = Background(
+        choice = choose(mixing, topology, options or {}, optimizers, peers, averaged_inside=island.several)
+        inside = island.members if island.several else ()
+        refuse_sharded_state(optimizers, averages_gradients=choice.traits.gradients, island=inside)
+        background = Background(
             partial(run_process, settings=settings, me=me, peers=peers, coordinator=coordinator, device=device)
         )
-        self._world = world = self._background.world
-        about = [("the mixing", f"{choice} {bucket_bytes}")]
-        about += [(f"the optimizer of {name}", str(n)) for name, (n, _) in sorted(place.items())]
-        self._background.call(start.compare(world, model, about))
-        island = self._background.call(start.islands(world, machine_name()))
-        choice.check_topology(world.peers, island)
-        self._background.call(start.spread(world, model))
-        owners = Owners(world.members.epoch, world.peers, island=island)
-        groups = place if choice.traits.owns_optimizer else {name: n for name, (n, _) in place.items()}
-        specs = plan_blocks(
-            model,
-            [name for name, p in reversed(list(model.named_parameters())) if p.requires_grad],
-            bucket_bytes=within.bucket_bytes(bucket_bytes),
-            decay_of=lambda name, p: False,
-            group_of=groups.get,
-            held=held,
-        )
-        parameters = dict(model.named_parameters())
-        self._blocks = [
-            Block(spec, owners, [parameters[s.name] for s in spec.slices], None)
-            for spec in specs
-            if spec.slices[0].name in place
-        ]
-        if choice.traits.owns_optimizer:
-            for block in self._blocks:
-                n, k = place[block.spec.slices[0].name]
-                # Looked up on every use: the optimizer's load_state_dict replaces its groups.
-                block.group = lambda optimizer=optimizers[n], k=k: optimizer.param_groups[k]
-        self._traits = choice.traits
-
-        def make(blocks: Sequence[Block], local_step: LocalStep) -> Mixing:
-            gate = Gate(world, blocks, refuse_nonfinite=False)  # the loop does its own clipping and checks
-            return choice.make(
-                Context(
-                    world=world,
-                    blocks=blocks,
-                    gate=gate,
-                    topology=choice.topology,
-                    options=choice.options,
-                    local_step=local_step,
-                )
-            )
-
-        self._steppings = [
-            Stepping(
-                self._background,
-                each,
-                [(k, block) for k, block in enumerate(self._blocks) if place[block.spec.slices[0].name][0] == n],
-                make,
-                within,
-                lambda: self._syncing,
-                lambda: self._batch_weight,
-            )
-            for n, each in enumerate(optimizers)
-        ]
-        self._resuming = Resuming(
-            background=self._background,
-            island=within,
-            steppings=self._steppings,
-            blocks=self._blocks,
-            mixing=str(choice),
-            traits=choice.traits,
+        self._world = background.world
+        self._replica = Replica(
+            background,
+            island,
+            optimizers,
+            places,
+            choice=choice,
+            settings=settings,
+            automatic_at=coordinator if collective == "auto" else None,
+            bucket_bytes=bucket_bytes,
+            drift_alarm=drift_alarm,
+            init_sync=self._ddp_arguments["init_sync"],
         )
 
     # ------------------------------------------------------------------------------------------- as a module
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
+        self._begin_forward(torch.is_grad_enabled())
+        if self._input_device is not None:
+            args, kwargs = ddp_interface.to_device((args, kwargs), self._input_device)
         return self.module(*args, **kwargs)
+
+    @torch.compiler.disable
+    def _begin_forward(self, with_gradients: bool) -> None:
+        if not self.module.training:
+            self._replica.begin_evaluation()
+        elif with_gradients:
+            self._replica.begin_pass()
 
     def __getattr__(self, name: str) -> Any:
         try:
             return super().__getattr__(name)
         except AttributeError:
-            if name == "module":
+            if name in ("module", "_island", "_ddp_arguments"):
                 raise
-            return getattr(self._island.model, name)
+        model = self._island.model
+        if name not in self._ddp_arguments or hasattr(model, name):
+            return getattr(model, name)
+        if name == "process_group" and self._ddp_arguments[name] is None:
+            return torch.distributed.group.WORLD
+        return self._ddp_arguments[name]
 
     def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
         return self._island.model.named_parameters(*args, **kwargs)
@@ -210,23 +190,41 @@ class DecentralizedDataParallel(nn.Module):
         return self._island.model.named_buffers(*args, **kwargs)
 
     def state_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """The module's state, without DDP's ``module.`` prefix. A sharded model's has DTensors."""
-        return self._island.model.state_dict(*args, **kwargs)
+        """This replica's state, without DDP's ``module.`` prefix. A sharded model's has DTensors.
+
+        Inside another module the keys do have that prefix, like the names of that module's parameters.
+        """
+        with self._replica.quietly():
+            if kwargs.get("destination") is not None and kwargs.get("prefix"):
+                return super().state_dict(*args, **kwargs)
+            return self._island.model.state_dict(*args, **kwargs)
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """Load the module's state and drop any exchange in flight. All processes must call this at the same step.
+        """Load the module's state, with or without DDP's prefix. All processes must call this at the same step.
 
         Raises:
             UserError: `assign` is set.
         """
         if assign:
             raise UserError("load_state_dict(assign=True) is not supported", hint="omit it, or load before wrapping")
-        for stepping in self._steppings:
-            stepping.halt()
-        found = self._island.model.load_state_dict(state_dict, strict)
-        for stepping in self._steppings:
-            stepping.restart()
-        return found
+        if self._has_prefix(list(state_dict)):
+            state_dict = {key.removeprefix("module."): value for key, value in state_dict.items()}
+        return self._island.model.load_state_dict(state_dict, strict)
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:
+        """Called when an enclosing module loads. Earlier releases saved its keys without ``module.``."""
+        keys = [key.removeprefix(prefix) for key in state_dict if key.startswith(prefix)]
+        if not self._has_prefix(keys):
+            path = "module." if self.module is self._island.model else "module.module."
+            state_dict.update({f"{prefix}{path}{key}": state_dict.pop(prefix + key) for key in keys})
+        super()._load_from_state_dict(state_dict, prefix, *args)
+
+    def _has_prefix(self, keys: Sequence[str]) -> bool:
+        """Whether `keys` are DDP's. A model may itself have a child named ``module``."""
+        if not keys or not all(key.startswith("module.") for key in keys):
+            return False
+        with self._replica.quietly():
+            return not set(keys) <= self._island.model.state_dict().keys()
 
     # ---------------------------------------------------------------------------------------- synchronisation
 
@@ -245,12 +243,12 @@ class DecentralizedDataParallel(nn.Module):
 
         True if replicas differ, or if the algorithm keeps per-process state such as error feedback.
         """
-        return not self._traits.replicas_equal or any(block.mixing_state for block in self._blocks)
+        return not self._replica.traits.replicas_equal or any(block.mixing_state for block in self._replica.blocks)
 
     @property
     def steps(self) -> tuple[int, ...]:
         """Number of steps taken by each optimizer."""
-        return tuple(stepping.t for stepping in self._steppings)
+        return tuple(stepping.t for stepping in self._replica.steppings)
 
     @property
     def batch_weight(self) -> float:
@@ -259,13 +257,13 @@ class DecentralizedDataParallel(nn.Module):
         By default all ranks weigh equally, as in DDP. With a mean loss and unequal batches, set it to the local number
         of samples or tokens to get the gradient of the global mean. Only ratios matter; 0 excludes the process.
         """
-        return self._batch_weight
+        return self._replica.batch_weight
 
     @batch_weight.setter
     def batch_weight(self, weight: float | Tensor) -> None:
         if not 0.0 <= float(weight) < math.inf:
             raise UserError("invalid weight", key="batch_weight", value=float(weight), hint="use a finite number >= 0")
-        self._batch_weight = float(weight)
+        self._replica.batch_weight = float(weight)
 
     @property
     def consensus_distance(self) -> float | None:
@@ -274,12 +272,22 @@ class DecentralizedDataParallel(nn.Module):
         It covers parameters, and buffers other than batch norm statistics. None before the first mean, or if the
         algorithm does not aim for consensus.
         """
-        return None if self._mean is None else self._mean.distance
+        return self._replica.mean.distance
 
     @property
     def drift(self) -> float | None:
         """`consensus_distance` divided by the mean's norm; see `drift_alarm`."""
-        return None if self._mean is None else self._mean.drift
+        return self._replica.mean.drift
+
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        """False inside `no_sync`. As with DDP, setting it has the same effect as that context."""
+        return self._replica.syncing
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, syncing: bool) -> None:
+        self._replica.syncing = bool(syncing)
+        self._island.set_syncing(bool(syncing))
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -288,12 +296,11 @@ class DecentralizedDataParallel(nn.Module):
         Unlike in DDP, the last backward pass may be inside too: ``step()`` then synchronises the gradients, except
         within an island.
         """
-        before, self._syncing = self._syncing, False
+        before, self.require_backward_grad_sync = self.require_backward_grad_sync, False
         try:
-            with self._island.no_sync():
-                yield
+            yield
         finally:
-            self._syncing = before
+            self.require_backward_grad_sync = before
 
     def average_gradients(self) -> None:
         """Under all-reduce and other gradient algorithms, set ``p.grad`` to the mean over processes.
@@ -301,75 +308,40 @@ class DecentralizedDataParallel(nn.Module):
         ``backward()`` does this itself. A process without a batch calls this instead, so that clipping and unscaling
         see the same gradients on every rank. Under gossip it does nothing.
         """
-        for stepping in self._steppings:
+        for stepping in self._replica.steppings:
             stepping.launch()
-        for stepping in self._steppings:
+        for stepping in self._replica.steppings:
             stepping.exchange()
 
     def mean_model(self) -> nn.Module:
         """The mean of all replicas, including buffers, in evaluation mode. Use it to evaluate and export.
 
-        All processes must call this at the same step. The result is a separate copy that does not affect training; the
-        next call overwrites it.
+        All processes must call this at the same step. The result is a separate model, but the next call overwrites its
+        trained parameters, and it shares the memory of frozen ones: copy it before merging an adapter into them.
 
         Raises:
             UserError: the model is sharded and cannot be copied.
         """
-        mean = self._fresh_mean()
-        if mean.model is None:
+        if isinstance(self._island, Shards):
             hint = "load mean_state_dict() into another model with the same sharding"
             raise UserError("a sharded model cannot be copied", hint=hint)
-        return mean.model
+        return self._replica.fresh_mean().model()
 
     def mean_state_dict(self) -> dict[str, Any]:
         """The state of `mean_model`, sharded like `state_dict`. All processes must call this at the same step.
 
         The next call overwrites its tensors.
         """
-        return self._fresh_mean().state_dict()
+        with self._replica.quietly():
+            return self._replica.fresh_mean().state_dict()
 
-    @contextmanager
-    def averaged(self) -> Iterator[None]:
+    def averaged(self) -> AbstractContextManager[None]:
         """Temporarily load the mean, including buffers, into the model itself, for code that cannot use `mean_model`.
 
-        All processes must enter at the same step. On exit the local values are restored exactly. The context may be
-        nested; ``optimizer.step()`` raises inside it.
+        All processes must enter at the same step. On exit the local values are restored exactly, except in parameters
+        that were written inside. The context may be nested; ``optimizer.step()`` raises inside it.
         """
-        if self._is_mean:
-            yield
-            return
-        if self._traits.asynchronous:
-            problem = "under an asynchronous algorithm, peers may average with these parameters at any time"
-            raise UserError(problem, key="averaged()", hint="use mean_model() or mean_state_dict()")
-        mean = self._fresh_mean()
-        for stepping in self._steppings:
-            stepping.settle()
-            stepping.paused = True
-        self._is_mean = True
-        try:
-            with mean.in_place():
-                yield
-        finally:
-            self._background.until_done()  # the local parameters must be restored before they are sent
-            self._is_mean = False
-            for stepping in self._steppings:
-                stepping.paused = False
-
-    def _fresh_mean(self) -> Mean:
-        for stepping in self._steppings:
-            stepping.check_written()
-        if self._mean is None:
-            with torch.inference_mode(False):  # its tensors are later written outside the caller's inference mode
-                self._mean = Mean(
-                    self._background,
-                    self._island,
-                    self._blocks,
-                    self._traits,
-                    begun=self._begun,
-                    alarm=self._drift_alarm,
-                )
-        self._mean.refresh()
-        return self._mean
+        return self._replica.averaged()
 
     def training_state(self) -> dict[str, Any]:
         """The third part of a checkpoint, with the model's and optimizers' state: peers, algorithm state, step counts.
@@ -377,7 +349,7 @@ class DecentralizedDataParallel(nn.Module):
         Waits for the last step's messages. Save it with ``torch.save``, on every process if `own_checkpoint` is true;
         it loads with ``weights_only=True``.
         """
-        return self._resuming.state()
+        return self._replica.training_state()
 
     def load_training_state(self, state: Mapping[str, Any]) -> None:
         """Resume from `training_state`. Call this on all processes, after ``load_state_dict``.
@@ -388,7 +360,7 @@ class DecentralizedDataParallel(nn.Module):
         Raises:
             UserError: the number of optimizers differs, or the processes loaded different steps.
         """
-        self._resuming.load(state)
+        self._replica.load_training_state(state)
 
     def close(self) -> None:
         """Disconnect from the other processes and remove all hooks. Calling it before exit is optional.
@@ -396,20 +368,13 @@ class DecentralizedDataParallel(nn.Module):
         Raises:
             PeerLost: a peer failed before this process's last messages were sent.
         """
-        for stepping in self._steppings:
-            stepping.unhook()
-        self._background.close()
+        self._replica.close()
 
     def __enter__(self) -> DecentralizedDataParallel:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        if error is None:
-            self.close()
-        else:
-            for stepping in self._steppings:
-                stepping.unhook()
-            self._background.leave(error)
+        self._replica.close(error)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DecentralizedDataParallel:
         raise UserError("DecentralizedDataParallel cannot be copied: it holds open connections", hint=_PLAIN)
@@ -419,6 +384,15 @@ class DecentralizedDataParallel(nn.Module):
 
 
 _PLAIN = "copy or save the plain model, its .module, or state_dict()"
+_NOT_IGNORED = (
+    "the parameters and buffers that this model tells DDP to ignore are synchronised like all others: to keep them "
+    "per process, move them into a module that is not wrapped, with an optimizer of its own"
+)
+
+
+def replica_of(wrapped: DecentralizedDataParallel) -> Replica:
+    """For the integrations. It is not a public attribute, which would hide one of the model."""
+    return wrapped._replica
 
 
 def _device_of(module: nn.Module) -> torch.device:

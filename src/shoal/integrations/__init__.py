@@ -1,6 +1,6 @@
 """Thin integrations of the wrapper (`shoal.dropin`) with training frameworks, each installed as an extra.
 
-* `hugging_face`: `decentralized(Trainer, ...)`, and `prepare` for Accelerate loops; extra ``hf``.
+* `hugging_face`: `decentralized(Trainer, ...)`, and `prepare` for Accelerate loops (`accelerating`); extra ``hf``.
 * `lightning`: `ShoalStrategy`; extra ``lightning``.
 
 Each disables the framework's DDP, applies `shoal.DecentralizedDataParallel` once the optimizers exist, evaluates and

@@ -17,29 +17,31 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from shoal.dropin import DecentralizedDataParallel
+from shoal.dropin.optimizers import optimizers_of
+from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
-from shoal.integrations import wrapping
+from shoal.integrations import accelerating, wrapping
 
-try:
+with wrapping.importing("accelerate", "transformers", extra="hf"):
     import accelerate
-    import transformers
+    from transformers import Trainer, TrainerCallback
     from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
-except ModuleNotFoundError as missing:
-    raise UserError(f"{missing.name} is not installed", hint="pip install 'shoal[hf]'") from None
 
 if TYPE_CHECKING:
-    _Base = transformers.Trainer
+    _Base = Trainer
 else:
     _Base = object
 
-T = TypeVar("T", bound=transformers.Trainer)
+T = TypeVar("T", bound=Trainer)
 
 
 def decentralized(trainer: type[T], **settings: Any) -> type[T]:
     """A subclass of `trainer` that uses `shoal.DecentralizedDataParallel` instead of DDP.
 
-    Evaluation, prediction, checkpoints and ``save_model`` use the mean model, and every process holds the mean after
-    training. Under gossip each process adds a file to the Trainer's checkpoint, so that ``resume_from_checkpoint`` is
+    Evaluation, prediction, checkpoints and ``save_model`` use the mean model. It stays in the model until the next step
+    begins, so callbacks such as ``on_evaluate``, ``on_save`` and ``on_train_end`` see it too.
+
+    Under gossip each process adds a file to the Trainer's checkpoint, so that ``resume_from_checkpoint`` is
     bit-identical at the same world size. At another size, all start from the mean model and rank 0's optimizer state.
 
     Args:
@@ -63,20 +65,18 @@ def prepare(
 ) -> tuple[Any, ...]:
     """A replacement for ``accelerator.prepare(model, optimizer, *others)``.
 
-    ``accelerator.backward``, ``accumulate``, ``no_sync`` and ``clip_grad_norm_`` work as with DDP.
+    ``accelerator.backward``, ``accumulate``, ``no_sync``, ``clip_grad_norm_`` and ``unwrap_model`` work as with DDP.
+    ``save_state`` saves the mean model and, under gossip, a file per process, so all processes must call it. After
+    ``wait_for_everyone()`` the model holds the mean until training continues: evaluate or save it then.
 
     Args:
-        others: loaders and schedulers.
+        others: loaders, schedulers, and more models and optimizers. Each model that an optimizer trains is wrapped.
         settings: keyword arguments of `shoal.DecentralizedDataParallel`.
 
     Returns:
-        the `DecentralizedDataParallel`, the prepared optimizer, and `others`, prepared.
+        the prepared objects in their order, with a `DecentralizedDataParallel` for each trained model.
     """
-    plain = accelerator.prepare_model(model, evaluation_mode=True)  # skips DDP
-    prepared: Any = accelerator.prepare_optimizer(optimizer)
-    wrapped = DecentralizedDataParallel(plain, prepared.optimizer, **settings)
-    rest = accelerator.prepare(*others) if others else ()
-    return (wrapped, prepared, *(rest if isinstance(rest, tuple) else (rest,)))
+    return accelerating.prepare(accelerator, (model, optimizer, *others), settings)
 
 
 class _Decentralized(_Base):
@@ -98,7 +98,8 @@ class _Decentralized(_Base):
                 raise UserError("does not work with a decentralized Trainer", key=f"args.{option}", hint="leave it out")
         if self.args.n_gpu > 1:
             raise UserError(f"one process has {self.args.n_gpu} GPUs", hint="start one process per GPU with torchrun")
-        self.add_callback(_ShoalCallback(self))
+        self.callback_handler.callbacks.insert(0, _BeforeOthers(self))
+        self.add_callback(_AfterOthers(self))
 
     def create_accelerator_and_postprocess(self) -> None:
         super().create_accelerator_and_postprocess()
@@ -123,9 +124,14 @@ class _Decentralized(_Base):
                 wrapped.__exit__(type(error), error, error.__traceback__)
             raise
 
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        if self.shoal is not None:
+            replica_of(self.shoal).begin_pass()
+        return super().training_step(*args, **kwargs)
+
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        with _mean(self.shoal):
-            return super().evaluate(*args, **kwargs)
+        wrapping.hold_mean(self.shoal)
+        return super().evaluate(*args, **kwargs)
 
     def evaluation_loop(self, *args: Any, metric_key_prefix: str = "eval", **kwargs: Any) -> Any:
         found: Any = super().evaluation_loop(*args, metric_key_prefix=metric_key_prefix, **kwargs)
@@ -135,57 +141,53 @@ class _Decentralized(_Base):
         return found
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        with _mean(self.shoal):
-            return super().predict(*args, **kwargs)
+        wrapping.hold_mean(self.shoal)
+        return super().predict(*args, **kwargs)
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """During training all processes must call this, as the Trainer does for its checkpoints."""
-        with _mean(self.shoal):
-            super().save_model(*args, **kwargs)
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        """If replicas differ, all processes must call this during training, except where the model holds the mean."""
+        if self.shoal is not None and (_internal_call or replica_of(self.shoal).differs):
+            wrapping.hold_mean(self.shoal)
+        super().save_model(output_dir, _internal_call=_internal_call)
 
-    # Called by `_ShoalCallback`.
+    # Called by the callbacks.
 
     def shoal_begins(self) -> None:
-        optimizer, model = self._own_optimizer(), self.model
+        (optimizer,), model = optimizers_of(self.optimizer), self.model
         assert model is not None
         if hasattr(optimizer, "eval"):
             problem = "it changes the parameters whenever an evaluation begins or ends"
             raise UserError(problem, key="args.optim", value=type(optimizer).__name__, hint="use another optimizer")
         self.shoal = wrapped = DecentralizedDataParallel(model, optimizer, **self.shoal_settings)
+        replica_of(wrapped).mean_hint = "do that in on_evaluate, on_save or on_train_end, or call save_model()"
+        accelerating.report_overflows(wrapped, self.optimizer)
         if self._resumed is not None:
-            step, everywhere = self.state.global_step, self._everywhere
-            wrapping.resume(f"{self._resumed}/", wrapped, [optimizer], everywhere=everywhere, step=step)
+            wrapping.resume(f"{self._resumed}/", wrapped, step=self.state.global_step, scaler=self.accelerator.scaler)
 
     def shoal_saves(self) -> None:
-        wrapped = self.shoal
-        if wrapped is None:
-            return
-        folder = f"{self._get_output_dir(trial=None)}/{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}/"
-        own = wrapped.own_checkpoint and not self.args.save_only_model
-        wrapping.forget(folder, but=wrapped if own else None)
-        if own:
-            wrapping.save(folder, wrapped, [self._own_optimizer()])
+        if self.shoal is not None:
+            folder = f"{self._get_output_dir(trial=None)}/{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}/"
+            wrapping.save(folder, None if self.args.save_only_model else self.shoal, scaler=self.accelerator.scaler)
 
     def shoal_ends(self) -> None:
         wrapped, self.shoal = self.shoal, None
         if wrapped is not None:
             wrapping.end(wrapped)
 
-    def _own_optimizer(self) -> torch.optim.Optimizer:
-        optimizer: Any = self.optimizer
-        return getattr(optimizer, "optimizer", optimizer)
 
-    def _everywhere(self, here: bool) -> bool:
-        found = torch.tensor([here], dtype=torch.int32, device=self.args.device)
-        return bool(self.accelerator.gather(found).min())  # type: ignore[union-attr]
+class _BeforeOthers(TrainerCallback):
+    """Decides whether the other callbacks see this process's replica or the mean."""
 
-
-class _ShoalCallback(transformers.TrainerCallback):
     def __init__(self, trainer: _Decentralized) -> None:
         self._trainer = trainer
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._trainer.shoal_begins()
+    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if self._trainer.shoal is not None:
+            replica_of(self._trainer.shoal).release_mean()
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if control.should_training_stop:
+            wrapping.hold_mean(self._trainer.shoal)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._trainer.shoal_saves()
@@ -194,8 +196,14 @@ class _ShoalCallback(transformers.TrainerCallback):
         self._trainer.shoal_ends()
 
 
-def _mean(wrapped: DecentralizedDataParallel | None) -> contextlib.AbstractContextManager[None]:
-    return contextlib.nullcontext() if wrapped is None else wrapped.averaged()
+class _AfterOthers(TrainerCallback):
+    """Wraps the model once the other callbacks have prepared it."""
+
+    def __init__(self, trainer: _Decentralized) -> None:
+        self._trainer = trainer
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._trainer.shoal_begins()
 
 
 def _no_sync(wrapped: DecentralizedDataParallel | None) -> contextlib.AbstractContextManager[None]:

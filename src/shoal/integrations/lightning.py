@@ -9,34 +9,32 @@ trainer.fit(module)
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from shoal.dropin import DecentralizedDataParallel
+from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
 from shoal.integrations import wrapping
+from shoal.utils.torch_private import HANDLES_LOSS_SCALING
 
-try:
+with wrapping.importing("lightning", extra="lightning"):
+    from lightning.pytorch import Callback
     from lightning.pytorch.strategies import DDPStrategy
-except ModuleNotFoundError as missing:
-    raise UserError(f"{missing.name} is not installed", hint="pip install 'shoal[lightning]'") from None
 
 _DDP_OPTIONS = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
 _LIGHTNING_OPTIONS = ("accelerator", "parallel_devices", "cluster_environment", "checkpoint_io", "precision_plugin")
-_SCALES = "_step_supports_amp_scaling"
-"""The wrapper sets this on optimizers so that GradScaler always calls ``step()``. Lightning would mistake them for
-fused optimizers and refuse to clip, so here it is set only during the scaler's step."""
-
 _LAUNCH_OPTIONS = ("process_group_backend", "timeout", "start_method")
+_NO_HOOKS = 'leave it out, and pass options={"codec": "fp16"}, mixing="power-sgd" or mixing="local-sgd"'
 
 
 class ShoalStrategy(DDPStrategy):
     """Lightning's DDP strategy with `shoal.DecentralizedDataParallel` instead of DDP.
 
-    Automatic and manual optimization, several optimizers, accumulation and clipping work as usual. Validation, tests
-    within a fit and checkpoints use the mean model, and every process holds the mean after the fit. Under gossip each
+    Automatic and manual optimization, several optimizers, accumulation and clipping work as usual. Validation,
+    checkpoints and ``on_train_end`` see the mean model, and the mean of callbacks' moving averages. Under gossip each
     process writes a file next to the checkpoint, so that ``fit(ckpt_path=...)`` is bit-identical at the same world
     size. At another size, all start from the mean model and rank 0's optimizer state.
 
@@ -50,14 +48,14 @@ class ShoalStrategy(DDPStrategy):
     def __init__(self, **settings: Any) -> None:
         for option in _DDP_OPTIONS:
             if option in settings:
-                raise UserError("is for torch's DDP", key=option, hint="leave it out")
-        wrapping.check(settings)
+                raise UserError("is for torch's DDP", key=option, hint=_NO_HOOKS)
         own = {name: settings.pop(name) for name in (*_LIGHTNING_OPTIONS, *_LAUNCH_OPTIONS) if name in settings}
+        wrapping.check(settings)
         super().__init__(**own)
         self._settings = settings
         self._wrapped: DecentralizedDataParallel | None = None
         self._checkpoint: Path | None = None  # the checkpoint that this fit resumes from
-        self._averaged: AbstractContextManager[None] | None = None
+        self._held_for_checkpoint = False
         self._scaler: Any = None
 
     def configure_ddp(self) -> None:
@@ -66,14 +64,52 @@ class ShoalStrategy(DDPStrategy):
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
         if trainer.state.fn == "fit":
-            assert self.model is not None
-            fused = [getattr(optimizer, _SCALES, False) for optimizer in self.optimizers]
-            self._wrapped = DecentralizedDataParallel(self.model, self.optimizers, **self._settings)
-            for optimizer, was in zip(self.optimizers, fused, strict=True):
-                setattr(optimizer, _SCALES, was)
-            self._scaler = getattr(self.precision_plugin, "scaler", None)
-            if self._scaler is not None:
-                self._scaler.step = partial(_always_step, self._scaler.step)
+            others = [callback for callback in trainer.callbacks if not isinstance(callback, _BeforeOthers)]
+            trainer.callbacks = [_BeforeOthers(), *others]
+            self._wrap()
+
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if self._wrapped is None:  # a learning rate finder has run a fit of its own
+            self._wrap()
+
+    def _wrap(self) -> None:
+        assert self.model is not None
+        self._wrapped = DecentralizedDataParallel(self.model, self.optimizers, **self._settings)
+        replica = replica_of(self._wrapped)
+        replica.mean_hint = "do that during validation or in on_train_end, or call trainer.save_checkpoint()"
+        # Lightning would mistake the optimizers for fused ones and refuse to clip; see `_always_step`.
+        for stepping in replica.steppings:
+            setattr(stepping.optimizer, HANDLES_LOSS_SCALING, stepping.steps.fused)
+        self._scaler = getattr(self.precision_plugin, "scaler", None)
+        if self._scaler is not None:
+            self._scaler.step = partial(_always_step, self._scaler.step)
+
+    def _unwrap(self) -> DecentralizedDataParallel | None:
+        if self._scaler is not None:
+            del self._scaler.step  # restores the class's method
+        wrapped, self._wrapped, self._scaler = self._wrapped, None, None
+        return wrapped
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        if self._wrapped is not None:
+            replica_of(self._wrapped).begin_pass()
+        return super().training_step(*args, **kwargs)
+
+    def on_train_end(self) -> None:
+        super().on_train_end()
+        if (wrapped := self._unwrap()) is not None:
+            wrapping.end(wrapped)
+
+    def on_exception(self, exception: BaseException) -> None:
+        super().on_exception(exception)
+        if (wrapped := self._unwrap()) is not None:  # notify the peers, and allow another fit
+            wrapped.__exit__(type(exception), exception, exception.__traceback__)
+
+    def teardown(self) -> None:
+        if (wrapped := self._unwrap()) is not None:  # the fit had no step left
+            wrapping.end(wrapped)
+        super().teardown()
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
@@ -84,55 +120,53 @@ class ShoalStrategy(DDPStrategy):
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
-        self._load_mean()
+        self._hold_mean()
         if self._wrapped is not None and self.lightning_module is not None:
             # Already equal in all processes, but Lightning warns without sync_dist.
             self.lightning_module.log_dict(wrapping.apart(self._wrapped), batch_size=1, sync_dist=True)
 
     def on_validation_end(self) -> None:
-        self._restore_local()
+        self._release_mean()
         super().on_validation_end()
 
-    def _load_mean(self) -> None:
-        if self._wrapped is not None:
-            self._averaged = self._wrapped.averaged()
-            self._averaged.__enter__()
+    def _hold_mean(self) -> bool:
+        """Let the model and the moving averages of its weights hold their means. Returns whether that was needed.
 
-    def _restore_local(self) -> bool:
-        """Restore this worker's own parameters. Returns whether the model held the mean."""
-        averaged, self._averaged = self._averaged, None
-        if averaged is not None:
-            averaged.__exit__(None, None, None)
-        return averaged is not None
+        The mean of moving averages is the moving average of the mean, so these need not be restored.
+        """
+        if self._wrapped is None or replica_of(self._wrapped).holds_mean:
+            return False
+        replica = replica_of(self._wrapped)
+        replica.hold_mean()
+        assert self.lightning_module is not None
+        for callback in self.lightning_module.trainer.callbacks:  # type: ignore[attr-defined]
+            if (average := getattr(callback, "_average_model", None)) is not None:
+                replica.average(average)
+        return True
+
+    def _release_mean(self) -> None:
+        self._held_for_checkpoint = False
+        if self._wrapped is not None:
+            replica_of(self._wrapped).release_mean()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """The mean model's state, for checkpoints. All processes must call this."""
+        """The mean model's state, for checkpoints. All processes must call this.
+
+        The model holds the mean until the checkpoint is saved, because callbacks may read it again.
+        """
         if self._wrapped is None:
             return super().lightning_module_state_dict()
-        return wrapping.mean_state(self._wrapped)
-
-    def on_train_end(self) -> None:
-        super().on_train_end()
-        if self._scaler is not None:
-            del self._scaler.step  # restores the class's method
-        self._scaler = None
-        wrapped, self._wrapped = self._wrapped, None
-        if wrapped is not None:
-            wrapping.end(wrapped)
+        self._held_for_checkpoint = self._hold_mean()
+        return replica_of(self._wrapped).snapshot()
 
     # ---------------------------------------------------------------------------------------------- checkpoints
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any | None = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
-        own = self._wrapped if checkpoint.get("optimizer_states") else None
-        if own is not None and not own.own_checkpoint:
-            own = None
-        wrapping.forget(_file_prefix(filepath), but=own)
-        if own is not None:
-            was_mean = self._restore_local()  # Lightning saves at the end of a validation, too
-            wrapping.save(_file_prefix(filepath), own, self.optimizers)
-            if was_mean:
-                self._load_mean()
+        resumable = self._wrapped if checkpoint.get("optimizer_states") else None
+        wrapping.save(_file_prefix(filepath), resumable, scaler=self._scaler)
+        if self._held_for_checkpoint:
+            self._release_mean()
 
     def remove_checkpoint(self, filepath: Any) -> None:
         super().remove_checkpoint(filepath)
@@ -145,19 +179,28 @@ class ShoalStrategy(DDPStrategy):
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         super().load_optimizer_state_dict(checkpoint)
         if self._wrapped is not None and self._checkpoint is not None:
-            place, everywhere = _file_prefix(self._checkpoint), self.reduce_boolean_decision
             step = int(checkpoint["global_step"]) // len(self.optimizers)
-            wrapping.resume(place, self._wrapped, self.optimizers, everywhere=everywhere, step=step)
+            wrapping.resume(_file_prefix(self._checkpoint), self._wrapped, step=step, scaler=self._scaler)
+
+
+class _BeforeOthers(Callback):
+    """Loads the mean before other callbacks run, which is earlier than Lightning calls the strategy."""
+
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy._hold_mean()
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy._hold_mean()
 
 
 def _always_step(step: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
     """Make GradScaler call ``optimizer.step()`` even after an overflow, so that the exchange is still applied."""
-    was = getattr(optimizer, _SCALES)
-    setattr(optimizer, _SCALES, True)
+    was = getattr(optimizer, HANDLES_LOSS_SCALING)
+    setattr(optimizer, HANDLES_LOSS_SCALING, True)
     try:
         return step(optimizer, *args, **kwargs)
     finally:
-        setattr(optimizer, _SCALES, was)
+        setattr(optimizer, HANDLES_LOSS_SCALING, was)
 
 
 def _file_prefix(checkpoint: Any) -> str:

@@ -1,27 +1,46 @@
 """Shared by the integrations: validation, metrics, per-process checkpoints and shutdown.
 
 The framework's checkpoint holds the mean model. If replicas differ (gossip), each process writes a file next to it with
-its parameters, optimizer states and step counts.
+its optimizer states, its step counts, and the tensors in which it may differ from the mean.
 """
 
 from __future__ import annotations
 
 import glob
-from collections.abc import Callable, Mapping, Sequence
-from copy import deepcopy
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from shoal.dropin import DecentralizedDataParallel
+from shoal.dropin.ddp_interface import split_keywords
+from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
 from shoal.mixing import traits_of
 from shoal.utils.files import writing
 
 
+@contextmanager
+def importing(*packages: str, extra: str) -> Iterator[None]:
+    """Turn a failed import of `packages` into a `UserError` that names the real cause."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, ModuleNotFoundError) and error.name in packages:
+            raise UserError(f"{error.name} is not installed", hint=f"pip install 'shoal[{extra}]'") from None
+        cause: BaseException = error
+        while cause.__cause__ is not None:  # lazy modules wrap it in an error of their own
+            cause = cause.__cause__
+        problem = f"{' or '.join(packages)} cannot be imported: {type(cause).__name__}: {cause}"
+        hint = "check that the packages that this names, such as torchvision, were built for the installed torch"
+        raise UserError(problem, hint=hint) from error
+
+
 def check(settings: Mapping[str, Any]) -> None:
-    """Raise `UserError` for an asynchronous algorithm, which would modify the model while it holds the mean."""
+    """Raise `UserError` for unknown settings, and for an algorithm that would modify the model while it is the mean."""
+    split_keywords(settings)
     mixing = settings.get("mixing", "gossip")
     if traits_of(mixing, None).asynchronous:
         problem = "peers may average with this process at any time, even while the framework evaluates the mean"
@@ -34,66 +53,63 @@ def apart(wrapped: DecentralizedDataParallel) -> dict[str, float]:
     return {} if distance is None or drift is None else {"consensus_distance": distance, "drift": drift}
 
 
-def mean_state(wrapped: DecentralizedDataParallel) -> dict[str, Any]:
-    """A copy of the mean model's state, including non-tensor entries from ``get_extra_state``."""
-    return deepcopy(wrapped.mean_state_dict())
+def hold_mean(wrapped: DecentralizedDataParallel | None) -> None:
+    """Let the model hold the mean until training continues. Collective, unless it holds the mean already."""
+    if wrapped is not None and not replica_of(wrapped).holds_mean:
+        replica_of(wrapped).hold_mean()
 
 
 def end(wrapped: DecentralizedDataParallel) -> None:
-    """Close the wrapper and load the mean into every process's model."""
-    mean = mean_state(wrapped)
+    """Close the wrapper, and leave the mean in every process's model."""
+    hold_mean(wrapped)
     wrapped.close()
-    wrapped.module.load_state_dict(mean)
 
 
-def forget(checkpoint: str, *, but: DecentralizedDataParallel | None = None) -> None:
-    """Delete stale per-process files at `checkpoint`, so that they are not resumed from.
+def save(checkpoint: str, wrapped: DecentralizedDataParallel | None, *, scaler: Any = None) -> None:
+    """Write this process's file atomically, if it needs one, and delete stale files so that they are not resumed from.
 
     Args:
         checkpoint: the path prefix of the files.
-        but: keep the files that this wrapper's processes write.
+        wrapped: its model holds the mean that the framework has saved; None if the checkpoint cannot be resumed.
+        scaler: the `GradScaler`, whose scale differs between processes if their gradients do.
     """
+    if wrapped is None or not wrapped.own_checkpoint:
+        forget(checkpoint)
+        return
+    forget(checkpoint, but=wrapped)
+    replica, path = replica_of(wrapped), _own(checkpoint, wrapped.me, wrapped)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    parts = {
+        "optimizers": [optimizer.state_dict() for optimizer in replica.optimizers],
+        "training": wrapped.training_state(),
+        "scaler": {} if scaler is None else scaler.state_dict(),
+    }
+    with replica.own_state() as model, writing(path, durable=True) as aside:
+        torch.save({"model": model, **parts}, aside)
+
+
+def forget(checkpoint: str, *, but: DecentralizedDataParallel | None = None) -> None:
+    """Delete the per-process files at `checkpoint`, except those that the processes of `but` write."""
     kept = set() if but is None else {_own(checkpoint, peer, but) for peer in but.peers}
     for path in map(Path, glob.glob(f"{glob.escape(checkpoint)}shoal-*-of-*.pt")):
         if path not in kept:
             path.unlink(missing_ok=True)
 
 
-def save(checkpoint: str, wrapped: DecentralizedDataParallel, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-    """Write this process's file atomically."""
-    path = _own(checkpoint, wrapped.me, wrapped)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    parts = {
-        "model": wrapped.state_dict(),
-        "optimizers": [optimizer.state_dict() for optimizer in optimizers],
-        "training": wrapped.training_state(),
-    }
-    with writing(path, durable=True) as aside:
-        torch.save(parts, aside)
-
-
-def resume(
-    checkpoint: str,
-    wrapped: DecentralizedDataParallel,
-    optimizers: Sequence[torch.optim.Optimizer],
-    *,
-    everywhere: Callable[[bool], bool],
-    step: int,
-) -> None:
-    """Resume from the files of `save` if every process has one; otherwise start at `step` from the mean model.
-
-    Args:
-        everywhere: logical AND over all processes.
-    """
-    path = _own(checkpoint, wrapped.me, wrapped)
-    if not everywhere(path.is_file()):
+def resume(checkpoint: str, wrapped: DecentralizedDataParallel, *, step: int, scaler: Any = None) -> None:
+    """After the framework has loaded its checkpoint, resume from the files of `save` if every process has one;
+    otherwise start at `step` from the mean model."""
+    replica, path = replica_of(wrapped), _own(checkpoint, wrapped.me, wrapped)
+    if not replica.everywhere(path.is_file()):
         state = {**wrapped.training_state(), "steps": [step] * len(wrapped.steps), "memory": {}}
         wrapped.load_training_state(state)
         return
     found: dict[str, Any] = torch.load(path, weights_only=True, map_location="cpu")
-    wrapped.load_state_dict(found["model"])
-    for optimizer, state in zip(optimizers, found["optimizers"], strict=True):
+    wrapped.load_state_dict(found["model"], strict=False)  # the rest came from the framework's checkpoint
+    for optimizer, state in zip(replica.optimizers, found["optimizers"], strict=True):
         optimizer.load_state_dict(state)
+    if scaler is not None and found.get("scaler"):
+        scaler.load_state_dict(found["scaler"])
     wrapped.load_training_state(found["training"])
 
 

@@ -1,0 +1,97 @@
+"""Notices what the loop or a framework does to the parameters outside ``optimizer.step()``."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.state import Block
+from shoal.dropin.digests import digest
+from shoal.errors import UserError
+from shoal.utils.tensors import held, is_shard
+from shoal.utils.torch_private import tensor_version
+
+
+@dataclass(slots=True)
+class _Watched:
+    name: str
+    block: Block
+    parameter: nn.Parameter
+    memory: Tensor  # where the bucket expects the parameter
+    version: int
+
+
+class Writes:
+    """Tracks in-place writes of the buckets' parameters, and assignments to their ``.data``."""
+
+    def __init__(self, blocks: Sequence[Block]) -> None:
+        self._watched = [
+            _Watched(piece.name, block, p, held(p), tensor_version(p))
+            for block in blocks
+            for p, piece in zip(block.params, block.spec.slices, strict=True)
+        ]
+
+    def take(self) -> set[Block]:
+        """The buckets that were written since the last call. Parameters with new memory move back into their bucket.
+
+        In-place writes through ``.data`` are invisible.
+
+        Raises:
+            UserError: a parameter has another shape, dtype or device.
+        """
+        written = set[Block]()
+        for each in self._watched:
+            p = each.parameter
+            local = held(p) if is_shard(p) else p
+            if local.data_ptr() != each.memory.data_ptr() or p.dtype != each.memory.dtype:
+                _move_back(each)
+                written.add(each.block)
+            if tensor_version(p) != each.version:
+                each.version = tensor_version(p)
+                written.add(each.block)
+        return written
+
+
+@torch.no_grad()
+def _move_back(watched: _Watched) -> None:
+    p, memory = watched.parameter, watched.memory
+    if is_shard(p) or (p.shape, p.dtype, p.device) != (memory.shape, memory.dtype, memory.device):
+        raise UserError(
+            f"parameter {watched.name!r} has left its bucket: it was moved, cast or resized after it was wrapped",
+            hint="call model.to(...) and .half() before wrapping the model",
+        )
+    memory.data.copy_(p)  # no new version: the values are those that a backward pass in progress has saved
+    p.data = memory
+
+
+class MissedSteps:
+    """Warns once if parameters keep changing between backward passes although no step has been noticed.
+
+    One change is tolerated, because sharpness-aware minimisation makes one before each step.
+    """
+
+    def __init__(self, optimizer_name: str) -> None:
+        self._optimizer_name = optimizer_name
+        self._digests: dict[int, list[int]] = {}
+        self._active = True
+
+    def step(self) -> None:
+        self._active = False
+
+    def gradient(self, p: Tensor) -> None:
+        if not self._active:
+            return
+        seen, now = self._digests.setdefault(id(p), []), digest(p)
+        if now not in seen:
+            seen.append(now)
+        if len(seen) > 2:
+            self._active = False
+            warnings.warn(
+                f"the parameters are being trained, but {self._optimizer_name}.step() has not been called, so the "
+                "processes never average them: give the wrapper the optimizer that the loop steps",
+                stacklevel=1,
+            )
