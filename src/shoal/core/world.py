@@ -58,6 +58,21 @@ class Tag:
 
 
 @dataclass(frozen=True, slots=True)
+class Collective:
+    """Says that several messages of one kind and step may travel as one collective, where a world has fast links.
+
+    Args:
+        operation: ``"broadcast"``: one peer sends equal tensors to all `peers`. ``"reduce"``: all `peers` send one
+            tensor to a peer that only adds them, so one message may arrive with their sum and the others with zeros.
+        key: distinguishes it from the step's other collectives.
+    """
+
+    operation: Literal["broadcast", "reduce"]
+    key: Key
+    peers: tuple[Peer, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Payload:
     """A message's tensors, and their size on the wire. `tensors` is empty in timing mode.
 
@@ -67,6 +82,7 @@ class Payload:
     tensors: tuple[Tensor, ...]
     nbytes: int
     codec: str = "dense"
+    collective: Collective | None = None
 
 
 def dense(*tensors: Tensor) -> Payload:
@@ -366,7 +382,8 @@ class World(Protocol):
         """Reduce `x` in place over `peers`, including this one; `x` is borrowed until this returns.
 
         The default is a ring all-reduce with a fixed order of additions, which a simulation reproduces bit for bit.
-        With ``run.collective = "engine"`` real processes use `torch.distributed`, which agrees only up to rounding.
+        On fast links, and with ``run.collective = "engine"``, real processes use `torch.distributed` instead, which for
+        more than two peers agrees only up to rounding.
 
         Args:
             nbytes: the size of `x` on the wire; needed in timing mode, where `x` may be a meta tensor.

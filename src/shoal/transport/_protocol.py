@@ -50,6 +50,7 @@ class Meeting(Protocol):
     peers: tuple[Peer, ...]  # sorted, including this peer
     deadline: float  # seconds for the whole start
     host: str  # the address at which the others reach this machine
+    ports: range | None  # those that may be listened on; None for all
     store: Store  # prefixed for this run; for the rendezvous of Gloo or NCCL
 
     async def exchange(self, topic: str, mine: str) -> dict[Peer, str]:

@@ -1,12 +1,36 @@
-"""Private Gloo and NCCL process groups. torch's default group is never used, so none outlives a run."""
+"""Private Gloo and NCCL process groups. torch's default group is never used, so none outlives a run.
+
+No GPU has run the NCCL path. It rests on these facts, from the documentation of `torch.distributed` (``isend``,
+``new_group``, ``init_process_group``), ``ProcessGroupNCCL.hpp`` and ``.cpp``, and NCCL's user guide. Shoal drives Gloo
+in the same way, and ``tests/runtime/worlds/strict.py`` fails a test over Gloo that breaks one of the first four.
+
+* **No tags.** Sends and receives between two ranks match in the order of the calls, and need equal sizes and dtypes.
+  Headers therefore travel on Shoal's own connection, and tensors as contiguous bytes with tag 0.
+* **Sends block.** A send occupies its stream until the receive runs, so two crossing sends, as in 1F1B, deadlock unless
+  they are batched or ordered. Shoal orders them.
+* **One order over all groups.** Ranks must issue the operations of all their groups in a consistent order, and finish
+  one group's before they use another. So one thread issues them, one at a time.
+* **Communicators are lazy.** The first operation of a group creates one, as does the first send between two of its
+  ranks, and blocks the thread until the others come, without the watchdog's time limit. Shoal connects a group when it
+  creates it, which it does at the start or at the group's turn in the order.
+* **Streams.** An operation runs on NCCL's own stream, after the work queued on the caller's current stream. ``wait()``
+  only makes that stream wait; with a time limit it also blocks the thread, by polling. Shoal holds the tensors until an
+  event after ``wait()`` has been reached, and then waits again to learn of an error.
+* **Failures.** A dead rank on NVLink or shared memory raises nothing, and its partners spin. Shoal's heartbeats find
+  and name it, and ``abort()`` ends the kernels. By default the watchdog kills the process on an error or a time-out;
+  here it only aborts the communicator. A group cannot be used after an abort, or lose a rank.
+* **One GPU per rank.** Two ranks of a communicator cannot share a device. The tensors must be on it, too.
+"""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable
-from contextlib import suppress
+import os
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, Protocol, cast
+from typing import Any, Literal, Protocol, cast
 
 import torch
 from torch import Tensor
@@ -19,6 +43,12 @@ from shoal.errors import ShoalError
 from shoal.utils.torch_private import gloo_options, with_timeout
 
 _NEVER_SENT = 0x5A0A  # a tag of Gloo's messages
+_ABORT_SECONDS = 5.0
+_NCCL_SETTINGS = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "2",  # abort the communicator, but not the process
+    "TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING": "false",  # they are issued one at a time anyway
+}
+"""Environment variables that torch reads when it creates a group."""
 
 
 class Work(Protocol):
@@ -35,7 +65,24 @@ class Group(Protocol):
     def send(self, tensors: list[Tensor], rank: int, tag: int) -> Work: ...
     def recv(self, tensors: list[Tensor], rank: int, tag: int) -> Work: ...
     def allreduce(self, tensors: list[Tensor]) -> Work: ...
+    def broadcast(self, tensors: list[Tensor], options: Any) -> Work: ...
+    def reduce(self, tensors: list[Tensor], options: Any) -> Work: ...
     def abort(self) -> None: ...
+
+
+def backend_for(device: torch.device) -> Literal["gloo", "nccl", ""]:
+    """The backend that sends tensors from `device` without copying them to another; empty if this torch has none."""
+    if device.type == "cuda" and torch.distributed.is_nccl_available():
+        return "nccl"
+    return "gloo" if device.type == "cpu" else ""
+
+
+def rooted(operation: str, root: int) -> Any:
+    """The options of a ``"broadcast"`` from rank `root`, or of a ``"reduce"``, which sums, to it."""
+    distributed = cast(Any, torch.distributed)
+    options = distributed.BroadcastOptions() if operation == "broadcast" else distributed.ReduceOptions()
+    options.rootRank = root
+    return options
 
 
 def gloo_group(store: Store, *, rank: int, size: int, host: str, deadline: float) -> Group:
@@ -60,24 +107,49 @@ def nccl_group(store: Store, *, rank: int, size: int, deadline: float) -> Group:
     """Like `gloo_group`, with NCCL on the calling thread's current CUDA device. Not verified on a GPU yet."""
     nccl = cast(Any, torch.distributed).ProcessGroupNCCL
     options = with_timeout(nccl.Options(), timedelta(seconds=deadline))
-    return nccl(store, rank, size, options)
+    try:
+        with _environment_defaults(_NCCL_SETTINGS):
+            group = nccl(store, rank, size, options)
+        group.eager_connect_single_device(torch.device("cuda", torch.cuda.current_device()))
+    except RuntimeError as error:
+        hint = 'write run.fast_links = "never" and run.collective = "ring" to train without it'
+        raise ShoalError(f"NCCL could not connect {size} GPUs: {brief(error)}; {hint}") from None
+    return group
+
+
+@contextmanager
+def _environment_defaults(defaults: dict[str, str]) -> Iterator[None]:
+    """Set the variables that the user has not, and remove them afterwards: other groups must not inherit them."""
+    added = {name: value for name, value in defaults.items() if name not in os.environ}
+    os.environ.update(added)
+    try:
+        yield
+    finally:
+        for name in added:
+            del os.environ[name]
 
 
 def abandon(groups: Iterable[Group]) -> None:
     """Abort all pending operations of `groups`, which are unusable afterwards.
 
-    NCCL has an abort call. In Gloo, one operation that times out fails the others of its group, except a partly
-    received send, which ends with the group's own time-out. A receive from a peer that has left fails at once without
-    that effect, so a receive is posted for every peer.
+    NCCL has an abort call, which may wait for other ranks. In Gloo, one operation that times out fails the others of
+    its group, except a partly received send, which ends with the group's own time-out. A receive from a peer that has
+    left fails at once without that effect, so a receive is posted for every peer.
     """
     for group in groups:
         if not isinstance(group, ProcessGroupGloo):
-            with suppress(RuntimeError):
-                group.abort()
+            aborting = threading.Thread(target=_abort, args=(group,), name="abort", daemon=True)
+            aborting.start()
+            aborting.join(_ABORT_SECONDS)
             continue
         for rank in {*range(group.size())} - {group.rank()}:
             with suppress(RuntimeError):
                 cast(Group, group).recv([torch.empty(1)], rank, _NEVER_SENT).wait(timedelta(milliseconds=1))
+
+
+def _abort(group: Group) -> None:
+    with suppress(RuntimeError):
+        group.abort()
 
 
 def keep(groups: Iterable[Group]) -> None:

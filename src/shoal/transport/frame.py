@@ -27,9 +27,9 @@ from shoal.core.world import Payload, Tag
 if sys.byteorder != "little":
     raise ImportError("Shoal's frames carry tensors in little-endian byte order; this machine is big-endian")
 
-Purpose = Literal["message", "alive", "bye", "abort", "ready", "go"]
-"""``message`` carries protocol data. The others are control frames: heartbeat, normal exit, failure, and the two steps
-of agreeing on the order of Gloo or NCCL collectives."""
+Purpose = Literal["message", "alive", "bye", "abort", "ready", "go", "offer"]
+"""``message`` carries protocol data. The others are control frames: heartbeat, normal exit, failure, the two steps of
+agreeing on the order of Gloo's or NCCL's operations, and the header of a message whose tensors they carry."""
 
 MAGIC = b"SHL1"
 PREFIX = struct.Struct("!4sIQ")
@@ -113,6 +113,22 @@ def pack(frame: Frame, *, limits: Limits = LIMITS) -> tuple[bytes, list[Tensor]]
             f"{limits.tensors} tensors, {limits.payload_bytes} bytes or a header of {limits.header_bytes} bytes"
         )
     return PREFIX.pack(MAGIC, len(header), payload) + header, flat
+
+
+def described(tensor: Tensor) -> tuple[str, tuple[int, ...]]:
+    """The name of the tensor's dtype, and its shape.
+
+    Raises:
+        TypeError: it is sparse or quantised.
+    """
+    if tensor.layout is not torch.strided or tensor.dtype not in _NAMES:
+        raise TypeError(f"cannot send a {tensor.layout} tensor of {tensor.dtype}")
+    return _NAMES[tensor.dtype], tuple(tensor.shape)
+
+
+def dtype_of(name: str) -> torch.dtype:
+    """The dtype that `described` names."""
+    return _DTYPES[name]
 
 
 def flat_bytes(tensor: Tensor) -> Tensor:

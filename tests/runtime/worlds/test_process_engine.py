@@ -7,6 +7,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -42,7 +43,7 @@ def test_the_device_decides_between_gloo_and_nccl(
         monkeypatch.setattr(
             process_engine,
             f"{name}_group",
-            lambda store, *, rank, size, name=name, **_: made.append((name, rank, size)),
+            lambda store, *, rank, size, name=name, **_: made.append((name, rank, size)) or Mock(),
         )
 
     async def connect() -> None:

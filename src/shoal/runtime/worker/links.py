@@ -73,8 +73,9 @@ class LinkMeter:
 
     async def _burst(self, to: Peer, size: int) -> float:
         world = self._world
+        burst = torch.zeros(size, dtype=torch.uint8, device=world.device)  # takes the path of an activation
         began = world.now()
-        await world.send(to, self._tag(BURST), Payload((torch.zeros(size, dtype=torch.uint8),), size))
+        await world.send(to, self._tag(BURST), Payload((burst,), size))
         await world.recv(self._tag(ACK), source=to, within=TRANSFER_S)
         return world.now() - began
 

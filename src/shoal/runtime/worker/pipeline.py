@@ -14,7 +14,7 @@ from torch import Generator, Tensor
 from shoal.core import link_codecs
 from shoal.core.graph.capture import Captured
 from shoal.core.loading import DTYPES, LoadedJob
-from shoal.core.plan import Edge, Plan
+from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
 from shoal.core.streaming import Passes
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, World
@@ -29,6 +29,7 @@ from shoal.runtime.worker.paths import Paths
 from shoal.runtime.worker.predictions import Predictions
 from shoal.runtime.worker.queues import Queues
 from shoal.runtime.worker.stage import Inputs, Stage, Whole
+from shoal.runtime.worker.team_collectives import TeamCollectives
 from shoal.runtime.worker.wire import Mask, Wire
 from shoal.schedule import Action, Stages
 from shoal.utils import registry
@@ -96,6 +97,8 @@ class Pipeline:
             self.adapting = CodecAdapter(
                 world, self.route, self.wire, samples=samples, policy=policy, every=job.compress.every
             )
+        uniform = not (plan.shared or self.adapting or _compresses_within_teams(plan, self.route))
+        self.collectives = TeamCollectives(self.route, captured.graph if captured is not None and uniform else None)
         limit = job.batch.drop_after
         self.drop = None if limit is None else DropCompute(world, None if limit == "auto" else limit)
         self._schedule = registry.strategy("schedule", plan.schedule or "1f1b")
@@ -190,6 +193,12 @@ class Pipeline:
             label, place = LABELS[kind], (stage.place,)
         moves = self._passes.moves(stage.segment, "FB" if stage.fused else kind, samples, t)
         return Work(label, flops=flops, touched_bytes=touched, seed=("compute", self._draws, t, m, *place), moves=moves)
+
+
+def _compresses_within_teams(plan: Plan, route: Route) -> bool:
+    members = {(segment.team, segment.device) for segment in route.segments if segment.team is not None}
+    codecs = (plan.codec(a, b) for team, a in members for other, b in members if team == other and a != b)
+    return any(codec is not None and not codec.lossless for codec in codecs)
 
 
 class Sending:

@@ -170,7 +170,8 @@ class Step:
             if mine and self.world.numeric:
                 self.values[edge.value, m], self.readers[edge.value, m] = made[edge.value], mine
             for to in self.p.receivers(edge, m):
-                self.send(to, Tag(VALUE, self.t, (m, edge.value)), bodies[edge.value, to])
+                body = self.p.collectives.value(bodies[edge.value, to], edge, m, to)
+                self.send(to, Tag(VALUE, self.t, (m, edge.value)), body)
         if stage.place == self.p.part[-1]:
             self._send_weight(m)
 
@@ -253,7 +254,8 @@ class Step:
         for edge in stage.takes:
             if edge.value in bodies:
                 tag = Tag(GRADIENT, self.t, (m, edge.value, stage.place))
-                self.send(self._at(edge.source, m), tag, bodies[edge.value])
+                body = self.p.collectives.gradient(bodies[edge.value], edge, m, stage.place)
+                self.send(self._at(edge.source, m), tag, body)
 
     async def _gradient_messages(self, stage: Stage, m: int) -> dict[tuple[str, int], Message]:
         """Receive the gradients of this stage's outputs from other devices."""

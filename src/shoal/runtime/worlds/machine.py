@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from dataclasses import replace
+from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -31,7 +32,7 @@ T = TypeVar("T")
 
 
 class MachineWorld(PeerWorld):
-    """The base class of `ProcessWorld`.
+    """The base class of `BackendWorld`.
 
     Args:
         gpu: the device if it is a GPU; the calling thread must have entered it.
@@ -151,8 +152,11 @@ class MachineWorld(PeerWorld):
 
     def _lose(self, peer: Peer, why: str) -> None:
         """Fail the receives from `peer`, after its earlier messages have been delivered."""
+        self._after_arrivals(partial(self._inbox.lose, peer, why))
+
+    def _after_arrivals(self, then: Callable[[], None]) -> None:
+        """Call `then` once the messages that have arrived so far are on the device."""
         if self._staging is None:
-            self._inbox.lose(peer, why)
+            then()
         else:
-            copied = self._staging.to_device(())
-            copied.add_done_callback(lambda _: self._inbox.lose(peer, why))
+            self._staging.to_device(()).add_done_callback(lambda _: then())

@@ -20,6 +20,7 @@ class PeerView:
         here: the connected peers, including this one.
         elsewhere: peers that belong to another membership → its reachable members.
         guests: peers that ask to join.
+        siblings: guest → the other workers of its host.
         restarted: members that have crashed and restarted without their state.
         leavers: members that want to leave.
         answered: the epoch of the membership whose proposal this peer answered before it was a member of any.
@@ -31,6 +32,7 @@ class PeerView:
     here: set[Peer]
     elsewhere: dict[Peer, Members] = field(default_factory=dict[Peer, Members])
     guests: set[Peer] = field(default_factory=set[Peer])
+    siblings: dict[Peer, set[Peer]] = field(default_factory=dict[Peer, set[Peer]])
     restarted: set[Peer] = field(default_factory=set[Peer])
     leavers: set[Peer] = field(default_factory=set[Peer])
     answered: int = -1
@@ -59,10 +61,16 @@ class PeerView:
             return None
         return best
 
-    def knocks(self, peer: Peer, does: bool) -> None:
+    def knocks(self, peer: Peer, does: bool, siblings: Iterable[Peer] = ()) -> None:
         """Record whether `peer` asks to join. Only non-members and restarted members can."""
         outside = not self.is_member(peer) or peer in self.restarted
         (self.guests.add if does and outside else self.guests.discard)(peer)
+        self.siblings[peer] = set(siblings)
+
+    def admissible(self) -> frozenset[Peer]:
+        """The guests whose whole host has asked to join, or has joined."""
+        ready = self.guests | self.there()
+        return frozenset(guest for guest in self.guests if self.siblings[guest] <= ready)
 
     def unknown_to(self, peer: Peer) -> set[Peer]:
         """Peers whose addresses `peer` may lack: all newcomers and, if `peer` is a newcomer, all members."""
@@ -73,6 +81,7 @@ class PeerView:
         """Record that `peer` has disconnected."""
         self.here.discard(peer)
         self.guests.discard(peer)
+        self.siblings.pop(peer, None)
         self.elsewhere.pop(peer, None)
 
     def adopt(self, members: Members) -> None:

@@ -15,23 +15,22 @@ from time import monotonic
 from typing import Any, TypeVar, Unpack
 
 import torch
-from torch import Tensor
 
-from shoal.core.world import Key, Link, Members, Message, Payload, Peer, Tag, Work
+from shoal.core.world import Link, Members, Message, Payload, Peer, Tag, Work
 from shoal.errors import PeerLost, UserError
 from shoal.runtime.worlds.ballot import first_members
-from shoal.runtime.worlds.machine import MachineWorld
+from shoal.runtime.worlds.fast_links import Site
+from shoal.runtime.worlds.host_links import HostLinks
 from shoal.runtime.worlds.mesh import Mesh
 from shoal.runtime.worlds.peer import ROSTER
-from shoal.runtime.worlds.process_addresses import lead_engines
-from shoal.runtime.worlds.process_engine import Engine
+from shoal.runtime.worlds.process_backend import BackendWorld
 from shoal.runtime.worlds.process_peers import Peers
 from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, meet
-from shoal.runtime.worlds.ring import position, ring_all_reduce
 from shoal.runtime.worlds.roster import Roster
 from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
 from shoal.transport import Frame, Meeting
 from shoal.transport.peering import Links
+from shoal.transport.streams import Streams
 from shoal.utils import registry
 from shoal.utils.devices import kinds
 from shoal.utils.gpu import gpu_of, has_streams
@@ -51,29 +50,41 @@ FAILURE_GRACE = 1.0
 """Seconds allowed for reporting this peer's failure to the others."""
 
 
-class ProcessWorld(MachineWorld):
+class ProcessWorld(BackendWorld):
     """Implements `shoal.core.world.World` for one process.
 
     Args:
         links: not yet started.
         first: the initial members; empty when joining a run in progress.
+        site: where this peer may use fast links; None, on all peers alike, for nowhere.
         more: passed to `MachineWorld`.
     """
 
     def __init__(
-        self, links: Links, settings: WorldSettings, first: Sequence[Peer], *, elastic: bool, **more: Any
+        self,
+        links: Links,
+        settings: WorldSettings,
+        first: Sequence[Peer],
+        *,
+        elastic: bool,
+        site: Site | None = None,
+        **more: Any,
     ) -> None:
         members = first_members(first) if elastic and first else Members(0, tuple(first) or (links.me,))
         super().__init__(links.me, members, links, settings, open=elastic, **more)
         self._meeting = links.meeting if isinstance(links, Mesh) else None
-        self._others = Peers(self.me, lambda: self.present, links, deadline=settings.peer_deadline, on_gone=self._gone)
+        self._host, self._site = links.local.meeting if isinstance(links, HostLinks) else None, site
+        self._siblings = () if self._host is None else [peer for peer in self._host.peers if peer != self.me]
+        self._others = Peers(
+            self.me, lambda: self.present, links, deadline=settings.peer_deadline, on_gone=self._gone, elastic=elastic
+        )
         self._addresses: dict[Peer, str] = {}
         self._tasks: set[asyncio.Task[None]] = set()  # background sends
         self._watch: asyncio.Task[None] | None = None
         self._culprit: Peer | None = None  # the peer whose failure ends this run
         self._ending: asyncio.TimerHandle | None = None
         self._closed = False
-        self._engine: Engine | None = None
+        self._failed: asyncio.Future[None] = self._loop.create_future()  # done once there is a culprit
         if elastic:
             self.roster = Roster(
                 self._loop,
@@ -85,22 +96,9 @@ class ProcessWorld(MachineWorld):
                 welcome=settings.start_deadline,
                 address=lambda: links.address,
                 on_address=self.seek,
+                siblings=self._siblings,
             )
             self.roster.here.update(first)
-        elif settings.collective == "engine" and self._meeting is not None:
-            self._meeting.refuse_port_range('run.collective = "engine"')
-            lead_engines(self._meeting.host)
-            self._engine = Engine(
-                self.me,
-                self.peers,
-                store=self._meeting.store,
-                host=self._meeting.host,
-                device=self.device,
-                deadline=settings.wait_deadline,
-                tell=self._others.tell,
-                prepare=self._lanes.prepare,
-                until_done=self._lanes.until_done,
-            )
 
     # ---------------------------------------------------------------------------------------------- messages
 
@@ -145,22 +143,6 @@ class ProcessWorld(MachineWorld):
         task.add_done_callback(lambda _: task.cancelled() or task.exception())  # ignore errors
         return task
 
-    async def _sum(self, x: Tensor, peers: Sequence[Peer], tag: Tag, nbytes: int | None, order: Sequence[Key]) -> None:
-        """All-reduce over the ring, or through Gloo or NCCL in an order that all peers share."""
-        position(peers, self.me)
-        self._notice(tag.step)
-        if self._engine is None:
-            await ring_all_reduce(self, x, peers, tag, nbytes=nbytes)
-            return
-        start = self.now()
-        await self._lanes.settled()
-        await self._engine.all_reduce(x, peers, tag, order)
-        share = 2 * x.numel() * x.element_size() * (len(peers) - 1) // len(peers)  # what an all-reduce moves at least
-        self.sent_bytes += share
-        self.received_bytes += share
-        args = {"bytes": share, **tag.told, "ring": len(peers)}
-        self._trace.span(Span(self.me, "send", tag.kind, start, self.now(), args))
-
     def _arrived(self, peer: Peer, frame: Frame) -> None:
         if self._inbox.lost(peer) is not None:
             return  # it was declared failed
@@ -168,9 +150,8 @@ class ProcessWorld(MachineWorld):
             if frame.purpose == "message":
                 self.received_bytes += frame.body.nbytes
                 self._deliver(Message(peer, frame.tag, frame.body, frame.mark))
-            elif frame.purpose in ("ready", "go"):
-                if self._engine is not None:
-                    self._engine.take(peer, frame)
+            elif frame.purpose in ("offer", "ready", "go"):
+                self._take_engine_frame(peer, frame)
             elif frame.purpose == "abort" and frame.tag.kind == EXCLUDED and self._meeting is not None:
                 self._all.stop(PeerLost(self.me, self._step, f"was given up by {peer!r}: {frame.tag.part[0]}"))
             else:
@@ -199,11 +180,13 @@ class ProcessWorld(MachineWorld):
         self.roster.met(peer)
 
     def _gone(self, peer: Peer, why: str, failed: bool) -> None:
-        """Fail the waits for `peer`. If it has failed, so does this peer, unless the run is elastic and has started."""
-        self._lose(peer, why)
+        """Fail the waits for `peer`. If it has failed, so does this peer, unless the run is elastic and has started,
+        and `peer` is not a sibling."""
+        (self._lose if failed else self._lose_finished)(peer, why)
         if failed or self.open:
             self.event("peer-lost" if failed else "peer-ended", peer=peer, step=self._step, why=why)
-        if self.roster is not None and (self._watch is not None or self._meeting is None):
+        started = self._watch is not None or self._meeting is None
+        if self.roster is not None and started and not (failed and peer in self._siblings):
             self._links.forget(peer)
             if failed and self._meeting is not None:  # it cannot return, and must not train on alone
                 self._tell(peer, Frame(Tag(EXCLUDED, self._step, (why[:500],)), purpose="abort"))
@@ -212,6 +195,7 @@ class ProcessWorld(MachineWorld):
             (self.roster.lost if failed else self.roster.ended)(peer, why)
         elif failed and self._culprit is None:
             self._culprit = peer
+            self._failed.set_result(None)
             self._ending = self._loop.call_later(LOSS_GRACE, self._all.stop, PeerLost(peer, self._step, why))
 
     # ---------------------------------------------------------------------------------------------- life cycle
@@ -226,6 +210,8 @@ class ProcessWorld(MachineWorld):
             PeerLost: a peer of the rendezvous is missing, refused, or was lost before all were connected.
         """
         try:
+            if self._host is not None:  # first, since other members expect heartbeats once they are connected
+                await self._begin_together(self._host)
             await self._links.start(on_frame=self._arrived, on_lost=self._others.gone, on_met=self._met)
             for peer, address in known.items():
                 self.seek(peer, address)
@@ -240,9 +226,7 @@ class ProcessWorld(MachineWorld):
         """Wait until all peers are connected to each other, and set the clock to 0."""
 
         async def get_ready() -> None:
-            if self._engine is not None:
-                cards = {} if self.gpu is None else await meeting.exchange("card", self.gpu.card)
-                await self._engine.connect(shared=len({*cards.values()}) < len(cards))
+            await self._connect_engine(meeting, self._site, self._others.tell)
             await meeting.exchange("connected", "")
 
         ready = self._loop.create_task(get_ready(), name="get ready")
@@ -259,6 +243,7 @@ class ProcessWorld(MachineWorld):
         try:
             await self._all.over
             result = main.result()
+            await self._leave_engine(self._failed)
         except BaseException as error:
             winding_up = self._loop.create_task(self._all.wind_up(), name="wind up")
             await self._leave(self._others.say_failure(error, self._step), FAILURE_GRACE)
@@ -296,7 +281,8 @@ class ProcessWorld(MachineWorld):
         await self._links.close(grace)
         for task in self._tasks:
             task.cancel()
-        for part in (self._engine, self._staging, self._lanes):
+        self._close_engine(COMPUTE_GRACE)
+        for part in (self._staging, self._lanes):
             if part is not None:
                 part.close(COMPUTE_GRACE)
 
@@ -308,6 +294,7 @@ async def take_part(
     links: Links,
     known: Mapping[Peer, str] | None = None,
     elastic: bool = True,
+    site: Site | None = None,
     device: torch.device | None = None,
     trace: Trace | None = None,
     predicted: Mapping[Peer, Link] | None = None,
@@ -324,19 +311,37 @@ async def take_part(
         Late: this peer was not admitted in time.
     """
     device, settings = device or torch.device("cpu"), replace(settings or WorldSettings(), **chosen)
-    first = links.meeting.peers if isinstance(links, Mesh) else () if known else (links.me,)
+    founders = links.local.meeting.peers if isinstance(links, HostLinks) else (links.me,)
+    first = links.meeting.peers if isinstance(links, Mesh) else () if known else founders
     trace = trace or Trace(span_limit=0, on_event=lambda event: None)
     more = {"device": device, "gpu": gpu_of(device), "trace": trace, "predicted": predicted or {}, "seconds": seconds}
-    return await ProcessWorld(links, settings, first, elastic=elastic, **more).live(program, known or {})
+    return await ProcessWorld(links, settings, first, elastic=elastic, site=site, **more).live(program, known or {})
 
 
 def run_open(
-    program: Program[T], settings: WorldSettings, *, links: Callable[[], Links], device: torch.device, **more: Any
+    program: Program[T],
+    settings: WorldSettings,
+    *,
+    links: Callable[[], Links],
+    device: torch.device,
+    host: tuple[Coordinator, Peer, Sequence[Peer]] | None = None,
+    **more: Any,
 ) -> T:
-    """Run `take_part` in a new event loop, on which `links` is called."""
+    """Run `take_part` in a new event loop, on which `links` is called.
+
+    Args:
+        host: a store on loopback, this worker, and all workers of its machine. They connect to each other there, and
+            take part as a unit.
+    """
 
     async def live() -> T:
-        return await take_part(program, settings, links=links(), device=device, **more)
+        if host is None:
+            return await take_part(program, settings, links=links(), device=device, **more)
+        store, me, workers = host
+        with closing(await meet(store, me=me, peers=workers, deadline=settings.start_deadline)) as meeting:
+            meeting.host = store.host  # whatever interface the user has chosen for other machines
+            both = HostLinks(links(), Mesh(meeting, Streams(), pin=has_streams(device)))
+            return await take_part(program, settings, links=both, device=device, **more)
 
     return _run(live, device, settings.threads)
 
@@ -351,6 +356,7 @@ def run_process(
     device: torch.device | None = None,
     digest: str = "",
     elastic: bool = False,
+    site: Site | None = None,
     trace: Trace | None = None,
     links: Mapping[Peer, Link] | None = None,
     seconds: Callable[[Work], float] | None = None,
@@ -367,6 +373,7 @@ def run_process(
         device: where to compute; the CPU by default.
         digest: the plan's digest; peers with different digests refuse each other.
         elastic: once all are connected, the others continue when one fails.
+        site: where this peer may use fast links; None, on all peers alike, for nowhere. Not with `elastic`.
         links: predicted links to the others.
         seconds: target duration of a computation, to emulate another device; None runs at full speed.
 
@@ -390,7 +397,7 @@ def run_process(
             transport = registry.strategy("transport", settings.transport)()
             mesh = Mesh(meeting, transport, pin=has_streams(device))
             more: dict[str, Any] = {"device": device, "trace": trace, "predicted": links, "seconds": seconds}
-            return await take_part(program, settings, links=mesh, elastic=elastic, **more)
+            return await take_part(program, settings, links=mesh, elastic=elastic, site=site, **more)
 
     where = coordinator or (from_environment() if len(peers) > 1 else None)
     return _run(live, device, settings.threads)

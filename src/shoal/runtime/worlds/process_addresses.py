@@ -52,11 +52,16 @@ def offered_host(route: str, setting: str | None) -> str:
     )
 
 
-def lead_engines(host: str, environment: MutableMapping[str, str] = os.environ) -> None:
-    """Point NCCL and Gloo at the interface that has the address `host`, unless the user has chosen one. By default
-    they may pick another."""
+def lead_engines(host: str, environment: MutableMapping[str, str] = os.environ, *, insist: bool = False) -> None:
+    """Point NCCL and Gloo at the interface that has the address `host`. By default they may pick another.
+
+    Args:
+        insist: overrule an interface that the user has chosen for NCCL.
+    """
     for name, known in interfaces().items():
         if host in known:
+            if insist:
+                environment.pop("NCCL_SOCKET_IFNAME", None)
             environment.setdefault("NCCL_SOCKET_IFNAME", f"={name}")  # without the sign it is a prefix
             environment.setdefault("GLOO_SOCKET_IFNAME", name)
 

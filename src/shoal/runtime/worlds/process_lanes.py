@@ -172,6 +172,17 @@ class Lanes:
         if asked is not None:
             await self._lanes[MARKS].submit(asked.synchronize)
 
+    def after_queued(self, fn: Callable[[], None]) -> Callable[[], None]:
+        """`fn` for another thread, whose GPU work then follows what the event loop has queued so far."""
+        asked = self._asked()
+
+        def follow() -> None:
+            if self._gpu is not None and asked is not None:
+                self._gpu.follow(asked)
+            fn()
+
+        return follow
+
     def lane(self, name: str) -> Lane:
         """The thread of this name."""
         if name not in self._lanes:

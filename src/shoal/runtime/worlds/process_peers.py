@@ -41,12 +41,20 @@ class Peers:
         who: returns the peers to monitor at the moment; may include `me`.
         deadline: seconds of silence after which a peer counts as failed.
         on_gone: called once for each peer that is gone.
+        elastic: this peer outlives failures, so it must also learn of peers that stop because of one.
     """
 
     def __init__(
-        self, me: Peer, who: Callable[[], Iterable[Peer]], transport: Speaker, *, deadline: float, on_gone: OnGone
+        self,
+        me: Peer,
+        who: Callable[[], Iterable[Peer]],
+        transport: Speaker,
+        *,
+        deadline: float,
+        on_gone: OnGone,
+        elastic: bool = False,
     ) -> None:
-        self._who = who
+        self._who, self._elastic = who, elastic
         self._me, self._transport, self._deadline, self._on_gone = me, transport, deadline, on_gone
         self._gone: dict[Peer, bool] = {}  # whether it failed
         self._silent = Counter[Peer]()  # ticks since the last byte
@@ -67,7 +75,7 @@ class Peers:
             culprit, why = said if len(said) == 2 else (peer, "has failed")
             if culprit in self.alive and culprit != peer:
                 self.gone(culprit, f"{why} (says {peer!r})")
-            if self._gone.get(culprit):
+            if self._gone.get(culprit) and not self._elastic:
                 self._gone.setdefault(peer, False)  # it stops because of the culprit, as this peer will
             else:
                 self.gone(peer, f"gave this peer up: {why}" if culprit == self._me else why)

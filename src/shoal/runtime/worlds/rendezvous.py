@@ -183,7 +183,7 @@ class Rendezvous:
         ports: range | None = None,
     ) -> None:
         self.store, self.peers, self.host, self.deadline = store, tuple(sorted(peers)), host, deadline
-        self._me, self._where, self._ports, self._neighbours = me, where, ports, 1
+        self._me, self._where, self.ports, self._neighbours = me, where, ports, 1
         self._until = asyncio.get_running_loop().time() + deadline if until is None else until
         self._lane = Lane("rendezvous")
 
@@ -236,10 +236,10 @@ class Rendezvous:
         return {peer: value.decode() for peer, value in zip(self.peers, told, strict=True)}
 
     def listen(self) -> socket.socket:
-        return addresses.listen(self.host, self._ports, needed=self._neighbours)
+        return addresses.listen(self.host, self.ports, needed=self._neighbours)
 
     def refuse_port_range(self, who: str) -> None:
-        if self._ports is not None:
+        if self.ports is not None:
             raise UserError(
                 f"{who} chooses its ports itself",
                 key=addresses.PORT_RANGE,

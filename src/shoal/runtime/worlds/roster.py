@@ -53,6 +53,7 @@ class Roster:
         welcome: seconds within which this peer must be admitted.
         address: returns this peer's current address, which is sent to the others.
         on_address: called with another peer and its address.
+        siblings: the other workers of this peer's host, which are admitted together with it.
     """
 
     def __init__(
@@ -67,9 +68,10 @@ class Roster:
         welcome: float,
         address: Callable[[], str] = str,
         on_address: Callable[[Peer, str], None] = lambda peer, address: None,
+        siblings: Iterable[Peer] = (),
     ) -> None:
         self._loop, self._me, self._on_broken = loop, me, on_broken
-        self._patience, self._welcome = patience, welcome
+        self._patience, self._welcome, self._siblings = patience, welcome, sorted(siblings)
         self._view = PeerView(me, members, {me})
         self._notes = NoteChannel(me, tell, address, on_address)
         self._current = members  # the membership of the step in progress
@@ -194,12 +196,12 @@ class Roster:
         """Handle the normal exit of `peer`. Peers that still need it notice when they wait for it."""
         self._view.gone(peer)
         self._consider()
-        if self.members is None and len(self.here) == 1:
+        if self.members is None and self.here <= {self._me, *self._siblings}:
             self._loop.call_later(ALONE_S, self._give_up_run, peer)
 
     def _give_up_run(self, peer: Peer) -> None:
         """Fail a newcomer that arrived just as the run ended."""
-        if self.members is None and len(self.here) == 1 and not self._over:
+        if self.members is None and self.here <= {self._me, *self._siblings} and not self._over:
             self._changed.ring(PeerLost(peer, 0, f"{FINISHED}, and nobody else is in the run"))
 
     def take(self, peer: Peer, text: str) -> None:
@@ -224,7 +226,7 @@ class Roster:
             self._tear(peer, "was relaunched")
         elif theirs is not None:
             self._view.restarted.discard(peer)
-        self._view.knocks(peer, bool(note["knocks"]))
+        self._view.knocks(peer, bool(note["knocks"]), note.get("with", ()))
         if not note["knocks"] and not self._view.is_member(peer):
             self._say(peer)  # its view of this membership may be outdated
         if (ask := note["ask"]) is not None:
@@ -259,7 +261,7 @@ class Roster:
     def _settle(self) -> None:
         """If the membership must change, start a ballot or notify the coordinator."""
         assert self.members is not None
-        there, guests = self._view.there(), frozenset(self._view.guests)
+        there, guests = self._view.there(), self._view.admissible()
         peers, leavers = frozenset(there - self._view.leavers) | guests, frozenset(there & self._view.leavers)
         broken = bool(self._torn)
         if not broken and not self._renewing and peers == set(self.members.peers):
@@ -464,4 +466,4 @@ class Roster:
             "ask": asdict(ballot.ask) if ballot is not None and ballot.asks(to) else None,
             "here": here,
         } | ({"renew": True} if self._renewing else {})
-        self._notes.say(to, note)
+        self._notes.say(to, note | ({"with": self._siblings} if self._siblings and note["knocks"] else {}))

@@ -7,7 +7,7 @@ from typing import Literal, TypedDict
 
 from shoal.job import Job
 
-Collective = Literal["ring", "engine"]
+Collective = Literal["auto", "ring", "engine"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,7 +16,8 @@ class WorldSettings:
 
     Args:
         transport: the name of a transport strategy.
-        collective: ``"ring"`` (point-to-point; bit-identical in every world) or ``"engine"`` (Gloo; NCCL on GPUs).
+        collective: ``"ring"`` (point-to-point; bit-identical in every world), ``"engine"`` (Gloo; NCCL on GPUs), or
+            ``"auto"``: the engine within a fast group (`shoal.runtime.worlds.fast_links`), and the ring elsewhere.
         seed: the job's seed.
         threads: intra-op threads of each lane.
         peer_deadline: seconds of silence after which a peer counts as failed.
@@ -26,7 +27,7 @@ class WorldSettings:
     """
 
     transport: str = "streams"
-    collective: Collective = "ring"
+    collective: Collective = "auto"
     seed: int = 0
     threads: int = 1
     peer_deadline: float = 15.0
