@@ -9,7 +9,7 @@ from types import TracebackType
 
 from shoal.analysis.report.progress import json_line
 from shoal.cli import running
-from shoal.cli.members import invitation_json, invitation_text, more_members_text, public_address_text
+from shoal.cli.members import invitation_json, invitation_text, machines_of, more_members_text, public_address_text
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import NetworkFolder, View, noted
 from shoal.runtime.launch.forkserver import ForkServer
@@ -37,7 +37,7 @@ def in_open_run(
         if prepared.resume and not prepared.joined and network.contacts():
             watching.note("no other member answers: continuing alone, and merging with members that appear")
         stack.enter_context(_MembershipNotifier(network, watching, shown, invite_for, joined=prepared.joined))
-        ending = running.launch_workers(prepared, watching.tell, server, open_run=True)
+        ending = running.launch_workers(prepared, watching.tell, server, open_run=True, as_one=prepared.as_one)
     return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
 
 
@@ -60,6 +60,7 @@ class _MembershipNotifier:
         self._made: Invitation | None = None
         self._ways = set[str]()
         self._there: set[str] | None = None
+        self._names: dict[str, str] = {}
         self._received, self._told_at = 0, time.monotonic()
 
     def __enter__(self) -> None:
@@ -80,9 +81,16 @@ class _MembershipNotifier:
             elif self._made is not None:
                 self._reprint_invitation(self._made)
             self._report_download(views[0])
-            members = {view.me for view in views}
-            members |= {seen.peer for view in views for seen in view.others if seen.part == "member"}
-            self._tell(members)
+            others = [seen for view in views for seen in view.others if seen.part == "member"]
+            if all(seen.doing for seen in others):  # until its status arrives, a worker's machine is unknown
+                said = {seen.peer: seen.doing for seen in others} | {view.me: view.doing for view in views}
+                self._tell({self._name(workers) for workers in machines_of(said)})
+
+    def _name(self, workers: tuple[str, ...]) -> str:
+        """A machine's name, which stays the same while its workers connect or leave one after another."""
+        name = next((self._names[worker] for worker in workers if worker in self._names), workers[0])
+        self._names |= dict.fromkeys(workers, name)
+        return name
 
     def _invite(self, seconds: float) -> None:
         with suppress(UserError):  # the worker has already exited and reports why

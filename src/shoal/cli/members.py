@@ -12,16 +12,31 @@ from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import aligned, count, plural, size
 
 
+def machines_of(said: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    """The workers of each machine, sorted, from every worker's status. A machine goes by its first worker's name.
+
+    Workers belong together only if they list the same workers, so none can claim to be on another's machine.
+    """
+    machines: dict[str, list[str]] = {}
+    for peer in sorted(said):
+        listed = said[peer].get("machine")
+        machines.setdefault(repr(listed if isinstance(listed, list) and peer in listed else peer), []).append(peer)
+    return [tuple(workers) for workers in machines.values()]
+
+
 def peer_lines(views: Sequence[View]) -> list[str]:
-    """The table of ``shoal peers``, from the `views` of this machine's workers."""
-    mine = {view.me for view in views}
-    others = {seen.peer: seen for view in views for seen in view.others if seen.peer not in mine}
-    rows = [("peer", "state", "throughput", "round trip", "sent", "received")]
-    rows += [(view.me, _doing(view.doing), _speed(view.doing), "here", "", "") for view in views]
-    rows += [_row(others[peer]) for peer in sorted(others, key=lambda peer: (others[peer].part != "member", peer))]
-    said = {view.me: view.doing for view in views} | {peer: seen.doing for peer, seen in others.items()}
-    layers = [re.sub(r"[^\w.,* -]", "", str(said.get(row[0], {}).get("holds", "")))[:100] for row in rows[1:]]
-    return aligned([(*row, held) for row, held in zip(rows, ["layers", *layers], strict=True)] if any(layers) else rows)
+    """The table of ``shoal peers``, with one row per machine, from the `views` of this machine's workers."""
+    mine = {view.me: MemberView(peer=view.me, part="member", doing=view.doing) for view in views}
+    seen = {other.peer: other for view in views for other in view.others} | mine
+    machines = machines_of({peer: one.doing for peer, one in seen.items()})
+    machines.sort(key=lambda workers: (workers[0] not in mine, seen[workers[0]].part != "member"))
+    rows = [("peer", "state", "throughput", "round trip", "sent", "received", "layers")]
+    for workers in machines:
+        links = ("here", "", "") if workers[0] in mine else _links(workers, views)
+        held = (re.sub(r"[^\w.,* -]", "", str(seen[peer].doing.get("holds", ""))) for peer in workers)
+        layers = "; ".join(dict.fromkeys(filter(None, held)))[:100]
+        rows.append((*_state([seen[peer] for peer in workers]), *links, layers))
+    return aligned(rows if any(row[-1] for row in rows[1:]) else [row[:-1] for row in rows])
 
 
 def resolve_peer(word: str, there: Collection[str]) -> str:
@@ -38,23 +53,28 @@ def resolve_peer(word: str, there: Collection[str]) -> str:
     return found[0] if found else word
 
 
-def _row(seen: MemberView) -> tuple[str, str, str, str, str, str]:
-    doing = {"guest": "downloading to join", "relay": "forwarding"}.get(seen.part) or _doing(seen.doing)
-    away = "" if seen.round_trip_s is None else f"{1000 * seen.round_trip_s:.3g} ms"
-    away += f" through {seen.through}" if seen.through else ""
-    rates = [f"{size(round(rate))}/s" for rate in (seen.sent_bytes_per_s, seen.received_bytes_per_s)]
-    return seen.peer, doing, _speed(seen.doing), away.strip(), rates[0], rates[1]
+def _state(workers: Sequence[MemberView]) -> tuple[str, str, str]:
+    """A machine's name, state and throughput."""
+    first = next((worker for worker in workers if "step" in worker.doing), workers[0])
+    name = workers[0].peer + (f" ({len(workers)} devices)" if len(workers) > 1 else "")
+    doing = {"guest": "downloading to join", "relay": "forwarding"}.get(first.part) or _doing(first.doing)
+    speeds = [speed for each in workers if isinstance(speed := each.doing.get("tokens_per_s"), int | float)]
+    return name, doing, f"{count(sum(speeds))} tokens/s" if speeds else ""
+
+
+def _links(workers: Collection[str], views: Sequence[View]) -> tuple[str, str, str]:
+    """The round trip to a machine's `workers`, and the traffic between them and all of this machine's."""
+    links = [seen for view in views for seen in view.others if seen.peer in workers]
+    away = "" if links[0].round_trip_s is None else f"{1000 * links[0].round_trip_s:.3g} ms"
+    away += f" through {links[0].through}" if links[0].through else ""
+    sent, received = sum(seen.sent_bytes_per_s for seen in links), sum(seen.received_bytes_per_s for seen in links)
+    return away.strip(), f"{size(round(sent))}/s", f"{size(round(received))}/s"
 
 
 def _doing(said: Mapping[str, Any]) -> str:
     """A peer's self-reported state, truncated because it is untrusted."""
     doing, step, steps = (str(said.get(key, ""))[:12] for key in ("doing", "step", "steps"))
     return " ".join(filter(None, (doing, step and f"step {step}/{steps}"))) or "connected"
-
-
-def _speed(said: Mapping[str, Any]) -> str:
-    speed = said.get("tokens_per_s")
-    return f"{count(speed)} tokens/s" if isinstance(speed, int | float) else ""
 
 
 def invitation_json(invitation: Invitation) -> dict[str, Any]:

@@ -117,20 +117,22 @@ def expel(
 ) -> None:
     """Remove PEER permanently from the elastic run on this machine.
 
-    All members learn of it in about a second and continue without PEER, which is notified and stops. Its key is banned,
-    and the invitation that it joined with is revoked.
+    All members learn of it in about a second and continue without PEER, which is notified and stops. Its devices are
+    banned, and the invitation that it joined with is revoked.
     """
-    from shoal.cli.members import resolve_peer
+    from shoal.cli.members import machines_of, resolve_peer
     from shoal.runtime.launch.credentials import NetworkFolder, find
     from shoal.transport.peering.keys import key_part
 
     network = NetworkFolder(find(run).folder)
     views = network.views()
     others = {seen.peer: seen for view in views for seen in view.others}
-    name = resolve_peer(peer, others)
+    machines = machines_of({worker: seen.doing for worker, seen in others.items()})
+    name = resolve_peer(peer, [workers[0] for workers in machines])
+    workers = next((workers for workers in machines if name in workers), (name,))
     if name in {view.me for view in views}:
         raise UserError("this is a worker of this machine", key="PEER", value=name, hint="to leave, type: shoal leave")
-    network.expel({key_part(name): because})
+    network.expel({key_part(worker): because for worker in workers})
     ended = others[name].came_with if name in others else ""
     if ended:
         network.revoke([ended])

@@ -34,6 +34,8 @@ KEPT: Mapping[str, Any] = {
     "compress.name": None,
     "run.precision": None,
     "run.on_failure": None,
+    "run.collective": None,
+    "run.fast_links": "never",
 }
 """Key → the value implied by a stored job from before the key existed; None if there is no such value."""
 KEPT_OPEN = ("mixing.name", "model.adapt.average")

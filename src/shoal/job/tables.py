@@ -340,10 +340,18 @@ class Run(Table):
         description="CPU threads per worker (default: the machine's cores divided by its workers)."
         " Set it for bitwise-identical results on different machines.",
     )
-    collective: Literal["ring", "engine"] = Field(
-        default="ring",
-        description='Implementation of collectives. "ring" is Shoal\'s own, and is bitwise identical in real and'
-        ' simulated runs; "engine" uses torch.distributed (NCCL or Gloo) and is meant for GPUs.',
+    fast_links: Literal["auto", "always", "never"] = Field(
+        default="auto",
+        description="Whether torch.distributed carries the tensors between the devices of a host, or of an island whose"
+        ' links have at least 1 GB/s and at most 1 ms. "auto" uses NCCL between GPUs, if each worker has its own and'
+        ' on_failure is "stop". "always" also uses Gloo between CPUs, where it is rarely faster. Encrypted and elastic'
+        " runs, labs and runs with a port range use it only within a host.",
+    )
+    collective: Literal["auto", "ring", "engine"] = Field(
+        default="auto",
+        description='Implementation of sums. "ring" is Shoal\'s own, and is bitwise identical in real and simulated'
+        ' runs. "engine" uses torch.distributed (NCCL or Gloo) between all workers, without encryption. "auto" uses it'
+        " on fast links, and the ring elsewhere.",
     )
     transport: str = Field(
         default="streams", min_length=1, description="Network transport between workers: one of `shoal list transport`."

@@ -13,12 +13,12 @@ from typing import Any
 from shoal.core.world import Message, Payload, Peer, Tag, World
 from shoal.errors import BadMessage
 
-_EMPTY = Payload((), 0)
+EMPTY = Payload((), 0)
 
 
-async def tell(world: World, to: Peer, kind: str, number: int, what: Mapping[str, Any]) -> None:
+async def tell(world: World, to: Peer, kind: str, number: int, what: Mapping[str, Any], body: Payload = EMPTY) -> None:
     """Send the object `what` to a peer, tagged with `kind` and `number`."""
-    await world.send(to, Tag(kind, number, (json.dumps(what),)), _EMPTY)
+    await world.send(to, Tag(kind, number, (json.dumps(what),)), body)
 
 
 async def hear(world: World, source: Peer, kind: str, number: int, *, within: float) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from shoal.analysis.probe.measure import Spec
 from shoal.analysis.probe.protocol import Progress, survey
 from shoal.cluster import roofline_s
 from shoal.core.world import Peer, World
+from shoal.runtime.worlds.fast_links import Site
 from shoal.runtime.worlds.process import run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 
@@ -35,6 +36,7 @@ def take_part(
         peers=spec.peers,
         coordinator=coordinator,
         device=device,
+        site=Site(name=spec.names.get(me, ("", ""))[1]),  # GPUs of one host use NCCL, as they will in training
         threads=spec.threads,
         wait_deadline=spec.settings.patience,
         seconds=None if pace is None else (lambda work: roofline_s(work.flops, work.touched_bytes, *pace)),

@@ -1,4 +1,4 @@
-"""Latency and clock offset of a pair of hosts, from round trips of empty messages."""
+"""Latency and clock offset of a pair of hosts, from round trips of tiny messages."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from collections.abc import Callable, Sequence
 from statistics import median, quantiles
 from typing import Any
 
+import torch
+
 from shoal.analysis.probe.figures import Settings
-from shoal.analysis.probe.messages import hear, tell
-from shoal.core.world import Peer, World
+from shoal.analysis.probe.messages import EMPTY, hear, tell
+from shoal.core.world import Payload, Peer, World, dense
 
 PING, PONG = "probe-ping", "probe-pong"
 LEAST = 8
@@ -23,12 +25,12 @@ Clock = Callable[[], float]
 async def ping(world: World, to: Peer, number: int, settings: Settings, wall: Clock | None) -> dict[str, Any]:
     """Send round trips to `to`, which runs `pong` with the same number. The first one warms up and does not count."""
     trips: list[tuple[float, float | None]] = []
-    began = world.now()
+    began, body = world.now(), _smallest_body(world)
     while len(trips) <= settings.pings:
         if len(trips) > LEAST and world.now() - began > settings.ping_seconds:
             break
         sent_wall, sent = wall() if wall else 0.0, world.now()
-        await tell(world, to, PING, number, {"last": False})
+        await tell(world, to, PING, number, {"last": False}, body)
         told = await hear(world, to, PONG, number, within=WITHIN)
         trip = world.now() - sent - told["held"]
         there, offset = told["clock"], None
@@ -41,12 +43,20 @@ async def ping(world: World, to: Peer, number: int, settings: Settings, wall: Cl
 
 async def pong(world: World, to: Peer, number: int, wall: Clock | None) -> dict[str, Any]:
     """Answer the pings of `to` with the processing time and the wall clock."""
+    body = _smallest_body(world)
     while True:
         told = await hear(world, to, PING, number, within=WITHIN)
         if told["last"]:
             return {}
         came, clock = world.now(), wall() if wall else None
-        await tell(world, to, PONG, number, {"held": world.now() - came, "clock": clock})
+        await tell(world, to, PONG, number, {"held": world.now() - came, "clock": clock}, body)
+
+
+def _smallest_body(world: World) -> Payload:
+    """On a GPU one byte, so that it takes the path of an activation: through NCCL, or through host memory."""
+    if not world.numeric or world.device.type == "cpu":
+        return EMPTY
+    return dense(torch.zeros(1, dtype=torch.uint8, device=world.device))
 
 
 def _summary(trips: Sequence[tuple[float, float | None]]) -> dict[str, Any]:

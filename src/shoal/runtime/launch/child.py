@@ -62,6 +62,7 @@ def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
         through=member or from_environment(),
         device=device,
         paced="--paced" in options,
+        emulated="--played" in options,
         only_chat="--chat" in options,
         tell=say,
         should_stop=lambda: bool(_asked),

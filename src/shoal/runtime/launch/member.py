@@ -12,6 +12,7 @@ from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.status import StatusLobby, WorkerStatus
 from shoal.runtime.worker.weights import Weights
+from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.keys import machine_secret, public_key, secret_of
@@ -21,15 +22,21 @@ FIRST_S = 60.0
 
 
 class Member:
-    """`peer`'s connection to the run. `known` are the members that it dials first; empty if it begins the run."""
+    """`peer`'s connection to the run.
+
+    Attributes:
+        known: the members that it dials first; empty if it begins the run.
+        host: as for `run_open`; None if it is its machine's only worker, or must reach the others over iroh.
+    """
 
     def __init__(self, prepared: Prepared, peer: str) -> None:
         self._network = network = NetworkFolder(prepared.folder.root)
         self._peer, self._number = peer, prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
-        self.doing = WorkerStatus(prepared.job.run.steps)
+        self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers)
         self.known = {contact.peer: contact.address for contact in network.contacts()} if prepared.joined else {}
-        if not prepared.joined and self._number:
+        self.host = (from_environment(), peer, prepared.workers) if prepared.as_one else None
+        if not prepared.as_one and not prepared.joined and self._number:
             self.known = _first(network, prepared.workers[0])
 
     def links(self) -> StatusLobby:

@@ -32,6 +32,7 @@ from shoal.runtime.launch.slots import Slot, cluster_for, numbered, on_this_mach
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
+from shoal.runtime.worlds.fast_links import priced
 from shoal.utils import registry
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
@@ -69,6 +70,11 @@ class Prepared:
     def workers(self) -> tuple[str, ...]:
         """The workers that are launched together and log to the folder."""
         return self.cluster.peers if self.open else self.plan.peers
+
+    @property
+    def as_one(self) -> bool:
+        """Whether several workers take part in an elastic run as a unit, connected to each other over loopback."""
+        return self.open and len(self.workers) > 1 and self.job.run.fast_links != "never"
 
 
 def prepare(
@@ -128,6 +134,8 @@ def prepare(
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
         gpus = _gpus(cluster, taken, ours=not (slots or names) and _file(asked, cluster_file) is not None)
+        if gpus < sum(device.kind != "cpu" for device in cluster.devices):
+            cluster = priced(asked, cluster, shared_gpus=True)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
     asked = located(asked, partial(with_task, asked))
     progress("checking the model")
@@ -146,7 +154,7 @@ def prepare(
     def fit(job: Job) -> planning.Fitted:
         job = settle(open_defaults(job) if elastic else job, cluster)
         if job.run.on_failure == "continue" or world == "open":
-            _check_survivable(job)
+            _check_survivable(job, hosted=world == "open")
         job = without_unreachable_losses(job)
         nominal = world == "open" and is_pooled(job)
         devices = ample_pool(job) if nominal else cluster
@@ -207,10 +215,12 @@ def _execution(plan: Plan) -> Literal["modules", "graph"]:
     return "graph" if any(segment.ops and segment.span is None for segment in segments) else "modules"
 
 
-def _check_survivable(job: Job) -> None:
-    """Raise a `UserError` if `job` could not continue after a worker fails."""
-    if job.run.collective != "ring":
-        raise job.error("run.collective", "it cannot continue without a failed worker", hint='write "ring"')
+def _check_survivable(job: Job, *, hosted: bool) -> None:
+    """Raise a `UserError` if `job` could not continue after a worker fails, or if `hosted`, a whole machine."""
+    if job.run.collective == "engine":
+        raise job.error("run.collective", "it cannot continue without a failed worker", hint='write "ring" or "auto"')
+    if job.run.fast_links == "always" and not hosted:
+        raise job.error("run.fast_links", "they cannot continue without a failed worker", hint='write "auto"')
     for part in job.by_mixing:
         topology, options = registry.split(part.mixing.topology or "")
         if topology in ("graph", "fmmd") or "links" in options:
@@ -245,7 +255,7 @@ def load(
     cluster = here(names) if names else cluster_of(job, cluster_file, workers, slots)
     jobs.validate_options(job)
     job.check_peers(cluster.peers)
-    return job, cluster
+    return job, cluster if names else priced(job, cluster)
 
 
 def texts(prepared: Prepared) -> list[str]:

@@ -100,6 +100,7 @@ def launch(
     coordinator: Coordinator | None = None,
     server: ForkServer | None = None,
     open_run: bool = False,
+    as_one: bool = False,
     tolerant: bool = False,
     signals: StopSignals | None = None,
 ) -> Ending:
@@ -114,16 +115,17 @@ def launch(
         command: peer → argument vector of its process; None is `shoal.runtime.launch.child`.
         coordinator: the rendezvous, if the workers cannot use a store in this process.
         server: forks the processes and is then closed; without it, each starts Python and imports torch itself.
-        open_run: an elastic run: the workers find each other without a store and survive failures.
+        open_run: an elastic run: the workers find the other members without a store and survive failures.
+        as_one: in an elastic run, these workers meet at a store, and fail and leave together.
         tolerant: the workers meet at a store but continue without a failed one, which is killed if it does not exit.
         signals: stop the workers instead of this process's own, for a caller that is not the main thread.
     """
     with ExitStack() as stack:
         signals = signals or stack.enter_context(StopSignals())
         ours = {"OMP_NUM_THREADS": str(threads)}
-        if not open_run:
+        if as_one or not open_run:
             ours |= (coordinator or stack.enter_context(keep_store())).environment()
-        supervisor = _Supervisor(signals, stop_grace, tell, fail_together=not (open_run or tolerant), tolerant=tolerant)
+        supervisor = _Supervisor(signals, stop_grace, tell, open_run=open_run, as_one=as_one, tolerant=tolerant)
         try:
             with server or nullcontext():
                 for peer in peers:
@@ -188,8 +190,7 @@ class _Supervisor:
     """Supervises the worker processes until all have exited.
 
     Args:
-        fail_together: when one of them fails, the others soon end.
-        tolerant: as for `launch`.
+        open_run, as_one, tolerant: as for `launch`.
     """
 
     def __init__(
@@ -198,10 +199,11 @@ class _Supervisor:
         stop_grace: float,
         tell: Callable[[Report], None],
         *,
-        fail_together: bool = True,
+        open_run: bool = False,
+        as_one: bool = False,
         tolerant: bool = False,
     ) -> None:
-        self._fail_together, self._tolerant = fail_together, tolerant
+        self._all_report, self._as_one, self._tolerant = open_run or tolerant, as_one, tolerant
         self._signals, self._grace, self._tell = signals, stop_grace, tell
         self._children: list[_Child] = []
         self._selector = selectors.DefaultSelector()
@@ -242,7 +244,8 @@ class _Supervisor:
         )
 
     def _pass_on_signals(self) -> None:
-        if self._signals.asked and not self._forwarded:
+        leaving = self._as_one and any(child.outcome and child.outcome.stopped for child in self._children)
+        if (self._signals.asked or leaving) and not self._forwarded:
             self._forwarded = True
             self._end_within(self._grace)
             for child in self._children:
@@ -272,7 +275,7 @@ class _Supervisor:
                 for other in (c for c in self._children if c.peer not in message.fields["peers"]):
                     other.kill_at = min(other.kill_at, time.monotonic() + self._grace)
             speaker = next((c for c in self._children if not c.ended and c.kill_at == math.inf), child)
-            if self._fail_together or child is speaker:
+            if not self._all_report or child is speaker:
                 self._tell(message)  # in an elastic run every worker reports
         elif isinstance(message, Outcome):
             child.outcome = message
@@ -294,7 +297,7 @@ class _Supervisor:
                     self._failed()
 
     def _failed(self) -> None:
-        if self._fail_together:
+        if self._as_one or not self._all_report:
             self._end_within(FAILURE_GRACE)
 
 

@@ -10,13 +10,14 @@ import secrets
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import torch
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
-from shoal.core.world import Link, World
+from shoal.core.world import Link
 from shoal.errors import Notice, UserError
 from shoal.runtime.launch import consent, heap
 from shoal.runtime.launch.logs import EventLog, span_file
@@ -29,7 +30,8 @@ from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.sampling import can_generate
-from shoal.runtime.worlds.process import run_open, run_process
+from shoal.runtime.worlds import fast_links
+from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils.trace import Event, Trace
@@ -51,6 +53,7 @@ def run_session(
     tell: Callable[[Report], None],
     should_stop: Callable[[], bool],
     paced: bool = False,
+    emulated: bool = False,
     only_chat: bool = False,
 ) -> Outcome:
     """Run `peer` until the run ends or is stopped, logging its events and spans to the run folder.
@@ -58,6 +61,7 @@ def run_session(
     Args:
         through: how it finds its peers. A coordinator's attempt ID is shared by all peers and differs for each start.
         paced: computations take the time of the peer's device in the cluster file.
+        emulated: it runs on a host of a lab.
         only_chat: answer prompts with the newest checkpoint, without training or logging.
 
     Raises:
@@ -80,14 +84,15 @@ def run_session(
     def check_plan(theirs: Plan) -> None:
         consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
 
-    async def program(world: World) -> Outcome:
+    async def program(world: ProcessWorld) -> Outcome:
+        paths = _paths(world, prepared, hosted=member is not None)
         return await work(
             world,
             job,
             plan,
             folder=prepared.folder,
             resume=prepared.resume,
-            tell=tell,
+            tell=lambda report: tell(_with_paths(report, paths)),
             should_stop=lambda: should_stop() or bool(member and member.turned_away),
             cluster=cluster,
             check_plan=check_plan,
@@ -112,6 +117,7 @@ def run_session(
                 device=device,
                 digest=plan.digest(),
                 elastic=job.run.on_failure == "continue",
+                site=fast_links.site_of(job, prepared.cluster, peer, emulated=emulated),
                 trace=trace,
                 start_deadline=max(START_SECONDS, SECONDS_PER_WORKER * len(plan.peers)),
                 links=_predicted(prepared.cluster, peer),
@@ -119,13 +125,37 @@ def run_session(
             )
         through.doing.trace = trace
         outcome = run_open(
-            program, WorldSettings.of(job), links=through.links, known=through.known, device=device, trace=trace
+            program,
+            WorldSettings.of(job),
+            links=through.links,
+            known=through.known,
+            host=through.host,
+            site=fast_links.site_of_member(job),
+            device=device,
+            trace=trace,
         )
     if through.turned_away:
         raise UserError(
             through.turned_away, hint="ask a member; what this machine has trained is in its last checkpoint"
         )
     return outcome
+
+
+def _paths(world: ProcessWorld, prepared: Prepared, *, hosted: bool) -> str:
+    """How this run's tensors travel, for the user; empty for a single worker."""
+    gpus = world.device.type != "cpu"
+    if hosted:
+        remote = fast_links.ordinary_path("iroh", gpus=gpus)
+        return f"{world.paths} within this machine; {remote} to others" if world.paths else remote
+    ordinary = fast_links.ordinary_path(prepared.job.run.transport, gpus=gpus)
+    return (world.paths or ordinary) if len(prepared.workers) > 1 else ""
+
+
+def _with_paths(report: Report, paths: str) -> Report:
+    if report.kind != "start" or not paths:
+        return report
+    notes = [f"links: {paths}", *report.fields.get("notes", ())]
+    return replace(report, fields={**report.fields, "links": paths, "notes": notes})
 
 
 def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextManager[object]:

@@ -36,9 +36,13 @@ class WorkerStatus:
     """Derives a worker's status from its events; called with each of them.
 
     Once `trace` is set, the status includes a time breakdown.
+
+    Args:
+        workers: all workers of its machine.
     """
 
-    def __init__(self, steps: int) -> None:
+    def __init__(self, steps: int, workers: Sequence[Peer] = ()) -> None:
+        self._machine = {"machine": sorted(workers)} if len(workers) > 1 else {}
         self.trace: Trace | None = None
         self._steps = steps
         self._spent: Spent | None = None
@@ -59,7 +63,7 @@ class WorkerStatus:
 
     def told(self) -> dict[str, Any]:
         """The status as a JSON-serialisable dict."""
-        holds = {"holds": self._holds} if self._holds else {}
+        holds = ({"holds": self._holds} if self._holds else {}) | self._machine
         if self._idle or self._step is None:
             return {"doing": self._idle or JOINING, **holds}
         doing = "training" if self._step < self._steps else "done"

@@ -263,7 +263,7 @@ class _Costs:
                 return None
             holder[role] = spare
             spares.remove(spare)
-        return self._improved(current, holder, lost)
+        return self._improved(current, holder, lost) if self._keeps_teams(current, holder) else None
 
     def assigned(self, fresh: Placement) -> Plan:
         """`fresh` with its stages at the members that have most of their weights."""
@@ -278,13 +278,24 @@ class _Costs:
             before = cost
             for a, b in combinations([peer for peer in self.cluster.peers if peer not in fixed], 2):
                 swapped = {role: {a: b, b: a}.get(peer, peer) for role, peer in holder.items()}
-                if swapped != holder and all(self._fits(placed, role, swapped[role]) for role in roles):
+                fits = swapped != holder and all(self._fits(placed, role, swapped[role]) for role in roles)
+                if fits and self._keeps_teams(placed, swapped):
                     plan = _reassigned(placed, swapped, self.cluster)
                     if (found := self.total_s(plan)) < cost:
                         best, cost, holder = plan, found, swapped
             if cost == before:
                 break
         return best
+
+    def _keeps_teams(self, placed: Placement, holder: Mapping[Peer, Peer]) -> bool:
+        """Whether tensor-parallel partners that share a host still do; `_reassigned` does not price their traffic."""
+        hosts: dict[tuple[str, int, str], set[str]] = {}
+        for route in placed.plan.routes:
+            for segment in route.segments:
+                if segment.team is not None:
+                    team = route.name, segment.team, placed.cluster.device(segment.device).host
+                    hosts.setdefault(team, set()).add(self.cluster.device(holder[segment.device]).host)
+        return all(len(each) == 1 for each in hosts.values())
 
     def _fits(self, placed: Placement, role: Peer, peer: Peer) -> bool:
         meant, device = placed.cluster.device(role), self.cluster.device(peer)

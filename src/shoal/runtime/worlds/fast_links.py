@@ -94,9 +94,14 @@ def describe(facts: Mapping[Peer, Facts], transport: str) -> str:
         members = ", ".join(group) if len(group) < 5 else plural(len(group), "worker")
         parts.append(f"{names[facts[group[0]].backend]} between {members}")
     if not groups or len(groups[0]) < len(facts):
-        staged = " through host memory" if any(one.gpu for one in facts.values()) else ""
-        parts.append(f"{'otherwise ' if groups else ''}{'TCP' if transport == 'streams' else transport}{staged}")
-    return f"links: {'; '.join(parts)}"
+        rest = ordinary_path(transport, gpus=any(one.gpu for one in facts.values()))
+        parts.append(f"otherwise {rest}" if groups else rest)
+    return "; ".join(parts)
+
+
+def ordinary_path(transport: str, *, gpus: bool) -> str:
+    """The path of links that are not fast, for the user."""
+    return ("TCP" if transport == "streams" else transport) + (" through host memory" if gpus else "")
 
 
 def site_of(job: Job, cluster: Cluster, peer: Peer, *, emulated: bool = False) -> Site | None:
@@ -136,11 +141,11 @@ def priced(job: Job, cluster: Cluster, *, shared_gpus: bool = False) -> Cluster:
     kinds: dict[str, list[str]] = {}
     for device in cluster.devices:
         kinds.setdefault(device.host, []).append(device.kind)
-    with_gpus = [set(each) for each in kinds.values() if len(each) > 1 and "cuda" in each]
+    with_gpus = [set(each) for each in kinds.values() if len(each) > 1 and set(each) != {"cpu"}]
     if not with_gpus or not isinstance(cluster.links, Links):
         return cluster
     link = cluster.links.within_host
-    if shared_gpus or not _allowed(job) or any(len(each) > 1 for each in with_gpus):
+    if shared_gpus or not _allowed(job) or any(each != {"cuda"} for each in with_gpus):
         bandwidth = min(link.bandwidth_bytes_per_s, STAGED.bandwidth_bytes_per_s)
         link = replace(link, latency_s=max(link.latency_s, STAGED.latency_s), bandwidth_bytes_per_s=bandwidth)
     elif link is LOOPBACK:

@@ -32,7 +32,8 @@ class BackendWorld(MachineWorld):
     """The base class of `ProcessWorld`. Without an engine it behaves as `MachineWorld` does, and sums over the ring.
 
     Attributes:
-        paths: how tensors travel between the peers of the rendezvous, for the user.
+        paths: how tensors travel between the peers of the rendezvous, for the user; empty if they have
+            not considered an engine.
         engine_bytes: the part of `sent_bytes` that went through the engine.
     """
 
@@ -57,7 +58,9 @@ class BackendWorld(MachineWorld):
         groups = fast_links.fast_groups(facts)
         group = next((group for group in groups if self.me in group), ())
         self.paths = fast_links.describe(facts, "streams" if self.open else self._settings.transport)
-        if not group and not everywhere:
+        if everywhere:
+            self.paths += f"; all-reduce over {'NCCL' if nccl else 'Gloo'}"
+        elif not group:
             return
         self._leaves_in_order = bool(groups)
         self._engine = Engine(
