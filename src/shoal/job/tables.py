@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_validator, model_validator
 
-from shoal.utils import registry
+from shoal.utils import limits, registry
 from shoal.utils.registry import Chosen
 from shoal.utils.units import ByteCount, Seconds, Share, WrongValueError
 
@@ -45,7 +45,9 @@ def _micro(before: dict[str, Any]) -> int:
 class Batch(Table):
     """Batch sizes. Each worker computes its share of `size` in micro-batches of `micro`."""
 
-    size: int = Field(default=32, ge=1, description="Global batch size: samples per step, summed over all workers.")
+    size: int = Field(
+        default=32, ge=1, le=limits.BATCH, description="Global batch size: samples per step, summed over all workers."
+    )
     micro: int = Field(
         default_factory=_micro,
         ge=1,
@@ -324,7 +326,7 @@ class Compression(_Strategy):
 class Run(Table):
     """Length, precision, logging, checkpoints and timeouts of a run."""
 
-    steps: int = Field(default=100, ge=1, description="Total number of optimizer steps.")
+    steps: int = Field(default=100, ge=1, le=limits.STEPS, description="Total number of optimizer steps.")
     seed: int = Field(default=0, ge=0, description="Seeds everything random: initial weights, data order and dropout.")
     precision: Literal["float32", "bfloat16", "float16", "float64"] = Field(
         default="float32",
@@ -336,6 +338,7 @@ class Run(Table):
     threads: int | None = Field(
         default=None,
         ge=1,
+        le=limits.THREADS,
         examples=[2],
         description="CPU threads per worker (default: the machine's cores divided by its workers)."
         " Set it for bitwise-identical results on different machines.",
@@ -392,7 +395,10 @@ class Run(Table):
         default=30.0, gt=0, description="Time that workers get after Ctrl-C to save a checkpoint before being killed."
     )
     sample: int = Field(
-        default=0, ge=0, description="Tokens of text to generate with the trained model at the end; 0 generates none."
+        default=0,
+        ge=0,
+        le=limits.TOKENS,
+        description="Tokens of text to generate with the trained model at the end; 0 generates none.",
     )
     serve: bool = Field(
         default=False,
