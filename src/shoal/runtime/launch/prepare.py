@@ -33,7 +33,7 @@ from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worlds.fast_links import priced
-from shoal.utils import registry
+from shoal.utils import limits, registry
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
 
@@ -122,6 +122,9 @@ def prepare(
     elastic = elastic or world == "open"
     keep = partial(_as_stored, runs=runs, world=world, elastic=elastic) if resume else None
     asked, cluster = load(job_file, overrides, cluster_file, workers, slots, names, keep=keep)
+    if world != "virtual" and not slots and len(cluster.peers) > limits.PROCESSES:
+        problem = f"{len(cluster.peers):,} worker processes would start here, and the limit is {limits.PROCESSES}"
+        raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
     taken = slots or on_this_machine(len(cluster.peers))
     if len(taken) != len(cluster.peers):
         raise UserError(
