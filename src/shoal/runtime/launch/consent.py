@@ -29,7 +29,10 @@ HARMLESS = frozenset(
             "games:adversarial",
             *(f"hugging_face:{made}" for made in ("causal", "masked", "pretrained")),
         ),
-        *(f"losses:{loss}" for loss in ("next_token", "masked_token", "classification", "regression")),
+        *(
+            f"losses:{loss}"
+            for loss in ("next_token", "masked_token", "masked_lm", "seq2seq", "classification", "regression")
+        ),
     )
 )
 """Callables of Shoal that a job may name."""

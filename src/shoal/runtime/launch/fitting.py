@@ -35,6 +35,7 @@ def check_extras(job: Job) -> None:
     """Raise a `UserError` if an optional library that `job` needs is not installed."""
     needs = {
         "transformers": job.model.factory.startswith("shoal.models.hugging_face:"),
+        "PIL": job.data.source == "images",
         "peft": job.model.adapt.name == "lora",
         "tokenizers": job.data.source == "tokens" and job.data.tokenizer != "bytes",
     }

@@ -1,9 +1,9 @@
 """The manifest of an elastic run: the artifacts that a joining machine downloads, and the versions that they require.
 
-The artifacts are the job, the plan, the tokenised text and the initial weights. The served job names no file of the
-host. Tokens go into each member's token cache, which may already hold them. Training state is not an artifact: members
-transfer it directly. A pretrained model's weights have a manifest of their own (`shoal.models.partial`), so a member of
-a pooled run downloads only those of its stages, once these are assigned.
+The artifacts are the job, the plan, the tokenised text or the images, and the initial weights. The served job names no
+file of the host. Tokens go into each member's cache, which may hold them already. Training state is not an artifact:
+members transfer it directly. A pretrained model's weights have a manifest of their own (`shoal.models.partial`), so a
+member of a pooled run downloads only those of its stages, once these are assigned.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.data import tokens
+from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
 from shoal.job import Job, published
@@ -72,7 +73,7 @@ class RunManifest(Versions):
 
     Args:
         corpus: the digest of the data.
-        rows: the digest of the tokens and the sizes of their splits; empty for data other than text.
+        rows: the digest of the tokens and the sizes of their splits; empty for a source of the user's.
         skeleton: the byte ranges of the pretrained weights that are read to build the model with placeholders.
         tensors: the byte ranges that each parameter reads.
     """
@@ -88,7 +89,12 @@ def pack(prepared: Prepared, folder: Path) -> None:
     """Write the manifest and the artifacts for joining machines to `folder`."""
     job, corpus = prepared.job, loading.load_corpus(prepared.job)
     held, changes, rows = {"job": folder / "job.toml", "plan": folder / "plan.json"}, dict[str, Any](), ""
-    if isinstance(corpus, TextCorpus):
+    if isinstance(corpus, ImageCorpus):
+        held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
+        changes["data"] = job.data.model_copy(
+            update={"files": ["images.tokens"], "validation": None, "tokenizer": "bytes"}
+        )
+    elif isinstance(corpus, TextCorpus | SequenceCorpus):
         held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
         told_by_tokens = dict.fromkeys(("encoding", "fields", "template"))
         changes["data"] = job.data.model_copy(
@@ -262,7 +268,9 @@ async def take(
         job = _changed(job, "model", pretrained=str(copy.folder))
     if job.model.adapt.initial is not None:
         job = job.model_copy(update={"model": _with_adapter(job.model, str(await get_folder(published_files.ADAPTER)))})
-    large = ["tokens"] * (job.data.source == "tokens") + [published_files.WEIGHTS] * (job.model.weights is not None)
+    large = ["tokens"] * (job.data.source in ("tokens", "images")) + [published_files.WEIGHTS] * (
+        job.model.weights is not None
+    )
     pieces.check_room(
         cache, coming_bytes + sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
     )
@@ -272,6 +280,8 @@ async def take(
         if tokenizer != "bytes":
             tokenizer = str(await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER)))
         job = _changed(job, "data", files=[str(await get("tokens"))], tokenizer=tokenizer)
+    elif job.data.source == "images":
+        job = _changed(job, "data", files=[str(await get("tokens"))], validation=None)
     await get_weights(manifest.skeleton)
 
     def examine(job: Job) -> Plan:
@@ -356,7 +366,10 @@ def _cached_tokens(cache: Path, rows: str) -> Path | None:
 
 
 def _rows(found: tokens.Tokens) -> str:
-    return f"{found.digest}:{len(found.train)}:{len(found.held_out)}"
+    """A task's settings count too: equal ids may have other label names."""
+    settings = found.about.get("settings")
+    more = f":{hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]}" if settings else ""
+    return f"{found.digest}:{len(found.train)}:{len(found.held_out)}{more}"
 
 
 def _validated(host: str, make: Callable[[], T]) -> T:
