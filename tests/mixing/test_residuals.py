@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Peer, World
 from shoal.errors import PeerLost
 from shoal.mixing import Context
-from shoal.mixing._residuals import WAITS
+from shoal.mixing._residuals import WAITS, Residuals, step_number
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.registry import load
@@ -92,3 +93,14 @@ def _owed(block: Block) -> Tensor:
     state = block.mixing_state
     names = [key for key in state if key.startswith(("error.", "sparse-loco.memory"))]
     return sum((state.get(WAITS + name, state[name]) for name in names), torch.zeros(SIZE))
+
+
+@pytest.mark.parametrize("elastic", [False, True])
+def test_every_piece_of_an_exchange_keeps_its_residual(elastic: bool) -> None:
+    block: Any = SimpleNamespace(g=torch.zeros(4), mixing_state={})
+    residuals = Residuals(cast(World, SimpleNamespace(open=elastic)), step_number)
+    residuals.begin(block, 0)
+    residuals.keep(block, "error", torch.tensor([1.0, 2.0]), slice(0, 2))
+    residuals.keep(block, "error", torch.tensor([3.0]), slice(3, 4))
+    residuals.begin(block, 1)
+    assert residuals.of(block, "error").tolist() == [1.0, 2.0, 0.0, 3.0]

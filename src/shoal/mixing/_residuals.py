@@ -51,12 +51,21 @@ class Residuals:
 
     def of(self, block: Block, name: str) -> Tensor:
         """The residual from before this exchange; it may be modified until something is sent."""
-        return block.mixing_state.setdefault(name, torch.zeros_like(block.g))
+        if name not in block.mixing_state:
+            block.mixing_state[name] = torch.zeros_like(block.g)
+        return block.mixing_state[name]
 
     def keep(self, block: Block, name: str, left: Tensor, cut: slice = slice(None)) -> Tensor:
-        """Record `left` as this exchange's residual for the elements `cut`; return the whole new residual."""
-        memory = self.of(block, name)
-        if self._world.open:
-            memory = block.mixing_state[WAITS + name] = memory.clone()
-        memory[cut] = left
-        return memory
+        """Record `left` as this exchange's residual for the elements `cut`; return the whole new residual.
+
+        An exchange may record several cuts. If `cut` is everything, `left` itself may be kept.
+        """
+        old, state = self.of(block, name), block.mixing_state
+        key = WAITS + name if self._world.open else name
+        if key not in state and cut == slice(None):
+            state[key] = left.to(old.dtype)
+            return state[key]
+        if key not in state:
+            state[key] = old.clone()
+        state[key][cut] = left
+        return state[key]
