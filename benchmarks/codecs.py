@@ -1,56 +1,88 @@
-"""The cost of each codec compared with the transfer time that it saves.
+"""The speed of each codec against a plain copy, and the transfer time that it saves.
 
     python benchmarks/codecs.py
 
-Encodes and decodes 4 MB of float32 in one thread. Prints MB/s of the dense tensor, then milliseconds for encoding,
-decoding, and transferring the payload at 10, 100 and 1000 Mbit/s. Figures are medians of thread CPU time, so other load
-on the machine does not affect them. Takes a few seconds.
+Encodes and decodes 16 MB of float32 in one thread, through `shoal.compress.parse`. Each call alternates with a copy of
+the same tensor; speeds are medians of the ratios of their thread CPU times, so 1.0 is memory speed. Also shown: the
+torch reference of the codecs that have fused kernels, a whole exchange with error feedback, and what loading the
+kernels costs. Takes half a minute.
 """
 
 from __future__ import annotations
 
+import math
 import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Callable
+from unittest import mock
 
 import torch
 from torch import Generator
 
 from shoal import compress
+from shoal.compress import _fused, rotated
 
-NAMES = ("none", "fp16", "int8/256", "int4/256", "top-k/0.01", "top-k/0.1", "random-k/0.01", "random-k/0.1", "sign")
-NUMEL = 1_000_000
-REPEATS = 9
-LINKS_MBIT = (10, 100, 1000)
+FUSED = ("int8/256", "int4/256", "top-k/0.01", "rotated/8", "rotated/4")
+OTHERS = ("none", "fp16", "random-k/0.01", "sign")
+SHAPE = (4096, 1024)
+REPEATS = 31
+LINK_BITS_PER_S = 100e6
+
+LOADING = """
+import time, torch
+from shoal import compress
+def private_mb():
+    return next(int(line.split()[1]) for line in open("/proc/self/status") if line.startswith("RssAnon")) / 1e3
+x, codec = torch.ones(1 << 16), compress.parse("int4")
+codec.decode(codec.encode(x[:999]), x[:999])
+before, began = private_mb(), time.process_time()
+codec.decode(codec.encode(x), x)
+print(f"{time.process_time() - began:.2f} s and {private_mb() - before:.0f} MB")
+"""
 
 
-def computed(act: Callable[[], object]) -> float:
-    """Median thread CPU seconds per call."""
-    times: list[float] = []
-    for _ in range(REPEATS + 1):
-        began = time.thread_time()
-        act()
-        times.append(time.thread_time() - began)
-    return statistics.median(times[1:])  # the first call meets cold caches
+def seconds(act: Callable[[], object]) -> float:
+    began = time.thread_time()
+    act()
+    return time.thread_time() - began
 
 
-def row(name: str) -> str:
-    codec, generator = compress.parse(name), Generator().manual_seed(0)
-    x = torch.randn(NUMEL, generator=generator)
+def row(name: str, label: str, x: torch.Tensor, repeats: int) -> str:
+    codec, generator, flat = compress.parse(name), Generator().manual_seed(0), x.view(-1)
+    carried, error, total = (torch.zeros_like(flat) for _ in range(3))
     packet = codec.encode(x, generator)
-    encode_s, decode_s = computed(lambda: codec.encode(x, generator)), computed(lambda: codec.decode(packet, x))
-    dense_mb, sent_bits = 4 * NUMEL / 1e6, 8 * packet.nbytes
-    figures = [dense_mb / encode_s, dense_mb / decode_s, packet.nbytes / 1e3, 1e3 * encode_s, 1e3 * decode_s]
-    transfers = [sent_bits / (mbit * 1e3) for mbit in LINKS_MBIT]
-    return f"{name:14}" + "".join(f"{figure:10.1f}" for figure in [*figures, *transfers])
+
+    def exchange() -> None:
+        compress.decode_into(codec, compress.encode_with_error(codec, flat, carried, error, generator), total, add=True)
+
+    speeds = []
+    for act in (lambda: codec.encode(x, generator), lambda: codec.decode(packet, x), exchange):
+        act()
+        speeds.append(statistics.median(seconds(x.clone) / seconds(act) for _ in range(repeats)))
+    transfer_ms = 8e3 * packet.nbytes / LINK_BITS_PER_S
+    return (
+        f"{label:22}"
+        + "".join(f"{speed:10.2f}" for speed in speeds)
+        + f"{packet.nbytes / 1e6:10.2f}{transfer_ms:14.0f}"
+    )
 
 
 def main() -> None:
     torch.set_num_threads(1)
-    heads = ["enc MB/s", "dec MB/s", "sent kB", "enc ms", "dec ms", *(f"{mbit}M ms" for mbit in LINKS_MBIT)]
-    print(f"{'codec':14}" + "".join(f"{head:>10}" for head in heads))
-    for name in NAMES:
-        print(row(name))
+    x = torch.randn(SHAPE, generator=Generator().manual_seed(0))
+    copy_s = statistics.median(seconds(x.clone) for _ in range(REPEATS))
+    print(f"a copy of {x.nbytes / 1e6:.1f} MB takes {1e3 * copy_s:.2f} ms: {x.nbytes / copy_s / 1e9:.1f} GB/s")
+    print(f"{'speed / copy':22}{'encode':>10}{'decode':>10}{'exchange':>10}{'sent MB':>10}{'ms at 100M':>14}")
+    for name in FUSED:
+        print(row(name, name, x, REPEATS))
+        with mock.patch.object(_fused, "LEAST", math.inf), mock.patch.object(rotated, "LEAST_FUSED", math.inf):
+            print(row(name, "  torch reference", x, 5))
+    for name in OTHERS:
+        print(row(name, name, x, 5))
+    loading = subprocess.run([sys.executable, "-c", LOADING], capture_output=True, text=True, check=True, timeout=300)
+    print(f"loading the compiled kernels in a new process takes {loading.stdout.strip()}")
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from types import ModuleType
 from typing import Literal
 
 import torch
@@ -12,7 +13,11 @@ from torch import Generator, Tensor
 from torch.nn import functional as F
 
 from shoal.compress._device import checked, uniform
-from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
+from shoal.compress._fused import kernels_for
+from shoal.compress._lossy import CodecOptions, Layout, Lossy, received, wide
+from shoal.compress._protocol import Packet
+
+_NEGATIVE, _TOO_LOW = "a negative scale", "an element below the lowest level {}"
 
 
 class Options(CodecOptions):
@@ -70,19 +75,67 @@ class Blockwise(Lossy):
 
     def pack(self, x: Tensor, generator: Generator | None) -> tuple[Tensor, ...]:
         """Raises: ValueError: rounding is random, and there is no generator."""
-        rows = self._rows(x.to(wide(x.dtype)))
+        x = x.to(wide(x.dtype))
+        if not self.unbiased and (kernels := kernels_for(x)):
+            return self._pack_fused(kernels, x, x[:0], x[:0])
+        quanta, scale = self._quantise(x, generator)
+        return self.to_bytes(quanta), scale
+
+    def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
+        out = parts[1].new_empty(numel)
+        if kernels := kernels_for(out):
+            return self._unpack_fused(kernels, parts, out, add=False).to(dtype)
+        return self._dequantise(self.from_bytes(parts[0], numel), parts[1], dtype)
+
+    def to_bytes(self, quanta: Tensor) -> Tensor:
+        """The packet's part for the int8 vector `quanta`, which it may overwrite."""
+        return quanta
+
+    def from_bytes(self, packed: Tensor, numel: int) -> Tensor:
+        """The inverse of `to_bytes`."""
+        return packed
+
+    def encode_with_error(self, x: Tensor, carried: Tensor, error: Tensor) -> Packet | None:
+        """`shoal.compress.encode_with_error` in one pass; None if no kernel applies."""
+        kernels = self.codes(x.numel(), x.dtype) and not self.unbiased and kernels_for(x, carried, error)
+        if not kernels or not x.shape == carried.shape == error.shape == (x.numel(),):
+            return None
+        return Packet(self._pack_fused(kernels, x.detach(), carried, error))
+
+    def decode_into(self, packet: Packet, out: Tensor, *, add: bool) -> bool:
+        """`shoal.compress.decode_into` in one pass; False if no kernel applies."""
+        if kernels := self.codes(out.numel(), out.dtype) and kernels_for(out):
+            parts = received(packet, self.layout(out.numel(), out.dtype), out.device)
+            self._unpack_fused(kernels, parts, out.view(-1), add=add)
+        return bool(kernels)
+
+    def _pack_fused(self, kernels: ModuleType, x: Tensor, carried: Tensor, error: Tensor) -> tuple[Tensor, Tensor]:
+        packed, scale = (x.new_empty(size, dtype=dtype) for dtype, size in self.layout(x.numel(), x.dtype))
+        block, codes = min(self.block, x.numel()), packed.view(torch.uint8).numpy()
+        kernels.quantise(x.numpy(), carried.numpy(), error.numpy(), block, self.levels, codes, scale.numpy())
+        return packed, scale
+
+    def _unpack_fused(self, kernels: ModuleType, parts: Sequence[Tensor], out: Tensor, *, add: bool) -> Tensor:
+        codes, scale = parts[0].contiguous().view(torch.uint8).numpy(), parts[1].contiguous().numpy()
+        if (scale < 0).any():
+            raise ValueError(_NEGATIVE)
+        if kernels.is_below_levels(codes, out.numel(), self.levels):
+            raise ValueError(_TOO_LOW.format(-self.levels))
+        kernels.dequantise(codes, scale, min(self.block, out.numel()), self.levels, out.numpy(), add)
+        return out
+
+    def _quantise(self, x: Tensor, generator: Generator | None) -> tuple[Tensor, Tensor]:
+        rows = self._rows(x)
         scale = rows.abs().amax(1)
         usable = torch.where(scale > 0, scale, torch.inf)  # for a zero or NaN block, x/inf is 0 or NaN
         exact = rows.div(usable[:, None]).mul_(self.levels)
         rounded = self._round_stochastically(exact, generator) if self.unbiased else exact.round_()
         return rounded.nan_to_num_(0.0).to(torch.int8).view(-1)[: x.numel()], scale
 
-    def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
-        q, scale = parts
-        too_low = (q.min() < -self.levels, f"an element below the lowest level {-self.levels}")
-        scale = checked(scale, ((scale < 0).any(), "a negative scale"), too_low)
+    def _dequantise(self, q: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
+        scale = checked(scale, ((scale < 0).any(), _NEGATIVE), (q.min() < -self.levels, _TOO_LOW.format(-self.levels)))
         rows = self._rows(q.to(wide(dtype))).div_(self.levels)
-        return rows.mul_(scale[:, None]).to(dtype).view(-1)[:numel]
+        return rows.mul_(scale[:, None]).to(dtype).view(-1)[: q.numel()]
 
     def _round_stochastically(self, exact: Tensor, generator: Generator | None) -> Tensor:
         if generator is None:

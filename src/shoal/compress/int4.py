@@ -9,10 +9,8 @@ Source: Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantiz
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
-from torch import Generator, Tensor
+from torch import Tensor
 
 from shoal.compress._blocks import Blockwise, Options
 
@@ -34,18 +32,15 @@ class Int4(Blockwise):
     def quanta(self, numel: int) -> tuple[torch.dtype, int]:
         return torch.uint8, (numel + 1) // 2
 
-    def pack(self, x: Tensor, generator: Generator | None) -> tuple[Tensor, ...]:
-        q, scale = super().pack(x, generator)
-        nibbles = q.add_(_NIBBLE).view(torch.uint8)
-        half = self.quanta(x.numel())[1]
+    def to_bytes(self, quanta: Tensor) -> Tensor:
+        nibbles = quanta.add_(_NIBBLE).view(torch.uint8)
+        half = self.quanta(quanta.numel())[1]
         pairs, high = nibbles[:half], nibbles[half:]
         pairs[: high.numel()] |= high << 4
-        return pairs.clone(), scale  # the clone frees the second half of the storage
+        return pairs.clone()  # the clone frees the second half of the storage
 
-    def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
-        pairs, scale = parts
-        nibbles = torch.cat([pairs & 15, pairs >> 4])[:numel]
-        return super().unpack((nibbles.view(torch.int8) - _NIBBLE, scale), numel, dtype)
+    def from_bytes(self, packed: Tensor, numel: int) -> Tensor:
+        return torch.cat([packed & 15, packed >> 4])[:numel].view(torch.int8) - _NIBBLE
 
 
 strategy = Int4

@@ -14,14 +14,17 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from functools import lru_cache
+from types import ModuleType
 from typing import Literal
 
+import numpy as np
 import torch
 from pydantic import Field
 from torch import Generator, Tensor
 from torch.nn import functional as F
 
 from shoal.compress._device import checked
+from shoal.compress._fused import kernels_for
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, received, wide
 from shoal.compress._protocol import Packet
 
@@ -31,6 +34,9 @@ Bits = Literal[8, 6, 4]
 GROUP = 64
 _HEADROOM = 16
 """A rotation can grow an element by less than this factor, so dividing by it first rules out an overflow."""
+LEAST_FUSED = 1 << 19
+"""The fewest elements that go to a kernel. Smaller activations cost too little, compared with the layers that compute
+them, to be worth the memory that Numba takes from a pipeline stage."""
 
 
 class Options(CodecOptions):
@@ -70,8 +76,14 @@ class Rotated(Lossy):
 
     def pack(self, x: Tensor, generator: Generator | None) -> tuple[Tensor, ...]:
         """`x` may also have several dimensions, the last of at least 64 channels."""
+        x = x.to(wide(x.dtype)).contiguous()
+        if kernels := _kernels_for(x, x.shape[-1]):
+            codes, scale = x.new_empty(x.numel(), dtype=torch.uint8), x.new_empty(x.numel() // GROUP)
+            factors = _rotation(GROUP, x.dtype, x.device)[:, 0] / _HEADROOM
+            kernels.rotate_and_quantise(x.view(-1).numpy(), factors.numpy(), self.levels, codes.numpy(), scale.numpy())
+            return _pack_bits(codes, self.bits), scale
         quanta, scales = [], []
-        for groups in _groups(x.to(wide(x.dtype)).reshape(-1, x.shape[-1])):
+        for groups in _groups(x.view(-1, x.shape[-1])):
             turned = _product(groups, _rotation(groups.shape[1], groups.dtype, x.device) / _HEADROOM)
             scale = turned.abs().amax(1, keepdim=True)
             turned.div_(scale).mul_(self.levels).round_().nan_to_num_(0.0)  # 0/0, and groups that are not finite
@@ -92,6 +104,12 @@ class Rotated(Lossy):
         quanta, scales = _unpack_bits(parts[0], self.bits)[:numel], parts[1]
         too_high = (quanta.max() > 2 * self.levels, f"an element above the highest level {self.levels}")
         scales = checked(scales, ((scales < 0).any(), "a negative scale"), too_high) / self.levels
+        largest = torch.finfo(dtype).max
+        if kernels := _kernels_for(whole := scales.new_empty(numel), width):
+            factors = _rotation(GROUP, scales.dtype, scales.device)[:, 0] * _HEADROOM
+            arrays = (t.contiguous().numpy() for t in (quanta, scales, factors))
+            kernels.dequantise_and_rotate(*arrays, self.levels, np.float32(largest), whole.numpy())
+            return whole.to(dtype).view(-1, width)
         quanta = quanta.to(scales.dtype).sub_(self.levels)
         tokens, columns = numel // width, []
         for channels, size in _sections(width):
@@ -100,8 +118,12 @@ class Rotated(Lossy):
             restored = _product(groups, _rotation(size, groups.dtype, groups.device).T * _HEADROOM)
             columns.append(restored.mul_(scale).view(tokens, channels))
         whole = columns[0] if len(columns) == 1 else torch.cat(columns, 1)
-        largest = torch.finfo(dtype).max
         return whole.clamp_(-largest, largest).to(dtype)  # a group that was not finite is NaN, which stays
+
+
+def _kernels_for(x: Tensor, width: int) -> ModuleType | None:
+    """The kernels know only whole groups."""
+    return None if width % GROUP else kernels_for(x, least=LEAST_FUSED)
 
 
 def _sections(width: int) -> list[tuple[int, int]]:
@@ -139,12 +161,14 @@ def _rotation(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 
 def _pack_bits(quanta: Tensor, bits: int) -> Tensor:
     """Whole quarters of the vector share bytes, not neighbours, which makes this a few vector operations."""
-    a, b, c, d = F.pad(quanta, (0, -quanta.numel() % 4)).view(4, -1)
+    if quanta.numel() % 4:
+        quanta = F.pad(quanta, (0, -quanta.numel() % 4))
+    a, b, c, d = quanta.view(4, -1)
     if bits == 4:
         return torch.cat([a | c << 4, b | d << 4])
     if bits == 6:
         return torch.cat([a | d << 6, b | d >> 2 << 6, c | d >> 4 << 6])
-    return torch.cat([a, b, c, d])
+    return quanta
 
 
 def _unpack_bits(packed: Tensor, bits: int) -> Tensor:

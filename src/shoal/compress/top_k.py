@@ -11,14 +11,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from types import ModuleType
 from typing import Literal
 
+import numpy as np
 import torch
 from pydantic import Field
 from torch import Generator, Tensor
 
 from shoal.compress._bits import pack_bits, unpack_bits
 from shoal.compress._device import at_hand, checked
+from shoal.compress._fused import kernels_for
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, kept, received
 from shoal.compress._protocol import Packet
 from shoal.compress.fp16 import Fp16
@@ -27,6 +30,7 @@ from shoal.compress.none import Dense
 from shoal.utils.units import Share
 
 _STRIDE = 64  # sampling stride for estimating the top-k threshold
+_SAMPLED_ABOVE = 256  # a sample with this many of the kept elements is precise enough
 _MIN_TO_SAMPLE = 1 << 14
 Values = Literal["same", "fp16", "int8"]
 
@@ -73,6 +77,17 @@ class TopK(Lossy):
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
         return self._decode_kept(parts, numel, dtype)[0]
 
+    def decode_into(self, packet: Packet, out: Tensor, *, add: bool) -> bool:
+        """`shoal.compress.decode_into` without a dense copy; False if all elements are sent."""
+        numel, dtype = out.numel(), out.dtype
+        if self.sent(numel, dtype) == numel or not out.is_contiguous():
+            return False
+        values, index = self._kept(received(packet, self.layout(numel, dtype), out.device), numel, dtype)
+        assert index is not None
+        flat = out.view(-1)
+        flat.index_add_(0, index, values) if add else flat.zero_().index_copy_(0, index, values)
+        return True
+
     def encode_sparse(self, x: Tensor) -> tuple[Packet, Tensor | None]:
         """`encode`, also returning the ascending indices of the kept elements; None if all are kept."""
         flat = x.detach().reshape(-1)
@@ -103,14 +118,18 @@ class TopK(Lossy):
 
     def _decode_kept(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor | None]:
         """The decoded vector and the indices of its kept elements; None if all are kept."""
+        found, index = self._kept(parts, numel, dtype)
+        return found if index is None else found.new_zeros(numel).index_copy_(0, index, found), index
+
+    def _kept(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor | None]:
+        """The kept values and their indices; None if all are kept."""
         k = kept(self.ratio, numel)
         values = parts[: len(_layout(self.values, k, dtype))]
         found = self.values.decode(Packet(tuple(values)), torch.empty(k, dtype=dtype, device=parts[0].device))
         if k == numel:
             return found, None
         index, fault = _decode_positions(parts[-1], numel, k)
-        found = checked(found, fault)
-        return found.new_zeros(numel).index_copy_(0, index, found), index
+        return checked(found, fault), index
 
     def sent(self, numel: int, dtype: torch.dtype) -> int:
         """How many of `numel` elements a packet carries."""
@@ -157,6 +176,8 @@ def _decode_positions(part: Tensor, numel: int, k: int) -> tuple[Tensor, tuple[T
 
 def largest(x: Tensor, k: int) -> Tensor:
     """Ascending indices of the `k` largest magnitudes of vector `x`, 1 ≤ k ≤ numel. Ties go to the lowest index."""
+    if (kernels := kernels_for(x)) and (found := _largest_in_one_pass(kernels, x, k)) is not None:
+        return found
     magnitude = x.abs().nan_to_num_(torch.inf, torch.inf)
     if not at_hand(x):
         return magnitude.sort(stable=True, descending=True).indices[:k].sort().values
@@ -171,6 +192,29 @@ def largest(x: Tensor, k: int) -> Tensor:
     return index[keep]
 
 
+def _largest_in_one_pass(kernels: ModuleType, x: Tensor, k: int) -> Tensor | None:
+    """`largest`, comparing the bits of magnitudes. None if the sampled threshold admits too few or too many."""
+    bits = x.view(torch.int32).numpy()
+    stride = max(_STRIDE, k // _SAMPLED_ABOVE) | 1  # odd, so that it does not follow one column of a matrix
+    sample = np.minimum(bits[::stride] & 0x7FFFFFFF, 0x7F800000)
+    rank = _rank_in_sample(k / stride, sample.size)
+    room = min(bits.size, 2 * rank * stride) + 32
+    index, magnitudes = np.empty(room, np.int64), np.empty(room, np.int32)
+    found = kernels.at_least(bits, int(np.partition(sample, -rank)[-rank]), index, magnitudes)
+    if found < k:
+        return None
+    index, magnitudes = index[:found], magnitudes[:found]
+    threshold = np.partition(magnitudes, -k)[-k]
+    keep = magnitudes > threshold
+    keep[np.flatnonzero(magnitudes == threshold)[: k - np.count_nonzero(keep)]] = True
+    return torch.from_numpy(index[keep])
+
+
+def _rank_in_sample(expected: float, size: int) -> int:
+    """A rank that four standard deviations separate from the `expected` number of kept elements in a sample."""
+    return min(size, round(expected + 4 * math.sqrt(expected)) + 4)
+
+
 def _candidates(magnitude: Tensor, k: int) -> Tensor:
     """Ascending indices that include the `k` largest elements and their ties.
 
@@ -178,8 +222,8 @@ def _candidates(magnitude: Tensor, k: int) -> Tensor:
     """
     numel = magnitude.numel()
     if numel >= _MIN_TO_SAMPLE:
-        sample, share = magnitude[::_STRIDE], k / _STRIDE
-        rank = min(sample.numel(), round(share + 4 * math.sqrt(share)) + 4)
+        sample = magnitude[::_STRIDE]
+        rank = _rank_in_sample(k / _STRIDE, sample.numel())
         index = (magnitude >= sample.topk(rank).values[-1]).nonzero().view(-1)
         if index.numel() >= k:
             return index

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated, Self
 
 import torch
 from pydantic import AfterValidator, Field, model_validator
 from torch import Tensor
 
-from shoal.compress import Codec, Packet, parse
+from shoal.compress import Codec, Packet, decode_into, encode_with_error, parse
 from shoal.core.encoded import encode
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, World, only_bytes
@@ -88,7 +90,15 @@ class Coded:
         Args:
             part: identifies the chunk, if `x` is not the whole bucket.
         """
-        return encode(self.codec, x, self.world.rng("codec", self.world.me, t, *block.key, *part))
+        return encode(self.codec, x, self._generator(block, t, part))
+
+    def pack_with_error(self, block: Block, x: Tensor, carried: Tensor, error: Tensor, t: int, *part: int) -> Payload:
+        """`pack_any` of `x` + `carried`; `error` receives what the payload lacks of that sum."""
+        packet = encode_with_error(self.codec, x, carried, error, self._generator(block, t, part))
+        return Payload(packet.parts, packet.nbytes, self.codec.name)
+
+    def _generator(self, block: Block, t: int, part: tuple[int, ...]) -> torch.Generator:
+        return self.world.rng("codec", self.world.me, t, *block.key, *part)
 
     def size(self, numel: int, dtype: torch.dtype) -> Payload:
         """A payload of the size that `pack` produces, without values, for timing-only simulation."""
@@ -96,7 +106,7 @@ class Coded:
 
     def unpack(self, body: Payload, like: Tensor) -> Tensor:
         """Decode this worker's own payload exactly as its receivers do; call it inside a computation."""
-        return self.codec.decode(Packet(tuple(part.to(like.device) for part in body.tensors)), like)
+        return self.codec.decode(_packet(body, like), like)
 
     def unpack_from(self, message: Message, like: Tensor, *, finite_only: bool = True) -> Tensor:
         """The vector of a message; call it inside a computation.
@@ -104,13 +114,27 @@ class Coded:
         Raises:
             BadMessage: it is in another codec, cannot be decoded, or is not finite.
         """
-        body, tag = message.body, message.tag
-        try:
-            if body.codec != self.codec.name:
-                raise ValueError(f"in codec {body.codec}, expected {self.codec.name}")
-            got = self.unpack(body, like)
+        with self._checked(message):
+            got = self.unpack(message.body, like)
             if finite_only and not finite(got):
                 raise ValueError("not finite")
+        return got
+
+    def unpack_into(self, message: Message, out: Tensor, *, add: bool = False) -> None:
+        """Write the vector of a message to `out`, or add it. It may be non-finite; other errors as `unpack_from`."""
+        with self._checked(message):
+            decode_into(self.codec, _packet(message.body, out), out, add=add)
+
+    @contextmanager
+    def _checked(self, message: Message) -> Iterator[None]:
+        tag = message.tag
+        try:
+            if message.body.codec != self.codec.name:
+                raise ValueError(f"in codec {message.body.codec}, expected {self.codec.name}")
+            yield
         except ValueError as error:
             raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: {error}") from error
-        return got
+
+
+def _packet(body: Payload, like: Tensor) -> Packet:
+    return Packet(tuple(part.to(like.device) for part in body.tensors))

@@ -234,14 +234,16 @@ class CodedSum:
             peers = self._spares.contributors(block)
             self._reassign_residual(block, chunks(block.numel, len(peers))[peers.index(self._world.me)])
         self._reassigned.add(block.key)
-        wanted = vector + self._residuals.of(block, WORKER) if self._feedback else vector
-        bodies = [[self._coded.pack_any(block, wanted[cut], t, 0, k) for k, cut in enumerate(piece)] for piece in cuts]
         if self._feedback:
-            left = torch.empty_like(wanted)
-            for piece, packed in zip(cuts, bodies, strict=True):
-                for cut, body in zip(piece, packed, strict=True):
-                    torch.sub(wanted[cut], self._coded.unpack(body, wanted[cut]), out=left[cut])
+            carried, left, pack = (
+                self._residuals.of(block, WORKER),
+                torch.empty_like(vector),
+                self._coded.pack_with_error,
+            )
+            bodies = [[pack(block, vector[c], carried[c], left[c], t, 0, k) for k, c in enumerate(row)] for row in cuts]
             self._keep_residual(block, WORKER, slice(None), left)
+        else:
+            bodies = [[self._coded.pack_any(block, vector[c], t, 0, k) for k, c in enumerate(row)] for row in cuts]
         return [[_with_tail(body, tail.clone()) for body in piece] for piece, tail in zip(bodies, tails, strict=True)]
 
     def _add(self, block: Block, tail: Tensor, t: int, cut: slice, parts: Sequence[Message]) -> Payload:
@@ -251,7 +253,8 @@ class CodedSum:
         self._accumulate(total, tail, parts)
         body = self._coded.pack_any(block, total, t, 1)
         if self._feedback:
-            self._keep_residual(block, SERVER, cut, total - self._coded.unpack(body, like))
+            decoded = self._coded.unpack(body, like)
+            self._keep_residual(block, SERVER, cut, torch.sub(total, decoded, out=decoded))
         return body
 
     def _accumulate(self, total: Tensor, tail: Tensor, parts: Sequence[Message]) -> None:
@@ -261,7 +264,7 @@ class CodedSum:
             *parts_of_it, last = message.body.tensors or (tail,)
             body = Payload(tuple(parts_of_it), message.body.nbytes, message.body.codec)
             tails.add_(Message(message.source, message.tag, dense(last)).one(tail, finite=False))
-            total.add_(self._coded.unpack_from(Message(message.source, message.tag, body), total, finite_only=False))
+            self._coded.unpack_into(Message(message.source, message.tag, body), total, add=True)
         tail.copy_(tails)
 
     def _write(
@@ -269,7 +272,7 @@ class CodedSum:
     ) -> None:
         for piece, totals in zip(cuts, sums, strict=True):
             for cut, total in zip(piece, totals, strict=True):
-                vector[cut] = self._coded.unpack_from(total, vector[cut], finite_only=False)
+                self._coded.unpack_into(total, vector[cut])
         self._clean(block, vector)
 
     def _reassign_residual(self, block: Block, mine: slice) -> None:
