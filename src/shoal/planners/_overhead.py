@@ -24,6 +24,8 @@ TORCH_BYTES = 300e6
 """Private memory of a worker process: Python, torch with the buffers of its kernels, Shoal and the data."""
 TRANSFORMERS_BYTES = 100e6
 """What transformers, peft and a tokenizer add."""
+KERNEL_BYTES = 50e6
+"""What Numba adds to a CPU worker that compresses gradients."""
 CONTEXT_BYTES = 600e6
 """On a GPU: the CUDA context, loaded kernels and the workspaces of cuBLAS."""
 DRIVER_BYTES = 700e6
@@ -94,8 +96,10 @@ def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: floa
     item = float(loading.DTYPES[job.run.precision].itemsize)
     traits = [mixing.traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
     cpu_slack = CPU_SLACK if mapped_share is None else max(GPU_SLACK, WHOLE_CPU_SLACK * (1.0 - mapped_share))
+    compresses = any(getattr(part.options.get("mixing"), "codec", "none") != "none" for part in job.by_mixing)
+    kernels = KERNEL_BYTES if compresses else 0.0
     return Overhead(
-        process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0),
+        process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0) + kernels,
         context_bytes=CONTEXT_BYTES,
         driver_bytes=DRIVER_BYTES,
         slack=cpu_slack if any(device.kind == "cpu" for device in cluster.devices) else GPU_SLACK,
