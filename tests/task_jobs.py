@@ -238,6 +238,7 @@ CASES = {
     "text pairs": Case("bert", "classification", _texts(PAIRS), PAIRS),
     "texts for a decoder": Case("llama", "classification", _texts(FILMS), FILMS),
     "images": Case("vit", "image-classification", _images),
+    "convolutions": Case("resnet", "image-classification", _images),
     "masked": Case("bert", "masked-lm", _masked, [{"text": film["text"]} for film in FILMS]),
     "t5": Case("t5", "seq2seq", _answers, QUESTIONS),
     "bart": Case("bart", "seq2seq", _answers, QUESTIONS),

@@ -28,7 +28,8 @@ def combinations() -> list[Any]:
     whole = {"texts": "none", "images": "lora", "masked": "lora", "t5": "none", "dpo": "lora"}
     chosen = {(name, "even", stages.get(name, "lora")) for name in CASES}
     chosen |= {(name, "data-parallel", adapt) for name, adapt in whole.items()}
-    possible = [each for each in every if each[::2] != ("dpo", "none")]
+    impossible = (("dpo", "none"), ("convolutions", "none"))  # batch statistics depend on the micro-batches
+    possible = [each for each in every if each[::2] not in impossible]
     return [pytest.param(*each, marks=() if each in chosen else pytest.mark.slow) for each in possible]
 
 

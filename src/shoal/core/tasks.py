@@ -132,6 +132,8 @@ def before_adapting(job: Job, model: nn.Module) -> list[str]:
     """Prepare `model` for its adapter, and return the paths of the modules that train in full beside it."""
     if (task := task_of(job)) == "dpo":
         remove_dropout(model)
+    if task in heads.CLASSIFIERS:
+        heads.freeze_statistics(model)
     fresh = job.model.fresh if job.model.kernels != "legacy" else None  # earlier versions froze them
     return heads.trained_whole(model, classifier=task in heads.CLASSIFIERS, fresh=fresh or ())
 

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
+from shoal.models.swapping import swap
 from shoal.utils import placeholders
 
 T = TypeVar("T")
@@ -72,19 +73,38 @@ def replaced(model: Any, task: str | None, unexpected: Collection[str]) -> list[
 def trained_whole(model: nn.Module, *, classifier: bool, fresh: Sequence[str]) -> list[str]:
     """Paths of the modules that train beside an adapter and are saved with it. Their weights are loaded.
 
-    These are the modules with `fresh` parameters, and a classifier's head and batch normalisation, whose statistics
-    change in training.
+    These are a classifier's head and the modules with `fresh` parameters.
     """
     paths = _head(model) if classifier else []
     for path, module in model.named_modules():
         own = [f"{path}.{name}" for name, _ in module.named_parameters(recurse=False)]
         new = any(fnmatchcase(name, pattern) for name in own for pattern in fresh)
-        changes = classifier and getattr(module, "track_running_stats", False)
-        if path and (new or changes) and not any(f"{path}.".startswith(f"{outer}.") for outer in paths):
+        if path and new and not any(f"{path}.".startswith(f"{outer}.") for outer in paths):
             paths.append(path)
     loaded = {p for path in paths for p in model.get_submodule(path).parameters() if placeholders.is_placeholder(p)}
     placeholders.replace(model, lambda p: _loaded(p) if p in loaded else p)
     return paths
+
+
+def freeze_statistics(model: nn.Module) -> None:
+    """Keep batch normalisation in evaluation mode: an adapter is saved without the running statistics."""
+    for module in model.modules():
+        if getattr(module, "track_running_stats", False):
+            swap(module.eval(), _Evaluating)
+
+
+class _Evaluating(nn.Module):
+    def train(self, mode: bool = True) -> Any:
+        return super().train(False)
+
+
+def convolutions(model: nn.Module, head: Sequence[str]) -> list[str]:
+    """The default targets of an adapter where the only linear layers are in the `head`, as in ResNet; else empty."""
+    inside = tuple(f"{path}." for path in head)
+    body = {path: module for path, module in model.named_modules() if not f"{path}.".startswith(inside)}
+    if any(isinstance(module, nn.Linear) for module in body.values()):
+        return []
+    return [path for path, module in body.items() if isinstance(module, nn.Conv2d) and module.groups == 1]
 
 
 def _loaded(placeholder: nn.Parameter) -> nn.Parameter:

@@ -20,7 +20,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
-from shoal.models import adapter_files, lora_targets, vocabulary
+from shoal.models import adapter_files, heads, lora_targets, vocabulary
 from shoal.utils.tensors import mark_base_weight
 from shoal.utils.torch_private import is_fake
 
@@ -68,7 +68,7 @@ def adapt(
         settings: dict[str, Any] = {
             "r": rank,
             "lora_alpha": alpha,
-            "target_modules": list(targets or ()) or "all-linear",
+            "target_modules": list(targets or ()) or heads.convolutions(model, whole) or "all-linear",
         }
         settings["exclude_modules"] = None if targets else lora_targets.excluded(model)
     else:
