@@ -259,7 +259,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     Returns:
         Whether synchronisation is unchanged. Options of two different algorithms are not compared.
     """
-    saved = with_implied(saved)
+    saved = {**with_implied(saved), "run": saved.get("run", {})}  # the state depends on no other key of that table
     before, after = saved.get("mixing", {}), now.get("mixing", {})
     name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
     if before.get("name") != name and traits_of(name, None).owns_optimizer:
