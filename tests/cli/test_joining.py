@@ -28,6 +28,7 @@ import ctypes, os, sys
 libc = ctypes.CDLL(None, use_errno=True)
 assert not libc.setns(os.open(sys.argv[1], os.O_RDONLY), {flag}), os.strerror(ctypes.get_errno())
 sys.argv[1:] = sys.argv[2:]
+{prelude}
 from shoal.cli.main import main
 main()
 """
@@ -60,8 +61,15 @@ class Machine:
             f"XDG_{name}_HOME": str(home / name.lower()) for name in ("CONFIG", "CACHE", "STATE")
         }
 
-    def start(self, *words: object) -> Program:
-        argv = [sys.executable, "-c", INSIDE.format(flag=CLONE_NEWNET), self._network, *map(str, words)]
+    def start(self, *words: object, prelude: str = "") -> Program:
+        """Start a command, after the Python statements in `prelude`."""
+        argv = [
+            sys.executable,
+            "-c",
+            INSIDE.format(flag=CLONE_NEWNET, prelude=prelude),
+            self._network,
+            *map(str, words),
+        ]
         return Program(argv, cwd=self.home, environment=self.environment)
 
     def run(self, *words: object) -> str:

@@ -123,6 +123,11 @@ def use_only(text: str, *, key: str) -> None:
     os.environ[CHOICE] = text
 
 
+def allow_cpu_fallback() -> None:
+    """Let the CPU compute the operators that MPS lacks. Call it before torch is loaded."""
+    os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")
+
+
 def describe(kind: str, index: int) -> GpuInfo:
     """What torch knows about one of its GPUs."""
     import torch

@@ -23,7 +23,7 @@ GROWTH_STEPS = 2000
 class LossScale:
     """The loss is multiplied by `value`, which has been in use `since` this step."""
 
-    value: float = INITIAL
+    value: float
     since: int = 0
 
     def after(self, t: int, *, overflowed: bool) -> LossScale:
@@ -34,5 +34,5 @@ class LossScale:
 
 
 def newest(scales: Iterable[LossScale]) -> LossScale:
-    """The one that changed last; of several, the smallest."""
-    return max(scales, key=lambda scale: (scale.since, -scale.value), default=LossScale())
+    """The one that changed last; of several, the smallest; of none, the initial scale."""
+    return max(scales, key=lambda scale: (scale.since, -scale.value), default=LossScale(INITIAL))

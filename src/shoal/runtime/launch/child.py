@@ -14,6 +14,7 @@ import signal
 
 from shoal.runtime.launch.heap import reserve_less
 from shoal.runtime.launch.signals import FROM_SYSTEM
+from shoal.utils.devices import allow_cpu_fallback
 
 _asked: list[int] = []
 if __name__ == "__main__":
@@ -22,6 +23,7 @@ if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher forwards Ctrl-C
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FROM_SYSTEM)
     reserve_less()  # a worker that was not forked does not inherit it
+    allow_cpu_fallback()
 
 import os
 import sys

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 
 from shoal.errors import PeerError, ShoalError
 from shoal.runtime.worker import Outcome, Report
+from shoal.utils.gpu import is_out_of_memory
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +44,9 @@ _KINDS = {kind.__name__.lower(): kind for kind in (Report, Outcome, Failure)}
 def failure(peer: str, error: BaseException) -> Failure:
     """Describe `error`, raised in `peer`, as a `Failure`."""
     text = " ".join(str(error).split())
+    if is_out_of_memory(error):
+        fix = "lower batch.micro, set plan.recompute = true, or close other programs that use the GPU"
+        return Failure(peer=peer, text=f"the GPU is out of memory: {fix} ({text[:200]})", code="crash", exit_status=1)
     if not isinstance(error, ShoalError):
         return Failure(peer=peer, text=f"{type(error).__name__}: {text}", code="crash", exit_status=1)
     lost, step = (error.peer, error.step) if isinstance(error, PeerError) else (None, None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import resource
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -52,6 +54,8 @@ class PeakMemory:
 
 def resident(*, most: bool = False) -> int:
     """This process's resident bytes, or their peak if `most`; 0 if the system does not report them."""
+    if sys.platform == "darwin":  # it reports only the peak, in bytes
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with suppress(OSError, ValueError, IndexError, StopIteration):
         wanted = "VmHWM:" if most else "VmRSS:"
         lines = Path("/proc/self/status").read_text(encoding="ascii", errors="replace").splitlines()

@@ -63,7 +63,8 @@ class Tunnel:
         host = "127.0.0.1" if host == "0.0.0.0" else host
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        with suppress(OSError):  # Linux grants what it can; macOS may refuse
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         self._socket.bind((host, 0))
         self._socket.connect((host, port))
         self.place = "{}:{}".format(*self._socket.getsockname())
