@@ -1,0 +1,213 @@
+"""An accelerator without hardware: torch's PrivateUse1 backend, written in Python over host memory.
+
+    python -m gpu.stand_in train job.toml    # the command `shoal train job.toml` on a machine that has one
+
+Shoal finds it through `torch.accelerator`, like any other. It computes with the CPU's kernels, and is as strict as the
+strictest real device: it refuses host operands, host generators and float64, has neither streams nor pinned memory, and
+refuses operators from threads that do not take turns. A backend cannot be unregistered, so it needs its own process.
+
+Environment: ``STAND_IN_WRONG`` names an operator whose result is 10 % too large, and ``STAND_IN_MISSING`` one without a
+kernel. With ``STAND_IN_BFLOAT16=0`` the device does not claim native bfloat16.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+import threading
+from collections import Counter
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, UntypedStorage
+from torch.utils import _pytree as pytree
+from torch.utils import backend_registration
+
+from shoal.utils import gpu
+
+KIND = "standin"
+MEMORY_BYTES = 8 << 30
+LOWERED = {"linear", "mm", "bmm", "matmul", "addmm", "baddbmm", "conv1d", "conv2d", "scaled_dot_product_attention"}
+WIDENED = {"cross_entropy_loss", "nll_loss", "mse_loss"}
+"""Operators that autocast runs in 16 bits, and in float32, as it does on a CPU."""
+INDEXING = {"index", "index_put_", "_index_put_impl_"}
+"""Their indices, the second argument, may be on the host."""
+TRANSFERS = {"copy_", "empty", "empty_strided"}
+"""`torch.tensor` calls these past all dispatch modes."""
+
+calls = Counter[str]()
+"""Operator → how often it ran. "read" counts the transfers to the host, each of which waits for a real GPU."""
+
+_C: Any = torch._C
+_aten = torch.ops.aten
+_CPU_KEYS = _C.DispatchKeySet(_C.DispatchKey.CPU)
+_DLPACK_DEVICE_OFFSET, _DLPACK_EXTENSION = 8, 12
+_libraries: list[torch.library.Library] = []  # their kernels last as long as they do
+
+
+class _Backend(backend_registration._DummyBackendModule):
+    """``torch.standin``. Random operators draw from the CPU's default generator."""
+
+    def get_device_properties(self, index: int) -> SimpleNamespace:
+        bfloat16 = os.environ.get("STAND_IN_BFLOAT16") != "0"
+        return SimpleNamespace(name="Stand-in", total_memory=MEMORY_BYTES, has_bfloat16_conversions=bfloat16)
+
+    def get_amp_supported_dtype(self) -> list[torch.dtype]:
+        return [torch.bfloat16, torch.float16]
+
+    def get_rng_state(self, device: object = None) -> Tensor:
+        return torch.get_rng_state()
+
+    def set_rng_state(self, state: Tensor, device: object = None) -> None:
+        torch.set_rng_state(state)
+
+    def manual_seed(self, seed: int) -> None:
+        torch.default_generator.manual_seed(seed)
+
+    def synchronize(self, device: object = None) -> None:
+        pass
+
+
+def _is_here(value: object) -> bool:
+    return isinstance(value, Tensor) and value.device.type == KIND
+
+
+def _storage_over(host: UntypedStorage) -> UntypedStorage:
+    storage = _C._construct_storage_from_data_pointer(host.data_ptr(), torch.device(KIND, 0), host.nbytes())
+    storage.host, storage.evicted = host, False
+    return storage
+
+
+def _point(tensor: Tensor, at: Tensor) -> Tensor:
+    """Make the device's `tensor` an alias of the host tensor `at`."""
+    where = _storage_over(at.untyped_storage()), at.storage_offset(), at.shape, at.stride()
+    _aten.set_.source_Storage_storage_offset.redispatch(_CPU_KEYS, tensor, *where)
+    return tensor
+
+
+def _on_device(host: Tensor) -> Tensor:
+    """Only DLPack gives a plain tensor of a device that has no allocator."""
+    if host.dtype in (torch.float64, torch.complex128):
+        raise TypeError("the stand-in has no float64")
+    capsule = _C._to_dlpack(torch.empty(1, dtype=host.dtype))
+    pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
+    address = pointer(("PyCapsule_GetPointer", ctypes.pythonapi))(capsule, b"dltensor")
+    ctypes.c_int.from_address(address + _DLPACK_DEVICE_OFFSET).value = _DLPACK_EXTENSION
+    return _point(_C._from_dlpack(capsule), host)
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    storage: Any = tensor.untyped_storage()
+    if storage.evicted:
+        raise RuntimeError("the memory of this tensor has been freed")
+    return torch.empty(0, dtype=tensor.dtype).set_(storage.host, tensor.storage_offset(), tensor.shape, tensor.stride())
+
+
+def _check(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    if name == os.environ.get("STAND_IN_MISSING"):
+        raise RuntimeError("no kernel image is available for execution on the device")
+    if name in TRANSFERS:
+        return
+    if threading.current_thread() is not threading.main_thread() and not gpu._TURN._is_owned():  # type: ignore
+        raise RuntimeError(f"{name} was called out of turn, by {threading.current_thread().name}")
+    operands = (args[0], args[2:]) if name in INDEXING else (args, kwargs)
+    for value in pytree.tree_leaves(operands):
+        if isinstance(value, torch.Generator) or (isinstance(value, Tensor) and value.ndim and not _is_here(value)):
+            raise RuntimeError(f"{name} got a {type(value).__name__} of the host")
+
+
+def _kernel(op: Any, *args: Any, **kwargs: Any) -> Any:
+    """Run `op` on host aliases of its arguments."""
+    name = op.overloadpacket.__name__
+    _check(name, args, kwargs)
+    calls[name] += 1
+    calls["read"] += name == "_local_scalar_dense" or (name == "copy_" and not _is_here(args[0]))
+    originals: dict[int, Tensor] = {}
+
+    def lower(value: Any) -> Any:
+        if not _is_here(value):
+            return torch.device("cpu") if isinstance(value, torch.device) else value
+        alias = _on_host(value)
+        originals[id(alias)] = value
+        return alias
+
+    def lift(result: Tensor) -> Tensor:
+        if name == os.environ.get("STAND_IN_WRONG") and result.is_floating_point():
+            result.mul_(1.1)
+        if (original := originals.get(id(result))) is None:
+            return result if name == "copy_" else _on_device(result)
+        return original if original.shape == result.shape else _point(original, result)
+
+    args, kwargs = pytree.tree_map(lower, (args, kwargs))
+    pairs = zip(op._schema.arguments, args, strict=False)
+    has_numbers = any(str(formal.type) == "Tensor" and not isinstance(value, Tensor) for formal, value in pairs)
+    return pytree.tree_map_only(Tensor, lift, (op.overloadpacket if has_numbers else op)(*args, **kwargs))
+
+
+def _autocast(op: Any, lowered: bool, *args: Any, **kwargs: Any) -> Any:
+    dtype = torch.get_autocast_dtype(KIND) if lowered else torch.float32
+    with _C._ExcludeDispatchKeyGuard(_C.DispatchKeySet(_C.DispatchKey.AutocastPrivateUse1)):
+        args, kwargs = pytree.tree_map_only(
+            Tensor, lambda x: x.to(dtype) if x.is_floating_point() else x, (args, kwargs)
+        )
+        return op(*args, **kwargs)
+
+
+def _register_kernels() -> None:
+    kernels, fallbacks = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
+    _libraries.extend([kernels, fallbacks])
+    for qualified in _C._dispatch_get_all_op_names():
+        space, _, full = qualified.partition("::")
+        name, _, overload = full.partition(".")
+        has = partial(_C._dispatch_has_kernel_for_dispatch_key, qualified)
+        computes = has("CPU") or full in ("copy_", "convolution", "convolution_backward")
+        if space == "aten" and computes and not has("CompositeImplicitAutograd") and name != "_fused_sdp_choice":
+            op = getattr(getattr(_aten, name), overload or "default")
+            only_metadata = op.is_view or name == "set_"
+            kernels.impl(
+                op, partial(op.redispatch, _CPU_KEYS) if only_metadata else partial(_kernel, op), "PrivateUse1"
+            )
+    kernels.impl("_copy_from", lambda source, to, *_: _kernel(_aten.copy_.default, to, source), "PrivateUse1")
+    for key in ("PrivateUse1", "AutogradPrivateUse1"):  # allows `parameter.data = …` across devices
+        kernels.impl("_has_compatible_shallow_copy_type", lambda one, other: True, key)
+    fallbacks.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
+    for name in LOWERED | WIDENED:
+        kernels.impl(name, partial(_autocast, getattr(_aten, name).default, name in LOWERED), "AutocastPrivateUse1")
+
+
+def _replace_what_needs_an_allocator() -> None:
+    resize, clone, backward = UntypedStorage.resize_, UntypedStorage.clone, torch.autograd._engine_run_backward
+
+    def resized(storage: Any, nbytes: int) -> Any:
+        if storage.device.type != KIND:
+            return resize(storage, nbytes)
+        storage.evicted = not nbytes
+        return storage
+
+    def cloned(storage: Any) -> Any:
+        return _storage_over(clone(storage.host)) if storage.device.type == KIND else clone(storage)
+
+    def on_this_thread(*args: Any, **kwargs: Any) -> Any:  # autograd's device threads need streams
+        with torch.autograd.set_multithreading_enabled(False):
+            return backward(*args, **kwargs)
+
+    UntypedStorage.resize_, UntypedStorage.clone = resized, cloned  # type: ignore
+    torch.autograd._engine_run_backward = on_this_thread  # type: ignore
+
+
+def install() -> torch.device:
+    """Give this process, and those forked from it, the device."""
+    backend_registration._setup_privateuseone_for_python_backend(KIND, _Backend())
+    _register_kernels()
+    _replace_what_needs_an_allocator()
+    return torch.device(KIND, 0)
+
+
+if __name__ == "__main__":
+    from shoal.utils.imports import run_module
+
+    install()
+    run_module([sys.executable, "-m", "shoal", *sys.argv[1:]])

@@ -1,0 +1,207 @@
+"""Whole jobs, through the commands that a user types, on the accelerator of `gpu.stand_in`."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import forks
+from cli.test_joining import Machine, machines, node_a, started, until
+from miniatures import miniature
+from shoal import cluster as clusters
+from shoal.job import load
+from shoal.planners import planning
+from shoal.runtime.launch.logs import read_events
+from shoal.runtime.worker import Report
+from shoal.simulation.jobs import rehearse
+from soak import some
+
+pytestmark = pytest.mark.system
+
+__all__ = ["machines", "node_a", "started"]
+
+JOB = """
+name = "job"
+model.args = { vocab = 256, layers = 2, width = 128, heads = 2 }
+data = { source = "files", files = ["text.txt"], sequence = 16, tokenizer = "bytes" }
+batch = { size = 4, micro = 2 }
+optimizer = { lr = 3e-3, clip = 1.0 }
+run = { steps = 4, eval_batches = 1, threads = 1, sample = 4 }
+"""
+INSTALL = "from gpu import stand_in; stand_in.install()"
+LLAMA = 'model={pretrained="llama", adapt={name="lora", frozen="nf4"}}'
+FLOAT32 = 'run.precision="float32"'
+PIPELINE = 'plan.name="even"'
+
+
+@pytest.fixture(autouse=True)
+def _all_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("SHOAL_DEVICE", raising=False)
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    model: Any = miniature("llama", vocab=256, hidden_size=128, intermediate_size=256)
+    model.save_pretrained(tmp_path / "llama")
+    (tmp_path / "text.txt").write_text("".join(f"line {n}: {n * n % 97} fish in a shoal\n" for n in range(200)))
+    (tmp_path / "job.toml").write_text(JOB)
+    return tmp_path
+
+
+def shoal(home: Path, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run a command. What the launcher imports before it forks, the workers need not import."""
+    imports = "import peft, transformers.models.llama.modeling_llama" if LLAMA in words else ""
+    program = f"{imports}\n{INSTALL}\nfrom shoal.cli.main import main; main()"
+    return forks.run(
+        [sys.executable, "-c", program, *words], cwd=home, environment=os.environ | environment, timeout=400
+    )
+
+
+def train(home: Path, settings: Sequence[str], *words: str, **environment: str) -> float:
+    """The held-out loss of two workers that share the device."""
+    sets = [word for setting in settings for word in ("--set", setting)]
+    ran = shoal(home, "train", "job.toml", "--workers", "2", "--json", *sets, *words, **environment)
+    assert ran.returncode == 0, ran.stderr + "".join(log.read_text() for log in home.glob("runs/job/1/logs/*"))
+    assert {device.kind for device in clusters.load(home / "runs/job/1/cluster.toml").devices} == {"standin"}
+    return json.loads(ran.stdout.splitlines()[-1])["held_out_loss"]
+
+
+def on_cpus(home: Path, settings: Sequence[str]) -> float:
+    job, cluster = load(home / "job.toml", settings), clusters.local(2)
+    loss = rehearse(job, cluster, planning.plan(job, cluster)).or_raise().outcomes["worker-0"].eval_loss
+    assert loss is not None and loss < 5.7
+    return loss
+
+
+JOBS = {
+    "window in a pipeline": (PIPELINE, 'memory={name="window", activations="0 B"}', 'compress.name="int8"'),
+    "lossy codec and offload": ('mixing={name="diloco", period=2, codec="int4"}', 'memory.name="offload"'),
+    "Llama in stages": (LLAMA, FLOAT32, PIPELINE, 'plan.execution="modules"'),
+    "captured Llama": (LLAMA, FLOAT32, PIPELINE, 'plan.execution="graph"', "plan.recompute=true"),
+    "frozen weights in a window": (LLAMA, FLOAT32, 'memory.name="window"'),
+    "top-k gossip": ('mixing={name="choco", topology="ring", codec="top-k/0.1"}',),
+    "merged deltas": ('mixing={name="decoupled-diloco", period=2}',),
+    "power-sgd": ('mixing.name="power-sgd"',),
+    "zero": ('mixing.name="zero"',),
+    "zero-one-adam": ('mixing.name="zero-one-adam"', 'optimizer.name="adamw"'),
+    "zero-bubble": (PIPELINE, 'plan.schedule="zero-bubble"'),
+}
+
+
+@pytest.mark.parametrize("kind", some(JOBS, 3))
+def test_a_job_has_the_loss_of_cpus(home: Path, kind: str) -> None:
+    tolerance = 0.2 if kind == "merged deltas" else 2e-3 if any("int" in each for each in JOBS[kind]) else 1e-4
+    assert train(home, JOBS[kind]) == pytest.approx(on_cpus(home, JOBS[kind]), abs=tolerance)
+
+
+def test_lora_on_nf4_resumes_in_float16_which_a_gpu_without_bfloat16_gets(home: Path) -> None:
+    settings = (LLAMA, 'schedule={name="constant", warmup=0}')
+    train(home, settings, "--steps", "2", STAND_IN_BFLOAT16="0")
+    assert load(home / "runs/job/1/job.toml").run.precision == "float16"
+    loss = train(home, settings, "--resume")
+    assert loss == pytest.approx(on_cpus(home, (*settings, 'run.precision="float16"')), abs=2e-3)
+    events = read_events(home / "runs/job/1/events/worker-0.jsonl")
+    assert [event.fields["step"] for event in events if event.kind == "start"] == [0, 2]
+
+
+def test_a_cpu_joins_a_host_that_trains_on_the_device(
+    node_a: Machine, machines: Callable[[str], Machine], started: list[forks.Program]
+) -> None:
+    settings = ('mixing.name="all-reduce"', "run.log_every=5", 'run.peer_deadline="30 s"')
+    sets = [word for setting in settings for word in ("--set", setting)]
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "gpu", "--json", *sets, prelude=INSTALL))
+    invitation = until(hosting, "invitation")["invitation"]
+    friend = machines("friend")
+    started.append(joining := friend.start("join", invitation, "--device", "cpu", "--json", prelude=INSTALL))
+    assert len(until(joining, "start")["peers"]) == 2
+    *_, together = (until(joining, "step") for _ in range(3))
+    for machine, kind in ((node_a, "standin"), (friend, "cpu")):
+        assert clusters.load(machine.home / "runs/tiny-open/1/cluster.toml").devices[0].kind == kind
+    hosting.kill()
+    joining.kill()
+
+    job, cluster, reports = load(node_a.home / "job.toml", settings), clusters.local(1), list[Report]()
+
+    def has_caught_up() -> bool:
+        return any(report.fields.get("step", 0) > together["step"] for report in reports)
+
+    rehearse(job, cluster, planning.plan(job, cluster), tell=reports.append, should_stop=has_caught_up).or_raise()
+    (alone,) = (r.fields for r in reports if r.kind == "step" and r.fields["step"] == together["step"])
+    assert together["loss"] == pytest.approx(alone["loss"], abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("settings", "environment", "message"),
+    [
+        ((), {"STAND_IN_WRONG": "_log_softmax"}, "standin:0 (Stand-in) failed the self-test: cross entropy in float32"),
+        (("--set", 'run.precision="float64"'), {}, "standin:0 (Stand-in) has no float64"),
+    ],
+)
+def test_a_device_that_cannot_compute_the_job_is_named_at_the_start(
+    home: Path, settings: Sequence[str], environment: dict[str, str], message: str
+) -> None:
+    ran = shoal(home, "train", "job.toml", *settings, **environment)
+    assert ran.returncode == 2 and message in " ".join(ran.stderr.split()) and "step 4/4" not in ran.stdout
+
+
+def test_doctor_and_probe_find_the_device(home: Path) -> None:
+    program = f"""{INSTALL}
+import os, torch
+from shoal.analysis.doctor.devices import Machine, check_devices
+from shoal.analysis.probe.host_facts import about_me, find_device
+
+def show(**faults):
+    os.environ.update(faults)
+    print(*(f"{{f.state}} {{f.line()}}" for f in check_devices(Machine.here()) if f.check == "device"))
+    for name in faults:
+        del os.environ[name]
+
+before = torch.get_rng_state()
+show()
+assert torch.equal(before, torch.get_rng_state())
+show(STAND_IN_WRONG="native_layer_norm_backward")
+show(STAND_IN_WRONG="bmm")
+show(STAND_IN_MISSING="mm")
+print(about_me(find_device(None, 0)).kind)
+"""
+    ran = forks.run([sys.executable, "-c", program])
+    assert ran.returncode == 0, ran.stderr
+    sound, backward, attention, missing, kind = ran.stdout.splitlines()
+    assert sound.startswith("ok") and "standin: Stand-in, 8.59 GB, bfloat16, agrees with the CPU" in sound
+    assert (
+        backward.startswith("fail") and "layer norm in float32 has a relative error of 0.1 in the backward" in backward
+    )
+    assert "attention in float32" in attention and "in the forward pass" in attention
+    assert "matrix product in float32 raised RuntimeError: no kernel image" in missing and "SHOAL_DEVICE=cpu" in missing
+    assert kind == "standin"
+
+
+def test_the_stand_in_is_strict_and_merging_waits_for_it_twice() -> None:
+    program = f"""{INSTALL}
+import pytest, torch
+from concurrent.futures import ThreadPoolExecutor
+from shoal.mixing._merge import _rda_of_each
+from shoal.utils.gpu import gpu_of
+
+x = torch.ones(3).to("standin")
+for wrong in (lambda: x + torch.ones(3), x.numpy, x.double, lambda: ThreadPoolExecutor().submit(x.sum).result()):
+    pytest.raises((RuntimeError, TypeError), wrong)
+
+def in_turn():
+    with gpu_of(x.device).computing():
+        return float(x.sum())
+
+assert ThreadPoolExecutor().submit(in_turn).result() == 3.0
+stand_in.calls.clear()
+_rda_of_each([[x, 2 * x, 3 * x]] * 10, [1.0, 1.0, 1.0])
+assert stand_in.calls["read"] == 2, stand_in.calls
+"""
+    ran = forks.run([sys.executable, "-c", program])
+    assert ran.returncode == 0, ran.stderr
