@@ -28,7 +28,6 @@ import ctypes, os, sys
 libc = ctypes.CDLL(None, use_errno=True)
 assert not libc.setns(os.open(sys.argv[1], os.O_RDONLY), {flag}), os.strerror(ctypes.get_errno())
 sys.argv[1:] = sys.argv[2:]
-{prelude}
 from shoal.cli.main import main
 main()
 """
@@ -66,7 +65,7 @@ class Machine:
         argv = [
             sys.executable,
             "-c",
-            INSIDE.format(flag=CLONE_NEWNET, prelude=prelude),
+            prelude + INSIDE.format(flag=CLONE_NEWNET),
             self._network,
             *map(str, words),
         ]

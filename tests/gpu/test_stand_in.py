@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -64,12 +65,16 @@ def shoal(home: Path, *words: str, **environment: str) -> subprocess.CompletedPr
     )
 
 
+def kinds(run: Path) -> set[str]:
+    return {device["kind"] for device in tomllib.loads((run / "cluster.toml").read_text())["device"]}
+
+
 def train(home: Path, settings: Sequence[str], *words: str, **environment: str) -> float:
     """The held-out loss of two workers that share the device."""
     sets = [word for setting in settings for word in ("--set", setting)]
     ran = shoal(home, "train", "job.toml", "--workers", "2", "--json", *sets, *words, **environment)
     assert ran.returncode == 0, ran.stderr + "".join(log.read_text() for log in home.glob("runs/job/1/logs/*"))
-    assert {device.kind for device in clusters.load(home / "runs/job/1/cluster.toml").devices} == {"standin"}
+    assert kinds(home / "runs/job/1") == {"standin"}
     return json.loads(ran.stdout.splitlines()[-1])["held_out_loss"]
 
 
@@ -122,8 +127,7 @@ def test_a_cpu_joins_a_host_that_trains_on_the_device(
     started.append(joining := friend.start("join", invitation, "--device", "cpu", "--json", prelude=INSTALL))
     assert len(until(joining, "start")["peers"]) == 2
     *_, together = (until(joining, "step") for _ in range(3))
-    for machine, kind in ((node_a, "standin"), (friend, "cpu")):
-        assert clusters.load(machine.home / "runs/tiny-open/1/cluster.toml").devices[0].kind == kind
+    assert [kinds(machine.home / "runs/tiny-open/1") for machine in (node_a, friend)] == [{"standin"}, {"cpu"}]
     hosting.kill()
     joining.kill()
 
@@ -159,7 +163,7 @@ from shoal.analysis.probe.host_facts import about_me, find_device
 
 def show(**faults):
     os.environ.update(faults)
-    print(*(f"{{f.state}} {{f.line()}}" for f in check_devices(Machine.here()) if f.check == "device"))
+    print(*(f.line() for f in check_devices(Machine.here()) if f.check == "device"))
     for name in faults:
         del os.environ[name]
 
@@ -174,7 +178,7 @@ print(about_me(find_device(None, 0)).kind)
     ran = forks.run([sys.executable, "-c", program])
     assert ran.returncode == 0, ran.stderr
     sound, backward, attention, missing, kind = ran.stdout.splitlines()
-    assert sound.startswith("ok") and "standin: Stand-in, 8.59 GB, bfloat16, agrees with the CPU" in sound
+    assert sound.startswith("ok") and "standin: Stand-in, 8 GiB, bfloat16, agrees with the CPU" in sound
     assert (
         backward.startswith("fail") and "layer norm in float32 has a relative error of 0.1 in the backward" in backward
     )
