@@ -42,7 +42,7 @@ def step_chart(told: Told) -> dict[str, Any] | None:
         curves["slowest worker"] = {done: most for done, (_, most) in taken.items()}
     if told.prediction is not None:
         curves["predicted"] = {done: told.prediction.step_s for done in taken if done > told.epochs.first_step}
-    chart = _chart(told, curves, "s")
+    chart = _chart(told, curves, "seconds")
     return chart and chart | {"from_zero": True}
 
 

@@ -31,8 +31,10 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 
-ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory", "members"})
-"""Events that every run has, or that have their own section."""
+ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory", "met", "peer-ended"})
+"""Events that every run has; the page does not list them."""
+SHOWN_ELSEWHERE = frozenset({"members", "epoch", "broken-off"})
+"""Events that the sections on the plan and the membership present."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -300,7 +302,8 @@ def predicted(prepared: Prepared) -> Prediction | None:
 def _happened(logs: Mapping[str, Sequence[Event]]) -> Iterator[Happening]:
     """In order of time. An event that several workers logged alike appears once, with the earliest time."""
     found: dict[str, list[Event]] = {}
-    for event in sorted((e for events in logs.values() for e in events if e.kind not in ROUTINE), key=lambda e: e.at):
+    hidden = ROUTINE | SHOWN_ELSEWHERE
+    for event in sorted((e for events in logs.values() for e in events if e.kind not in hidden), key=lambda e: e.at):
         found.setdefault(json.dumps([event.kind, event.fields], sort_keys=True, default=str), []).append(event)
     for same in found.values():
         who = tuple(dict.fromkeys(event.peer for event in same))

@@ -112,7 +112,7 @@ def _plan(told: Told) -> Element | None:
     else:
         texts, rows = [plan_headline(plan), *codec_lines(plan)], plan_table(plan)
     rows = Table(rows.head, [*rows.rows, *((peer, "spare", "0") for peer in (epoch.spares if epoch else ()))])
-    title = f"Plan, from step {epoch.steps.start}" if epoch is not None and epoch.steps.start else "Plan"
+    title = f"Plan, since step {epoch.steps.start}" if epoch is not None and epoch.steps.start else "Plan"
     notes = [note(f"{text[0].upper()}{text[1:]}.") for text in texts]
     if len(rows.rows) > 2 and len({tuple(row[1:]) for row in rows.rows}) == 1:
         rows = Table(rows.head, [(f"each of {len(rows.rows):,}", *rows.rows[0][1:])])

@@ -38,7 +38,7 @@
     const few = (plot, n) => plot.data[n].filter((value) => value !== null).length < 60;
     const series = chart.curves.map((curve, n) => ({
       label: curve.name, stroke: colour(colours[n % 3]), width: 1.5, spanGaps: true,
-      dash: curve.name === "predicted" ? [6, 4] : undefined, points: { show: few, size: 5, fill: colour(colours[n % 3]) },
+      dash: curve.name === "predicted" ? [6, 4] : undefined, points: { show: curve.name !== "predicted" && few, size: 5, fill: colour(colours[n % 3]) },
       value: (_, value) => short(value),
     }));
     const step = (_, value, __, n) => {

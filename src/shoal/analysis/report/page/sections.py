@@ -103,6 +103,8 @@ def workers(told: Told, *, slowest_first: bool = False) -> Table:
     """Each worker's step time and its breakdown, and its planned and peak memory."""
     cluster, loads = told.prepared.cluster, told.prediction.loads if told.prediction else {}
     peak, steps = told.measured.memory, {peer: told.step_of(peer) for peer in told.workers}
+    if (epoch := told.epochs.current) is not None:  # without former members of which nothing is known
+        steps = {peer: step_s for peer, step_s in steps.items() if step_s or peer in (*epoch.members, *epoch.spares)}
     slowest = max((step_s for step_s in steps.values() if step_s), default=1.0)
 
     def row(peer: str) -> Iterator[str]:
