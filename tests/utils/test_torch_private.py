@@ -116,7 +116,7 @@ def test_parts_of_an_uncoalesced_sparse_tensor() -> None:
 def test_a_tensor_is_located_in_a_checkpoint(tmp_path: Path) -> None:
     values = torch.arange(5, 10, dtype=torch.uint8)
     torch.save({"first": torch.zeros(100), "second": values}, tmp_path / "weights.pt")
-    offset = private.checkpoint_offset(torch.load(tmp_path / "weights.pt", map_location="meta")["second"])
+    offset = private.checkpoint_offset(private.load_without_values(tmp_path / "weights.pt")["second"])
     assert list((tmp_path / "weights.pt").read_bytes()[offset : offset + 5]) == values.tolist()
 
 

@@ -26,7 +26,7 @@ from shoal.models import partial
 from shoal.utils import pieces, placeholders
 from shoal.utils.files import writing
 from shoal.utils.tensors import plain
-from shoal.utils.torch_private import checkpoint_offset
+from shoal.utils.torch_private import checkpoint_offset, load_without_values
 
 DTYPES = {
     "F64": torch.float64,
@@ -193,7 +193,7 @@ def index(file: Path) -> Any:
         offset = checkpoint_offset(value) + value.storage_offset() * value.itemsize
         return Stored(file, int(offset), value.shape, value.dtype, None if value.is_contiguous() else value.stride())
 
-    return located(torch.load(file, map_location="meta", weights_only=True))
+    return located(load_without_values(file))
 
 
 def _safetensors_index(file: Path) -> dict[str, Stored]:

@@ -13,6 +13,7 @@ import importlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, cast
 
 import torch
@@ -149,8 +150,16 @@ def sparse_values(tensor: Tensor) -> Tensor:
     return tensor._values()
 
 
+def load_without_values(file: Path) -> Any:
+    """The content of a ``torch.save`` file in zip format, with tensors that have only a `checkpoint_offset`."""
+    if torch.__version__ >= "2.13":
+        return torch.load(file, map_location="meta", weights_only=True)
+    with FakeTensorMode():  # older releases record offsets only in this mode, which takes a second to start
+        return torch.load(file, map_location="cpu", weights_only=True)
+
+
 def checkpoint_offset(tensor: Tensor) -> int:
-    """Where the tensor's storage begins in the file from which ``torch.load(…, map_location="meta")`` read it."""
+    """Where the tensor's storage begins in the file from which `load_without_values` read it."""
     return cast(Any, tensor.untyped_storage())._checkpoint_offset
 
 
