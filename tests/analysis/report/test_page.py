@@ -316,7 +316,7 @@ def test_memory_above_the_plan_is_named_on_the_page_and_in_the_summary(folder: R
     plan["prediction"], plan["costs"]["memory_bytes"] = None, 4e9
     folder.plan.write_text(json.dumps(plan))
     logged(folder, 30)
-    for peer, peak in (("a", 4.3e9), ("b", 5e9)):
+    for peer, peak in (("a", 4.1e9), ("b", 5e9)):
         with folder.events(peer).open("a") as log:
             log.write(json.dumps({"at": 30.0, "kind": "memory", "host": 9e9, "before": 0, "device": peak}) + "\n")
     Watching(gather(folder).prepared, Shown(world="virtual", command="shoal simulate")).finish({}, [], 0)

@@ -11,8 +11,10 @@ from shoal.runtime.worker import RunFolder
 from shoal.utils.text import size
 from shoal.utils.trace import Event
 
-TOLERANCE, SLACK_BYTES = 0.1, 256e6
-"""A peak is reported if it exceeds the plan by both. The slack covers libraries that are loaded during training."""
+TOLERANCE = 0.05
+"""A peak is reported if it exceeds the plan by more than this fraction."""
+LEAST_BYTES = 500e6
+"""Smaller peaks are not reported: the plan of a tiny model leaves out the libraries that a worker loads."""
 MOST_NAMED = 3
 
 Excess = Mapping[str, Mapping[str, float]]
@@ -37,7 +39,7 @@ def above_plan(prepared: Prepared, peaks: Mapping[str, int]) -> Excess:
     plans, found = _plans(prepared) if peaks else [], {}
     for peer, peak in peaks.items():
         planned = max((_planned(plan, peer) for plan in plans if peer in plan.peers), default=0.0)
-        if planned and peak - planned > max(TOLERANCE * planned, SLACK_BYTES):
+        if planned and peak > max((1 + TOLERANCE) * planned, LEAST_BYTES):
             found[peer] = {"peak_bytes": peak, "planned_bytes": planned}
     return found
 
