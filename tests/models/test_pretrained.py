@@ -36,6 +36,7 @@ def small(width: int = 16) -> GPT:
     return GPT(vocab=32, sequence=8, layers=1, width=width, heads=2)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("saved", ["safetensors", "torch", "checkpoint", "wrapped"])
 def test_weights_of_any_file(tmp_path: Path, saved: str) -> None:
     model, other = small(), small()
