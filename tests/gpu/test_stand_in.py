@@ -30,7 +30,7 @@ __all__ = ["machines", "node_a", "started"]
 
 JOB = """
 name = "job"
-model.args = { vocab = 256, layers = 2, width = 128, heads = 2 }
+model.args = { vocab = 256, layers = 2, width = 64, heads = 2 }
 data = { source = "files", files = ["text.txt"], sequence = 16, tokenizer = "bytes" }
 batch = { size = 4, micro = 2 }
 optimizer = { lr = 3e-3, clip = 1.0 }

@@ -227,6 +227,11 @@ def gpu_of(device: torch.device) -> Gpu | None:
     return Gpu(device) if has_streams(device) else SerialGpu(device) if is_gpu(device) else None
 
 
+def in_turn(device: torch.device) -> AbstractContextManager[object]:
+    """Keep other threads off a `SerialGpu`. For code that switches dispatch modes off, and so `Gpu.computing`."""
+    return _TURN if is_gpu(device) and not has_streams(device) else nullcontext()
+
+
 def is_gpu(device: torch.device) -> bool:
     return device.type not in ("cpu", "meta")
 
@@ -284,7 +289,7 @@ def synchronize(device: torch.device) -> None:
     if has_streams(device):
         torch.accelerator.synchronize(device)
     elif is_gpu(device):
-        with _TURN:
+        with in_turn(device):
             torch.get_device_module(device).synchronize()
 
 

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from shoal.core.graph.spans import Span
 from shoal.errors import UserError
 from shoal.utils.copies import deep_copy
+from shoal.utils.gpu import in_turn
 from shoal.utils.tensors import is_stand_in, stand_in
 from shoal.utils.torch_private import (
     FakeTensorMode,
@@ -236,7 +237,7 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
             del vars(made)["forward"]
         return made
 
-    with without_dispatch_modes(), torch.no_grad():
+    with in_turn(device), without_dispatch_modes(), torch.no_grad():
         copy = copied()
         with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
             return run()

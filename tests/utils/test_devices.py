@@ -1,0 +1,178 @@
+"""The device layer, with torch's answers for GPUs that this machine lacks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import create_autospec
+
+import pytest
+import torch
+
+from shoal import cluster as clusters
+from shoal.analysis.doctor.devices import _gpu
+from shoal.core.streaming import refusal
+from shoal.errors import Notice, UserError
+from shoal.job import Job
+from shoal.memory._place import Host
+from shoal.runtime.launch.devices import check_devices, torch_device, warn_of_unusable_gpus
+from shoal.runtime.launch.messages import failure
+from shoal.runtime.launch.precision import check_precision
+from shoal.runtime.launch.slots import cluster_for, on_this_machine
+from shoal.utils import devices
+from shoal.utils.gpu import Gpu
+
+CUDA_13 = ("sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120")
+CUDA_12_6 = ("sm_50", "sm_60", "sm_70", "sm_75", "sm_80", "sm_86", "sm_90a")
+Install = Callable[..., None]
+
+
+def nvidia(name: str, major: int, minor: int) -> SimpleNamespace:
+    return SimpleNamespace(name=name, uuid=name, total_memory=8e9, major=major, minor=minor)
+
+
+@pytest.fixture
+def install(monkeypatch: pytest.MonkeyPatch) -> Install:
+    """Gives torch an accelerator of this kind, and GPUs with these properties."""
+
+    def install(kind: str, *gpus: object, built_for: Sequence[str] = (), hip: str | None = None) -> None:
+        backend = torch.get_device_module(kind)
+        monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device(kind))
+        monkeypatch.setattr(backend, "is_available", lambda: True)
+        monkeypatch.setattr(backend, "device_count", lambda: len(gpus))
+        if kind == "mps":
+            monkeypatch.setattr(backend, "recommended_max_memory", lambda: 12e9)
+        else:
+            monkeypatch.setattr(backend, "get_device_properties", gpus.__getitem__)
+            monkeypatch.setattr(backend, "get_arch_list", lambda: list(built_for))
+        monkeypatch.setattr(torch.version, "hip", hip)
+
+    monkeypatch.setattr(os, "environ", {})
+    return install
+
+
+@pytest.mark.parametrize(
+    ("capability", "built_for", "bfloat16", "fix"),
+    [
+        ((6, 1), CUDA_13, False, "CUDA 12.6"),
+        ((7, 0), CUDA_13, False, "CUDA 12.6"),
+        ((3, 7), CUDA_13, False, "train on the CPU"),
+        ((12, 0), CUDA_12_6, True, "newest CUDA"),
+        ((6, 1), CUDA_12_6, False, ""),
+        ((7, 5), CUDA_13, False, ""),
+        ((8, 9), CUDA_13, True, ""),
+        ((13, 0), CUDA_13, True, ""),
+    ],
+)
+def test_an_nvidia_gpu_needs_kernels(
+    install: Install, capability: tuple[int, int], built_for: Sequence[str], bfloat16: bool, fix: str
+) -> None:
+    install("cuda", nvidia("a", *capability), built_for=built_for)
+    (gpu,) = devices.listed_gpus()
+    assert gpu.bfloat16 == bfloat16 and fix in gpu.fix and bool(gpu.problem) == bool(fix) != bool(devices.gpus())
+
+
+@pytest.mark.parametrize(
+    ("target", "bfloat16", "usable"),
+    [
+        ("gfx90a:sramecc+:xnack-", True, True),
+        ("gfx1100", True, True),
+        ("gfx1030", False, True),
+        ("gfx1031", False, False),
+    ],
+)
+def test_an_amd_gpu_needs_kernels(install: Install, target: str, bfloat16: bool, usable: bool) -> None:
+    found = SimpleNamespace(name="Radeon", total_memory=8e9, major=10, minor=3, gcnArchName=target)
+    install("cuda", found, built_for=("gfx90a", "gfx1030", "gfx1100"), hip="7.0")
+    (gpu,) = devices.listed_gpus()
+    assert (gpu.bfloat16, "HSA_OVERRIDE_GFX_VERSION" not in gpu.fix) == (bfloat16, usable)
+
+
+def test_a_gpu_without_kernels_is_named_and_gets_no_worker(install: Install) -> None:
+    old, new = nvidia("GTX 1080", 6, 1), nvidia("RTX 3060", 8, 6)
+    install("cuda", old, new, built_for=CUDA_13)
+    cluster = cluster_for(on_this_machine())
+    assert [torch_device(cluster, peer) for peer in cluster.peers] == [torch.device("cuda", 1)]
+    finding = _gpu(devices.listed_gpus()[0], None)
+    assert finding.state == "warn" and "no kernels for compute capability 6.1" in finding.line()
+
+    install("cuda", old, built_for=CUDA_13)
+    assert {device.kind for device in cluster_for(on_this_machine()).devices} == {"cpu"}
+    with pytest.warns(Notice, match=r"training on the CPU, not on cuda:0 \(GTX 1080\).*CUDA 12\.6"):
+        warn_of_unusable_gpus()
+    with pytest.raises(UserError, match=r"GTX 1080.*no kernels.*CUDA 12\.6"):
+        check_devices(cluster)
+
+
+def test_a_gpu_that_emulates_bfloat16_gets_a_notice(install: Install) -> None:
+    install("cuda", nvidia("T4", 7, 5))
+    slots = on_this_machine()
+    with pytest.warns(Notice, match=r"\(T4\) only emulates bfloat16"):
+        check_precision(Job.model_validate({"run": {"precision": "bfloat16"}}), cluster_for(slots), slots)
+
+
+def test_apples_gpu_has_no_float64_and_no_memory_to_offload_to(install: Install, tmp_path: Path) -> None:
+    install("mps", None)
+    slots = on_this_machine()
+    (tmp_path / "cluster.toml").write_text(clusters.to_toml(cluster_for(slots)))
+    cluster = clusters.load(tmp_path / "cluster.toml")
+    assert [(device.kind, device.memory_bytes) for device in cluster.devices] == [("mps", 12e9)]
+    assert torch_device(cluster, "worker-0") == torch.device("mps", 0)
+    with pytest.raises(UserError, match="has no float64"):
+        check_precision(Job.model_validate({"run": {"precision": "float64"}}), cluster, slots)
+    assert "frees nothing" in str(refusal(Job(), "window", "mps")) and refusal(Job(), "resident", "mps") is None
+
+
+def test_one_device_can_be_chosen(install: Install) -> None:
+    arc = SimpleNamespace(name="Arc", total_memory=16e9, has_bfloat16_conversions=True, has_fp64=False)
+    install("xpu", arc, arc)
+    assert [(gpu.kind, gpu.bfloat16, gpu.float64) for gpu in devices.gpus()] == [("xpu", True, False)] * 2
+    for text, indices in {"xpu:1": [1], "xpu": [0, 1], "xpu:2": [], "mps": [], "cpu": []}.items():
+        devices.use_only(text, key="--device")
+        assert [gpu.index for gpu in devices.gpus()] == indices
+    os.environ["CUDA_VISIBLE_DEVICES"] = "3,5"
+    devices.use_only("cuda:1", key="--device")
+    assert (os.environ["CUDA_VISIBLE_DEVICES"], os.environ[devices.CHOICE]) == ("5", "cuda")
+    for wrong in ("", "tpu", "cpu:0", "cuda:", "cuda:-1", "CUDA"):
+        with pytest.raises(UserError, match="--device: no such device"):
+            devices.use_only(wrong, key="--device")
+
+
+@pytest.mark.parametrize("error", [torch.OutOfMemoryError("CUDA"), RuntimeError("MPS backend out of memory (MPS …")])
+def test_running_out_of_memory_has_a_fix(error: Exception) -> None:
+    assert "batch.micro" in failure("a", error).text and "batch.micro" not in failure("a", RuntimeError("other")).text
+
+
+@pytest.mark.parametrize("kind", ["cuda", "xpu"])
+def test_streams_and_events_are_called_as_the_backend_defines_them(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    backend, events = torch.get_device_module(kind), list[Any]()
+    constructor = create_autospec(backend.Event.__new__)
+
+    def event(**options: bool) -> Any:
+        constructor(backend.Event, **options)
+        events.append(SimpleNamespace(record=create_autospec(lambda stream: None), **options))
+        return events[-1]
+
+    for name in ("Stream", "current_stream", "set_stream", "stream"):
+        monkeypatch.setattr(backend, name, create_autospec(getattr(backend, name)))
+    backend.stream.return_value = torch.no_grad()
+    monkeypatch.setattr(backend, "Event", event)
+    monkeypatch.setattr(torch.accelerator, "set_device_index", create_autospec(torch.accelerator.set_device_index))
+    gpu, target = Gpu(torch.device(kind, 1)), torch.zeros(2)
+    gpu.enter()
+    done = gpu.copy([(torch.ones(2), target)], gpu.stream())
+    assert target.tolist() == [1.0, 1.0] and done is events[1]
+    backend.current_stream.return_value.wait_event.assert_called_once_with(events[0])
+    assert getattr(done, "blocking", False) == (kind == "cuda")
+
+
+def test_frozen_weights_that_stream_through_a_gpu_are_pinned_once() -> None:
+    pinned = list[torch.Tensor]()
+    gpu: Any = SimpleNamespace(lock=pinned.append, unlock=list.clear)
+    place, weight = Host(gpu), torch.randn(4, 8).t()
+    kept = place.keep_for_transfers(weight)
+    assert torch.equal(kept, weight) and kept.stride() == weight.stride()
+    assert place.keep_for_transfers(kept) is kept and [each.data_ptr() for each in pinned] == [kept.data_ptr()]
