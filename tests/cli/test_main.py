@@ -57,6 +57,7 @@ def test_the_commands_are_a_decision() -> None:
         "attained",
         "cluster show",
         "compare",
+        "data",
         "doctor",
         "expel",
         "explain",

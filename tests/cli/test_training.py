@@ -23,6 +23,7 @@ def loss(model, batch):
 """
 GOLDEN = """\
 run in runs/tiny-virtual/1: all-reduce, 1 thread per worker
+plan: 2 replicas of the whole model
 2 workers, # trainable parameters, 6 steps of 64 input tokens
 step 2/6  loss #  # labelled tokens/s  sent # kB  received # kB
 step 3/6  checkpoint runs/tiny-virtual/1/checkpoints/step-00000003
@@ -31,6 +32,7 @@ step 6/6  loss #  # labelled tokens/s  sent # kB  received # kB  # left
 step 6/6  checkpoint runs/tiny-virtual/1/checkpoints/step-00000006
 step 6/6  held-out loss #  (unigram #, bigram #)
 done        6 of 6 steps in # of virtual time, 2 workers
+data        kept 1 file; none truncated or dropped
 loss        held-out #, training # nats per token
             not yet below the corpus's baselines: unigram #, bigram #
 speed       # input tokens/s including start-up, # kB sent, # kB received

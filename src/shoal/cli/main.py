@@ -21,6 +21,7 @@ from typing import Annotated, Any
 import typer
 
 from shoal.cli import (
+    data,
     doctor,
     explain,
     files,
@@ -67,6 +68,7 @@ explain.add_to(app)
 topologies.add_to(app)
 listing.add_to(app)
 files.add_to(app)
+data.add_to(app)
 labs.add_to(app)
 probing.add_to(app)
 doctor.add_to(app)

@@ -22,7 +22,7 @@ from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.data.packing import Packed
 from shoal.data.text import TextCorpus
-from shoal.data.tokenizer import file_of, load_tokenizer
+from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
 from shoal.data.tokens import cache_folder
 from shoal.errors import Notice, ShoalError, UserError
 from shoal.job import Job, published
@@ -263,9 +263,17 @@ def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
 def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     """Refuse data that was tokenised with another tokenizer than the pretrained model's."""
     folder, named = published.model_folder(job), job.data.tokenizer
-    if corpus.vocab is None or named == job.model.pretrained or not file_of(folder).is_file():
+    if corpus.vocab is None or named == job.model.pretrained:
         return
-    own, used = load_tokenizer(str(folder), job.base), job.base / published.tokenizer(job)
+    if job.data.rendering == 1 and not file_of(folder).is_file():  # such a run was accepted, and may be resumed
+        return
+    if not has_tokenizer(folder):
+        size = published.configuration(job).get("vocab_size")
+        if named == "bytes" and job.data.source in published.TEXT_SOURCES and isinstance(size, int) and size > 4096:
+            problem = f"bytes mean nothing to a model that was trained with {size} tokens"
+            raise UserError(problem, key="data.tokenizer", value=named, hint="name the model's own tokenizer")
+        return
+    own, used = load_tokenizer(str(folder), job.base, job.data.rendering), job.base / published.tokenizer(job)
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args and not added_tokens.extends(used, folder):
         problem = f"the data's vocabulary has {corpus.vocab} tokens, but the pretrained model's has {own.vocab}"
         raise UserError(problem, key="data.tokenizer", value=named, hint="leave it out, to use the model's own")

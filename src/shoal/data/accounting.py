@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -93,6 +93,12 @@ class Accounting:
 
     def skip(self, file: str, reason: str) -> None:
         _add(self.skipped, reason, Place(file))
+
+    def rename(self, name_of: Callable[[str], str]) -> None:
+        """Replace the name of each file."""
+        for group in _GROUPS:
+            for each in getattr(self, group).values():
+                each.first = each.first._replace(file=name_of(each.first.file))
 
     def length(self, quantile: float) -> int:
         """The number of tokens that this share of the records does not exceed; 0 if lengths were not counted."""

@@ -12,7 +12,7 @@ import base64
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -76,6 +76,10 @@ class Origins:
 
     def __getitem__(self, sample: int) -> Place:
         return Place(self._files[bisect_right(self._firsts, sample) - 1], self._numbers[sample])
+
+    def rename(self, name_of: Callable[[str], str]) -> None:
+        """Replace the name of each file."""
+        self._files = [name_of(name) for name in self._files]
 
     def to_json(self) -> dict[str, Any]:
         steps = np.diff(np.array(self._numbers, np.int64), prepend=0).astype("<i8").tobytes()

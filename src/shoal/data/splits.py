@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 
 from shoal.data import formats
@@ -22,25 +22,36 @@ SPLIT_NAMES = {
 """The words by which the `datasets` library recognises a split in the name of a file or folder."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Splits:
     """A job's files. With `validation` files, nothing of `train` is held out. `skipped` gives a reason per file."""
 
     train: Sequence[Path]
     validation: Sequence[Path] = ()
     skipped: dict[Path, str] = field(default_factory=dict)
-    root: Path = field(init=False)
 
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "root", Path(os.path.commonpath({path.parent for path in self.files} or {"."})))
+    @cached_property
+    def root(self) -> Path:
+        return Path(os.path.commonpath({path.parent for path in self.files}))
 
-    @property
+    @cached_property
     def files(self) -> list[Path]:
         return [*self.train, *self.validation, *self.skipped]
 
     def name(self, path: Path) -> str:
         """A short name for one of the files, which reveals nothing about the folders above them all."""
         return path.relative_to(self.root).as_posix()
+
+    def alias(self, name: str) -> str:
+        """A stand-in for a `name`, for token files: these are sent to other machines."""
+        return self._aliases[name]
+
+    def unalias(self, alias: str) -> str:
+        return self.name(self.files[int(alias.removeprefix("file ")) - 1])
+
+    @cached_property
+    def _aliases(self) -> dict[str, str]:
+        return {self.name(path): f"file {number}" for number, path in enumerate(self.files, 1)}
 
     def accounting(self, unit: str = "record") -> Accounting:
         """A new accounting that lists the skipped files."""

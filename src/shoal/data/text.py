@@ -27,7 +27,7 @@ from shoal.errors import UserError
 
 __all__ = ["TextCorpus", "Windows", "cached", "checked", "find_files", "load_text", "load_tokens"]
 
-FORMAT = 4
+FORMAT = 5
 """Cache version. Increase it when the same files would give different tokens or a different held-out split."""
 _MALFORMED = (LookupError, TypeError, ValueError, AttributeError, zlib.error)
 
@@ -70,10 +70,19 @@ class TextCorpus(Corpus):
 
     Args:
         pack: whether short records share windows.
+        splits: the files, to name them in the accounting. Without it they are numbered.
     """
 
-    def __init__(self, found: tokens.Tokens, *, tokenizer: Tokenizer, sequence: int, pack: bool = True) -> None:
-        self.rows = found
+    def __init__(
+        self,
+        found: tokens.Tokens,
+        *,
+        tokenizer: Tokenizer,
+        sequence: int,
+        pack: bool = True,
+        splits: Splits | None = None,
+    ) -> None:
+        self.rows, self._name_of = found, str if splits is None else splits.unalias
         self._marked: int | None = found.about.get("vocab")
         begin = next(iter(found.about.get("begin", ())), None)
         if self._marked is None:
@@ -90,6 +99,7 @@ class TextCorpus(Corpus):
         """What was counted while tokenising, and what this sequence length truncates. Older token files have none."""
         try:
             made = Accounting.from_json(self.rows.about["accounting"])
+            made.rename(self._name_of)
             for held_out, windows in enumerate((self.train, self.held_out)):
                 if isinstance(windows, Packed):
                     windows.account(made, self._origins(windows), held_out=bool(held_out))
@@ -117,7 +127,9 @@ class TextCorpus(Corpus):
         return made
 
     def _origins(self, windows: Packed) -> Origins:
-        return Origins.from_json(self.rows.about["origins"][windows is self.held_out], windows.samples)
+        made = Origins.from_json(self.rows.about["origins"][windows is self.held_out], windows.samples)
+        made.rename(self._name_of)
+        return made
 
     def encode(self, text: str) -> list[int]:
         return self.tokenizer.encode(text)
@@ -176,11 +188,12 @@ def load_text(
                 accounting.keep(place := Place(splits.name(part.path)), held_out=True)
                 if part.digest in trained:
                     accounting.note(place, "in both the validation and the training data")
+        accounting.rename(splits.alias)
         about = {"accounting": accounting.to_json(), "begin": tokenizer.begin}
         tokens.write(path, (part.read() for part in train), (part.read() for part in held), tokenizer, about)
 
     found = cached(splits, (FORMAT, tokenizer.digest, tokenizer.begin, float(held_out), encoding), write)
-    corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence)
+    corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, splits=splits)
     return checked(corpus, held_out, validation=bool(splits.validation))
 
 

@@ -327,6 +327,13 @@ class Run(Table):
     """Length, precision, logging, checkpoints and timeouts of a run."""
 
     steps: int = Field(default=100, ge=1, le=limits.STEPS, description="Total number of optimizer steps.")
+    epochs: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e6,
+        examples=[3],
+        description="Passes over the training data, such as 3 or 0.5. It replaces steps, unless --steps is given.",
+    )
     seed: int = Field(default=0, ge=0, description="Seeds everything random: initial weights, data order and dropout.")
     precision: Literal["float32", "bfloat16", "float16", "float64"] = Field(
         default="float32",

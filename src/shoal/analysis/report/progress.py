@@ -40,6 +40,7 @@ class Progress:
         tokens_per_step: all input tokens, including padding and prompts.
         tokens_per_s: labelled tokens only, since the previous report.
         accuracy: of a classifier or of DPO's rewards, since the previous report.
+        data: the corpus's accounting, as JSON values.
         pretrained: training began with trained weights, so n-gram baselines say nothing about its progress.
     """
 
@@ -58,6 +59,7 @@ class Progress:
     held_out: float | None = None
     held_out_step: int | None = None
     baselines: Mapping[str, float] = field(default_factory=dict)
+    data: Mapping[str, Any] | None = None
     tokens_per_s: float | None = None
     sent_bytes: int = 0
     received_bytes: int = 0
@@ -93,7 +95,7 @@ class Progress:
                 self.steps, self.first_step, self.step = fields["steps"], fields["first_step"], fields["first_step"]
                 self.parameters, self.tokens_per_step = fields["parameters"], fields["tokens_per_step"]
                 self.task, self.samples_per_step = fields.get("task", self.task), fields.get("samples_per_step", 0)
-                self.baselines = fields.get("baselines") or {}
+                self.baselines, self.data = fields.get("baselines") or {}, fields.get("data") or self.data
             case "step":
                 self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
                 self.sent_bytes, self.received_bytes = fields["sent_bytes"], fields["received_bytes"]

@@ -8,11 +8,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
-from typing import Literal
+from typing import Any, Literal
 
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.progress import SAMPLE_NAMES, Progress
+from shoal.data.accounting import Accounting
 from shoal.runtime.launch.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
@@ -32,6 +33,7 @@ class Summary:
         verdict: the loss compared with n-gram baselines; empty for a pretrained model.
         tokens_per_s: all input tokens over `seconds`, which include start-up, evaluation and checkpoints.
         next: commands to type.
+        data: the fields and records that were used; see `shoal.data.accounting.Accounting.to_json`.
         pace_debt: in a lab, the fraction by which each worker computed longer than its emulated device would.
         again: samples that were lost with a failed worker and drawn again.
         twice: samples that both sides of a network partition trained on.
@@ -68,6 +70,7 @@ class Summary:
     held_out_before: float | None = None
     sample_before: str | None = None
     prompt: str = ""
+    data: Mapping[str, Any] | None = None
     task: str = ""
     train_accuracy: float | None = None
     held_out_accuracy: float | None = None
@@ -89,7 +92,7 @@ class Summary:
 
     def lines(self) -> list[str]:
         """The summary for a terminal: a label and a text per line."""
-        rows = [*self._ending(), *self._learned(), *self._speed(), *self._memory(), *self._files()]
+        rows = [*self._ending(), *self._data(), *self._learned(), *self._speed(), *self._memory(), *self._files()]
         rows += self._samples()
         rows += [("next" if n == 0 else "", command) for n, command in enumerate(self.next)]
         return [f"{label:<12}{text}".rstrip() for label, text in rows]
@@ -105,6 +108,12 @@ class Summary:
         rows = [(self.status, f"{spent}, {plural(self.workers, 'worker')}")]
         lost = ", ".join(sorted({failure.peer for failure in self.failures}))
         return rows + [("lost", f"{lost}; the others continued")] * (self.status == "done" and bool(lost))
+
+    def _data(self) -> list[tuple[str, str]]:
+        with suppress(LookupError, TypeError, ValueError, AttributeError):  # another member may have reported it
+            rows = Accounting.from_json(self.data).rows() if self.data else []
+            return [("" if n else "data", f"{label} {text}") for n, (label, text) in enumerate(rows)]
+        return []
 
     def _learned(self) -> list[tuple[str, str]]:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]
@@ -229,6 +238,7 @@ def summarize(
         held_out_before=before,
         sample_before=progress.sample_before,
         prompt=progress.prompt,
+        data=progress.data,
         digests={e.peer: e.digest for e in ends},
         failures=tuple(failures),
         next=(

@@ -20,7 +20,7 @@ from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation
 
-FORMAT = 3
+FORMAT = 4
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
 
 
@@ -71,6 +71,8 @@ def load_records(
         )
 
         def about() -> dict[str, Any]:
+            for each in (accounting, *origins):
+                each.rename(splits.alias)
             counted = {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
             return {"vocab": tokenizer.vocab, "begin": tokenizer.begin, **counted}
 
@@ -78,7 +80,7 @@ def load_records(
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields)
     found = text.cached(splits, key, write)
-    corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack)
+    corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack, splits=splits)
     return text.checked(corpus, held_out, validation=bool(splits.validation))
 
 

@@ -51,6 +51,7 @@ def check(job: Job, allowed: Collection[str], folder: Path) -> None:
     """
     named = dict(_names(job.model_dump(mode="json", exclude={"folder", "cluster"})))
     named |= dict.fromkeys(job.data.files if job.data.source in ("files", "records") else (), "data.files")
+    named |= dict.fromkeys(job.data.validation or (), "data.validation")
     _refuse(named, allowed, folder)
 
 

@@ -26,6 +26,8 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.data import tokens
+from shoal.data.chat import BUILT_IN
+from shoal.data.chat.jinja import read_template
 from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
@@ -96,7 +98,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
         )
     elif isinstance(corpus, TextCorpus | SequenceCorpus):
         held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
-        told_by_tokens = dict.fromkeys(("encoding", "fields", "template"))
+        told_by_tokens = dict.fromkeys(("encoding", "fields", "validation"))
         changes["data"] = job.data.model_copy(
             update={"source": "tokens", "files": ["texts.tokens"], "tokenizer": "bytes", **told_by_tokens}
         )
@@ -104,6 +106,10 @@ def pack(prepared: Prepared, folder: Path) -> None:
             named = job.base / published.tokenizer(job)
             held |= published_files.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
             changes["data"] = changes["data"].model_copy(update={"tokenizer": "tokenizer.json"})
+    if _has_template_file(job):
+        held["template"] = folder / "template.jinja"
+        write_whole(held["template"], read_template(str(job.data.template), job.base))
+        changes["data"] = changes.get("data", job.data).model_copy(update={"template": held["template"].name})
     held |= published_files.weights_of(job, folder)
     skeleton, tensors = list[Extent](), dict[str, list[Extent]]()
     if job.model.pretrained is not None:
@@ -282,6 +288,8 @@ async def take(
         job = _changed(job, "data", files=[str(await get("tokens"))], tokenizer=tokenizer)
     elif job.data.source == "images":
         job = _changed(job, "data", files=[str(await get("tokens"))], validation=None)
+    if _has_template_file(job):
+        job = _changed(job, "data", template=str(await get("template")))
     await get_weights(manifest.skeleton)
 
     def examine(job: Job) -> Plan:
@@ -300,6 +308,10 @@ async def take(
     own = own or await asyncio.to_thread(examine, job)
     downloaded = downloader.received_bytes + (fetcher.hub_bytes if fetcher else 0)
     return DownloadedRun(job=job, plan=own, manifest=content, held=held, downloaded_bytes=downloaded)
+
+
+def _has_template_file(job: Job) -> bool:
+    return job.data.template not in (None, *BUILT_IN)
 
 
 def _changed(job: Job, table: str, **values: Any) -> Job:

@@ -15,6 +15,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.core.checks import with_checked_execution, with_checked_model, without_unreachable_losses
+from shoal.core.epochs import with_steps
 from shoal.core.plan import Plan
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import with_task
@@ -144,6 +145,7 @@ def prepare(
     progress("checking the model")
     earlier = _resumed_job(asked, runs=runs, world=world) if resume else None
     job = located(asked, partial(with_checked_model, asked, stored=earlier))
+    job = located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
     job = with_threads(resources.job(job), taken)
     if world == "open":
         cluster = offered(job, cluster, resources)
@@ -258,7 +260,7 @@ def load(
     cluster = here(names) if names else cluster_of(job, cluster_file, workers, slots)
     jobs.validate_options(job)
     job.check_peers(cluster.peers)
-    return job, cluster if names else priced(job, cluster)
+    return located(job, partial(with_steps, job)), cluster if names else priced(job, cluster)
 
 
 def texts(prepared: Prepared) -> list[str]:

@@ -88,8 +88,8 @@ def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Ext
 
 
 def tokenizer_of(folder: Path) -> dict[str, Path]:
-    """The tokenizer in `folder`, with its settings."""
-    return _there(TOKENIZER, folder, hub.TOKENIZER_FILES)
+    """The tokenizer in `folder`, with its settings, and the configuration from which its class may follow."""
+    return _there(TOKENIZER, folder, (*hub.TOKENIZER_FILES, "config.json"))
 
 
 def name_of(label: str) -> str:

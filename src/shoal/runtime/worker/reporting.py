@@ -34,7 +34,8 @@ class Report:
     kind          fields
     ============  ===================================================================================
     start         peers, steps, first_step, parameters, task, samples_per_step, tokens_per_step, baselines
-                  {"bigram": nats}; notes (warnings about the checkpoint that is resumed), if there are any
+                  {"bigram": nats}, data (the corpus's accounting, or None);
+                  notes (warnings about the checkpoint that is resumed), if there are any
     step          step, loss (mean over all workers' tokens since the last report), tokens_per_s,
                   sent_bytes, received_bytes (all workers, so far), seconds (world time); for classifiers and DPO
                   accuracy (0 to 1), and loss and tokens_per_s count samples instead of tokens

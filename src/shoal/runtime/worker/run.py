@@ -12,6 +12,7 @@ from typing import Any
 from shoal.core.plan import Plan
 from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
+from shoal.data.accounting import accounting_of
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.runtime.worker.chat import Chat
@@ -176,7 +177,7 @@ class Run:
 
     def _start_fields(self, epoch: Epoch) -> dict[str, Any]:
         job, plan, loaded = self._job, epoch.plan, epoch.parts.loaded
-        task = task_of(job)
+        task, accounting = task_of(job), None if loaded is None else accounting_of(loaded.corpus)
         tokens = plan.tokens_per_sample if loaded is None else loaded.corpus.tokens_per_sample
         return {
             "peers": list(plan.peers),
@@ -187,6 +188,7 @@ class Run:
             "task": task,
             "samples_per_step": job.batch.size,
             "baselines": {} if loaded is None else dict(loaded.corpus.baselines()),
+            "data": None if accounting is None else accounting.to_json(lengths=False),
         }
 
     async def _left(self) -> Outcome:

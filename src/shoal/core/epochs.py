@@ -1,0 +1,29 @@
+"""Turns ``run.epochs`` into a number of steps."""
+
+from __future__ import annotations
+
+import math
+from fractions import Fraction
+
+from shoal.core.loading import load_corpus
+from shoal.errors import UserError
+from shoal.job import Job
+
+
+def with_steps(job: Job) -> Job:
+    """`job` with the steps that ``run.epochs`` takes, rounded up. Steps that are set on the command line win.
+
+    Raises:
+        UserError: the data cannot be loaded, or has no length.
+    """
+    if job.run.epochs is None:
+        return job
+    flags = job.source.flags
+    if ("run", "steps") in flags and ("run", "epochs") not in flags:
+        return job.model_copy(update={"run": job.run.model_copy(update={"epochs": None})})
+    train = load_corpus(job).train
+    if getattr(train, "in_order", False):
+        hint = "write run.steps instead"
+        raise UserError("an iterable dataset has no length", key="run.epochs", value=job.run.epochs, hint=hint)
+    steps = math.ceil(Fraction(str(job.run.epochs)) * len(train) / job.batch.size)
+    return job.model_copy(update={"run": job.run.model_copy(update={"steps": steps})})
