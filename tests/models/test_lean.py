@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,14 +15,18 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature, saved_by
+from shoal import job as jobs
+from shoal.cluster import local
 from shoal.core import costs
-from shoal.core.graph import fake_tensors
+from shoal.core.graph import fake_tensors, program
 from shoal.core.graph.capture import capture
 from shoal.core.graph.recomputing import recomputing
+from shoal.data.tokenizer import save_bytes
 from shoal.models import lean, stored
 from shoal.models.compact import compact
 from shoal.models.lean import attention, causal, head
 from shoal.models.losses import IGNORE, next_token
+from shoal.planners.planning import problem_of
 
 PACKED = (*BATCH, torch.tensor([[*range(5), *range(7)], [*range(8), *range(3), 0]]))
 
@@ -210,3 +216,28 @@ def test_a_pass_without_values_costs_what_a_real_one_does(monkeypatch: pytest.Mo
     assert planned.forward_flops + planned.backward_flops == real.forward_flops + real.backward_flops
     assert real.forward_flops + real.backward_flops == plain.forward_flops + plain.backward_flops
     assert real.pass_bytes * 0.9 <= planned.pass_bytes <= real.pass_bytes * 1.15
+
+
+@pytest.mark.system
+def test_a_plan_for_gpus_counts_the_repeated_keys(tmp_path: Path) -> None:
+    miniature("llama", vocab=256).save_pretrained(tmp_path / "model")
+    save_bytes(tmp_path / "model")
+    (tmp_path / "text.txt").write_text("a shoal turns as one. " * 50)
+    (tmp_path / "job.toml").write_text(
+        'model.pretrained = "model"\nplan.name = "even"\n'
+        'data = { source = "files", files = ["text.txt"], sequence = 32 }'
+    )
+    job, cpus = jobs.load(tmp_path / "job.toml"), local(2)
+    cpus, gpus = (replace(cpus, devices=tuple(replace(d, kind=k) for d in cpus.devices)) for k in ("cpu", "cuda"))
+    saved = [sum(layer.saved_bytes for layer in problem_of(job, each).graph.layers) for each in (cpus, gpus)]
+    layers, tokens, more_heads, width = 2, 32, 2, 16
+    assert saved[1] - saved[0] >= layers * tokens * more_heads * width * 2 * 4
+
+
+def test_an_operator_graph_repeats_keys_where_no_fused_kernel_shares_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    query, key = torch.randn(1, 4, 5, 8, requires_grad=True), torch.randn(1, 2, 5, 8)
+    run = partial(program.grouped_attention, query, key, -key, None, 0.0, True, enable_gqa=True)
+    wanted = F.scaled_dot_product_attention(query, key, -key, is_causal=True, enable_gqa=True)
+    monkeypatch.setattr(program, "shares_keys", lambda query: False)
+    torch.testing.assert_close(run(), wanted)
+    assert sum(tensor.shape == query.shape for tensor in saved_by(nn.Module(), run)) >= 3

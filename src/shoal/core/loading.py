@@ -333,9 +333,8 @@ def _preference(job: Job) -> Preference:
 def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:
     told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
     described = job.model_dump(mode="json", include=told)
-    return json.dumps(
-        [fake_tensors.has_fake_parameters(loaded.model), _may_slice(job), purpose, described], sort_keys=True
-    )
+    how = [fake_tensors.has_fake_parameters(loaded.model), _may_slice(job), lean.attention.planning_for_gpu.get()]
+    return json.dumps([*how, purpose, described], sort_keys=True)
 
 
 def _trial_batch(job: Job, loaded: LoadedJob) -> tuple[Tensor, ...]:

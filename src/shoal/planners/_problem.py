@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,7 @@ from shoal.core.loading import LoadedJob
 from shoal.core.streaming import refusal
 from shoal.data.text import TextCorpus
 from shoal.job import AUTO, Job
+from shoal.models.lean import attention
 from shoal.planners import _profile, sync
 from shoal.planners._blocks import blocks_of
 from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
@@ -91,7 +93,8 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
 
 
 def pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
-    captured = loading.capture(job, loaded)
+    with _attention_of(cluster):
+        captured = loading.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
     problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded.model)
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
@@ -144,18 +147,24 @@ def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> cos
     dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
     free = fake_tensors.has_fake_parameters(loaded.model)  # then use a full micro-batch: memory is not linear in it
     samples = [k % len(corpus) for k in range(micro_size(job, cluster) if free else 2)]
-    return costs.profile(
-        loaded.model,
-        loaded.loss,
-        tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch(samples)),
-        micro=micro_size(job, cluster),
-        precision=autocast(torch.device("cpu"), job.run.precision),
-        most_flops=loaded.most_flops,
-        largest=_largest_id(loaded),
-        large_apart=not is_miniature(loaded.model),
-        shorten=job.model.pretrained is not None,
-        **how,
-    )
+    with _attention_of(cluster):
+        return costs.profile(
+            loaded.model,
+            loaded.loss,
+            tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch(samples)),
+            micro=micro_size(job, cluster),
+            precision=autocast(torch.device("cpu"), job.run.precision),
+            most_flops=loaded.most_flops,
+            largest=_largest_id(loaded),
+            large_apart=not is_miniature(loaded.model),
+            shorten=job.model.pretrained is not None,
+            **how,
+        )
+
+
+def _attention_of(cluster: Cluster) -> AbstractContextManager[None]:
+    """Measure attention as on a GPU if the cluster has one, since it saves more there."""
+    return attention.as_on_gpu(any(device.kind != "cpu" for device in cluster.devices))
 
 
 def micro_size(job: Job, cluster: Cluster) -> int:

@@ -22,6 +22,7 @@ from shoal.core.graph.opaque import Opaque
 from shoal.core.graph.opgraph import OpGraph
 from shoal.core.graph.trace import Trace
 from shoal.errors import UserError
+from shoal.models.lean.attention import shares_keys
 
 
 @dataclass(slots=True, kw_only=True)
@@ -182,6 +183,8 @@ class Compiler:
         wrapper = self._wrapper(node)
         if wrapper is not None:
             args = (self._run, node.name, node.target, *args)  # type: ignore[misc]
+        elif node.kwargs.get("enable_gqa") and self._device.type != "cpu":
+            wrapper = grouped_attention
         call = self._fx.call_function(wrapper or node.target, args, kwargs)  # type: ignore[arg-type]
         self._made[node.name] = call
 
@@ -247,6 +250,14 @@ def draw(how: Pass, name: str, target: Callable[..., Any], *args: Any, **kwargs:
         return target(*args, **kwargs)
     how.seed(name)
     return target(*args, **kwargs)
+
+
+def grouped_attention(query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    """Grouped-query attention. Keys are repeated where only the kernel that stores all scores could share them."""
+    if not shares_keys(query):
+        key, value = (t.repeat_interleave(query.shape[-3] // t.shape[-3], -3) for t in (key, value))
+        kwargs = {**kwargs, "enable_gqa": False}
+    return torch.ops.aten.scaled_dot_product_attention.default(query, key, value, *args, **kwargs)
 
 
 def normalise(how: Pass, _: str, target: Callable[..., Any], *args: Any) -> Any:

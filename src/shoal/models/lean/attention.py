@@ -8,7 +8,9 @@ the math kernel, which stores all scores, so the keys are repeated for the memor
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
@@ -24,6 +26,20 @@ from shoal.utils.torch_private import is_fake
 
 _LEAST_MEAN_LENGTH = 16
 """Minimum mean length of a window's samples. Below it, the extra calls cost more than the masked scores."""
+
+
+planning_for_gpu = ContextVar("planning_for_gpu", default=False)
+"""Whether a pass on the CPU stands for one on a GPU; see `as_on_gpu`."""
+
+
+@contextmanager
+def as_on_gpu(wanted: bool) -> Iterator[None]:
+    """For planners: if `wanted`, attention saves what it may save on a GPU: repeated keys, and an additive mask."""
+    token = planning_for_gpu.set(wanted)
+    try:
+        yield
+    finally:
+        planning_for_gpu.reset(token)
 
 
 def install(model: nn.Module, *, by_segments: bool) -> None:
@@ -54,13 +70,14 @@ def _attend(
     mask, by_segments = attention_mask, getattr(module, "shoal_segments", None)
     if by_segments is None or torch.compiler.is_exporting():
         return usual(module, query, key, value, mask, *args, **kwargs)
+    on_cpu = query.is_cpu and not planning_for_gpu.get()
     special = args or kwargs.get("dropout") or any(kwargs.get(k) is not None for k in ("position_bias", "softcap"))
     if by_segments and not special and mask is not None and mask.dtype == torch.bool:
-        lengths = _lengths(mask, query, key, kwargs.get("sliding_window")) if query.is_cpu else None
+        lengths = _lengths(mask, query, key, kwargs.get("sliding_window")) if on_cpu else None
         if lengths is not None:
             return _by_segments(query, key, value, lengths, kwargs.get("scaling")), None
         mask = _additive(mask, compute_dtype(query))
-    if by_segments and not special and mask is None and query.is_cpu and _is_causal(module, query, key, kwargs):
+    if by_segments and not special and mask is None and on_cpu and _is_causal(module, query, key, kwargs):
         return _by_segments(query, key, value, [query.shape[2]] * len(query), kwargs.get("scaling")), None
     groups = query.shape[1] // key.shape[1]
     if groups > 1 and mask is None and not shares_keys(query):
@@ -78,7 +95,7 @@ def _is_causal(module: nn.Module, query: Tensor, key: Tensor, kwargs: dict[str, 
 
 def shares_keys(query: Tensor) -> bool:
     """Whether a fused kernel supports grouped-query attention for `query`."""
-    return fuses_grouped_attention(query.device, compute_dtype(query), query.shape[-1])
+    return not planning_for_gpu.get() and fuses_grouped_attention(query.device, compute_dtype(query), query.shape[-1])
 
 
 def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], scale: float | None) -> Tensor:
