@@ -34,3 +34,9 @@ def shoal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -
         return SimpleNamespace(status=ended.value.code or 0, out=text.out, err=text.err + shown)
 
     return run
+
+
+@pytest.fixture
+def large(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every model is planned from its shapes, as a large one is."""
+    monkeypatch.setattr("shoal.core.graph.fake_tensors.LARGE_BYTES", 0)

@@ -39,6 +39,13 @@ LEARNING_RATE = 64.0
 """Large, so that an update of SGD is exact enough to recover its gradient."""
 
 _HEAD = {"head_dim": 64}
+_INDEXER = {
+    "indexer_n_heads": 16,
+    "indexer_kv_heads": 1,
+    "indexer_head_dim": 256,
+    "indexer_budget": 2048,
+    "indexer_compress_ratio": 4,
+}
 _PUBLISHED: Mapping[str, dict[str, Any]] = {
     "cohere_compass_text": {
         "rope_parameters": {
@@ -54,6 +61,8 @@ _PUBLISHED: Mapping[str, dict[str, Any]] = {
     "lfm2_moe": {"num_hidden_layers": 4, "layer_types": ["conv", "full_attention"] * 2},
     "ministral": _HEAD,
     "nemotron": {"num_key_value_heads": 8},
+    "qwen4_exp": {"text_config": _INDEXER},
+    "qwen4_exp_text": _INDEXER,
     "xlm": {"causal": True},
     "xmod": {"default_language": "en_XX"},
 }

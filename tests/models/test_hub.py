@@ -69,6 +69,20 @@ def test_planning_downloads_no_weights_and_loading_only_one_set(server: Server, 
 
 
 @pytest.mark.system
+def test_an_adapter_on_the_hub_is_continued_on_its_base(server: Server, tmp_path: Path) -> None:
+    peft = pytest.importorskip("peft", reason="needs shoal[hf]")
+    config = peft.LoraConfig(r=3, target_modules=["c_attn"], init_lora_weights=False, fan_in_fan_out=True)
+    saved = peft.get_peft_model(transformers.GPT2LMHeadModel.from_pretrained(server.commits[FIRST]), config)
+    saved.peft_config["default"].base_model_name_or_path, saved.peft_config["default"].revision = "owner/model", FIRST
+    saved.save_pretrained(tmp_path / "adapter", save_embedding_layers=False)
+    server.commits, server.main = {**server.commits, "c" * 40: tmp_path / "adapter"}, "c" * 40
+    job = read(prepare(job_file(tmp_path, "owner/adapter"), workers=1, runs=tmp_path / "runs").folder).job
+    assert (job.model.pretrained, job.model.revision, job.model.adapt.rank) == ("owner/model", FIRST, 3)
+    ids = torch.arange(8)[None]
+    torch.testing.assert_close(loading.load(job).model.eval()(ids).logits, saved.eval()(ids).logits)
+
+
+@pytest.mark.system
 def test_a_run_keeps_its_commit_when_the_branch_moves(server: Server, tmp_path: Path) -> None:
     file, runs = job_file(tmp_path), tmp_path / "runs"
     run = read(prepare(file, workers=1, runs=runs).folder)

@@ -18,8 +18,10 @@ _ROUTER_CLASS = re.compile(r"Router|Gating|(Topk|TopK|MoE|Moe)Gate")
 
 
 def excluded(model: nn.Module) -> list[str] | None:
-    """Name suffixes of the linear layers that cannot have an adapter."""
-    return ["out_proj"] if getattr(getattr(model, "config", None), "model_type", None) in _STATE_SPACE else None
+    """Name suffixes of the linear layers that cannot have an adapter. A grouped one is not one matrix product."""
+    names = ["out_proj"] if getattr(getattr(model, "config", None), "model_type", None) in _STATE_SPACE else []
+    grouped = (path for path, m in model.named_modules() if isinstance(m, nn.Linear) and "Grouped" in type(m).__name__)
+    return sorted({*names, *(path.rpartition(".")[2] for path in grouped)}) or None
 
 
 def routers(model: nn.Module) -> list[str]:

@@ -1,7 +1,7 @@
 """A miniature of a Hugging Face architecture: its real configuration with few heads, experts, tokens and layers.
 
 Only counts and widths shrink. What lies inside a head (its width, rotary sections, state sizes) stays, so the rules
-need no knowledge of single architectures. Of the layers it keeps the shortest prefix that has one of every kind.
+need no knowledge of single architectures. Of the layers it keeps the shortest prefix that has every kind of module.
 """
 
 from __future__ import annotations
@@ -27,13 +27,15 @@ _HEADS, _EXPERTS, _WIDTH, _FEED_FORWARD, _POSITIONS = 2, 4, 128, 48, 128
 _SHORT_DEPTHS = (3, 6, 10)
 _HIDDEN = ("hidden_size", "d_model", "n_embd", "emb_dim", "embed_dim")
 _QUERY_HEADS = ("num_attention_heads", "n_head", "n_heads", "decoder_attention_heads", "attention_heads", "num_heads")
-_DEPTH = re.compile(r"(conf_)?num_(hidden_|encoder_|decoder_)?layers|n_layers?|(en|de)coder_layers|depth|num_blocks")
+_DEPTH = re.compile(
+    r"(conf_)?num_(hidden_|encoder_|decoder_)?layers|n_layers?|(en|de)coder_layers|depth|num_(blocks|layers_per_stack)"
+)
 _RULES = {
     "random": r".*(dropout|pdrop|layerdrop|drop_path|jitter).*",
     "token": r".*token_(id|index)",
     "vocabulary": r".*vocab(_size.*)?|vocab_offset",
     "proportional": r"mamba_(n_heads|num_heads|headdim|d_ssm)|hidden_sizes",
-    "fixed": r"n_mamba_heads|mamba_d_head|index(er)?_(n|num)_heads",
+    "fixed": r"n_mamba_heads|mamba_d_head|index(er)?_n_heads",
     "state_groups": r"(mamba_)?n_?groups",
     "key_heads": r".*(key_value|kv|key)_(n_)?heads|num_query_groups",
     "heads": r"n_head|.*_heads(_per_layer)?",
@@ -70,13 +72,13 @@ def configuration(real: Any, build: Build, *, sequence: int) -> Any:
         config, model = _on_meta(real, narrow, build)
     except Exception as error:
         raise NoMiniature(describe(error)) from error
-    kinds = _layer_kinds(model)
-    needed = max([2, *(stack.index(kind) + 1 for stack in kinds for kind in stack)])
+    traits = _layer_traits(model)
+    needed = max([2, *traits.values()])
     fewer = [depth for depth in _SHORT_DEPTHS if 2 * depth < needed]  # if it is only the last layers that differ
     for depth in (*fewer, needed, needed + 1, 3 * needed):
         with suppress(Exception):  # then it keeps all layers
             shallow, smaller = _on_meta(real, _truncated(narrow, depth), build)
-            if {*itertools.chain(*_layer_kinds(smaller))} >= {*itertools.chain(*kinds)}:
+            if _layer_traits(smaller).keys() >= traits.keys():
                 config, model = shallow, smaller
                 break
     if (count := sum(p.numel() for p in model.parameters())) > MOST_PARAMETERS:
@@ -190,13 +192,14 @@ def _truncated(settings: dict[str, Any], depth: int) -> dict[str, Any]:
     return {name: kept(str(name), value) for name, value in settings.items()}
 
 
-def _layer_kinds(model: nn.Module) -> list[list[Hashable]]:
-    """For each outermost list of layers, what distinguishes each layer apart from its position."""
+def _layer_traits(model: nn.Module) -> dict[Hashable, int]:
+    """Each class, switch and shape in the model's lists of layers → the depth at which it first occurs."""
+    found: dict[Hashable, int] = {}
     if not isinstance(model, nn.ModuleList):
-        return [stack for child in model.children() for stack in _layer_kinds(child)]
-    return [[tuple(map(_module_kind, layer.modules())) for layer in model]]
-
-
-def _module_kind(module: nn.Module) -> Hashable:
-    switches = [(name, value) for name, value in vars(module).items() if isinstance(value, bool | str | None)]
-    return type(module), *switches, *(p.shape for p in module.parameters(recurse=False))
+        return {trait: depth for child in model.children() for trait, depth in _layer_traits(child).items()}
+    for depth, layer in enumerate(model, start=1):
+        for module in layer.modules():
+            switches = [(name, value) for name, value in vars(module).items() if isinstance(value, bool | str | None)]
+            for trait in (*switches, *(p.shape for p in module.parameters(recurse=False))):
+                found.setdefault((type(module), trait), depth)
+    return found

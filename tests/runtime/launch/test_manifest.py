@@ -137,6 +137,29 @@ def test_trained_weights_travel_as_data(
     assert not [path for path in taken.held.values() if path.suffix in (".bin", ".pt")]
 
 
+@pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
+def test_a_continued_adapter_and_added_tokens_travel(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transformers, peft = (pytest.importorskip(name, reason="needs shoal[hf]") for name in ("transformers", "peft"))
+    sizes, host = {"n_layer": 1, "n_embd": 8, "n_head": 1, "n_positions": 16, "vocab_size": 256}, tmp_path / "host"
+    transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)).save_pretrained(host / "net")
+    save_bytes(host / "net")
+    config = peft.LoraConfig(r=3, target_modules=["c_attn"], init_lora_weights=False, fan_in_fan_out=True)
+    saved = peft.get_peft_model(transformers.GPT2LMHeadModel.from_pretrained(host / "net"), config)
+    saved.save_pretrained(host / "adapter", safe_serialization=False)
+    made = prepared("model={pretrained='adapter', add_tokens=['fox']}")
+    here = loading.load(made.job)
+    taken = hand_over(made, tmp_path, monkeypatch)
+    host.rename(tmp_path / "elsewhere")
+    there = loading.load(taken.job)
+    assert loading.describe(there.model) == loading.describe(here.model)
+    assert there.corpus.digest() == here.corpus.digest() and there.corpus.encode("fox") == [256]
+    trained = {name: p for name, p in there.model.named_parameters() if p.requires_grad}
+    assert len(trained) == 3
+    assert all(torch.equal(trained[name], p) for name, p in saved.named_parameters() if p.requires_grad)
+
+
 @pytest.mark.parametrize("name", ["../../x.json", "code.py", "a/b.json", ".json", "pytorch_model.bin"])
 def test_only_files_of_data_are_taken(name: str) -> None:
     with pytest.raises(ValueError, match="a file called"):

@@ -50,7 +50,7 @@ def with_checked_model(job: Job, *, stored: Job | None = None) -> Job:
 def without_unreachable_losses(job: Job) -> Job:
     """`job` without a balancing loss if its planner cuts the model: it needs the routers of all layers at once."""
     config = published.configuration(job) or job.model.args
-    if not _is_checked(job) or not config.get("output_router_logits") or job.plan.execution == "graph":
+    if not _is_checked(job) or not config.get("output_router_logits"):
         return job
     if getattr(registry.load("planners", job.plan.name), "whole", False):
         return job

@@ -29,6 +29,7 @@ Result = tuple[Tensor, Tensor]
 
 TOLERANCE = 1e-3
 """Relative difference that counts as rounding. Real defects are tens to thousands of times larger."""
+_MARGIN, _MOST_ROUNDING = 10, 0.05
 LENGTHS = (19, 21)
 """Of the two records in the trial window: longer than `miniature.WINDOW`, and enough for attention by segments."""
 LANGUAGE_TASKS = ("causal-lm", "custom")
@@ -58,18 +59,18 @@ class Trials:
         first, other = LENGTHS[0], self._ids.clone()
         other[:, first:] = other[:, first:].flip(1) % (TOKENS - 5) + 5
         before = self._logits(self._ids)[:, :first]
-        return _difference("changing later tokens", lambda: (self._logits(other)[:, :first],), (before,))
+        return self._difference("changing later tokens", lambda: (self._logits(other)[:, :first],), (before,))
 
     def padding(self) -> str:
         """Whether the padding after a record changes its logits."""
         padded = self._ids.clone()
         padded[:, LENGTHS[0] :] = 0
-        return _difference("padding", lambda: (self._logits(padded)[:, : LENGTHS[0]],), self._alone[:1])
+        return self._difference("padding", lambda: (self._logits(padded)[:, : LENGTHS[0]],), self._alone[:1])
 
     def packing(self) -> str:
         """Whether records in one window have other logits than alone."""
         packed = partial(self._logits, self._ids, position_ids=_positions())
-        return _difference("packing", lambda: packed().split(LENGTHS, 1), self._alone)
+        return self._difference("packing", lambda: packed().split(LENGTHS, 1), self._alone)
 
     def kernels(self, *, fused: bool, narrow: bool, packed: bool) -> str:
         """Whether Shoal's operators change the loss or the gradients.
@@ -82,7 +83,7 @@ class Trials:
         def run() -> Result:
             return _result(model := self._variant(fused, narrow), self._loss(model, self._batch(packed)))
 
-        return _difference("using them", run, self._expected(packed=packed))
+        return self._difference("using them", run, self._expected(packed=packed))
 
     def stages(self, execution: Execution, *, fused: bool, narrow: bool, packed: bool) -> str:
         """Whether cutting the model wherever a planner may cut it changes the loss or the gradients.
@@ -101,9 +102,32 @@ class Trials:
         except Exception as error:
             raise NoMiniature(error.problem if isinstance(error, UserError) else describe(error)) from error
         run = partial(_by_modules, loss=self._loss) if execution == "modules" else _by_operators
-        return _difference(
+        return self._difference(
             "cutting it", lambda: _result(model, run(found, model, batch)), self._expected(packed=packed)
         )
+
+    def _difference(self, action: str, run: Callable[[], Sequence[Tensor]], expected: Sequence[Tensor]) -> str:
+        """How the results of `run`, which does `action`, differ from `expected`."""
+        try:
+            distance = _distance(run(), expected)
+        except Exception as error:
+            return f"{action} fails ({error.problem if isinstance(error, UserError) else describe(error)})"
+        if distance <= TOLERANCE or distance <= min(_MOST_ROUNDING, _MARGIN * self._rounding):
+            return ""
+        return (
+            f"{action} changes the results by {100 * distance:.2g} %" if distance < 1 else f"{action} ruins the results"
+        )
+
+    @cached_property
+    def _rounding(self) -> float:
+        """How far the results move with the last bits of the weights. Some random models amplify that very much."""
+        model = copy.deepcopy(self._plain)
+        for weight in model.parameters():
+            weight.data = (
+                weight.data * (1 + 2e-7 * torch.randn(weight.shape)) if weight.is_floating_point() else weight.data
+            )
+        torch.default_generator.manual_seed(0)
+        return _distance(_result(model, self._loss(model, self._batch(False))), self._expected(packed=False))
 
     @cached_property
     def _alone(self) -> tuple[Tensor, ...]:
@@ -184,18 +208,10 @@ def _result(model: nn.Module, loss: Sequence[Any]) -> Result:
     return loss[0].detach().reshape(()), torch.cat([gradient.flatten() for gradient in gradients])
 
 
-def _difference(action: str, run: Callable[[], Sequence[Tensor]], expected: Sequence[Tensor]) -> str:
-    """How the results of `run`, which does `action`, differ from `expected`."""
-    try:
-        errors = [
-            (got - wanted).norm() / wanted.norm().clamp(min=1e-12) for got, wanted in zip(run(), expected, strict=True)
-        ]
-    except Exception as error:
-        return f"{action} fails ({error.problem if isinstance(error, UserError) else describe(error)})"
-    worst = float(torch.stack(errors).max())
-    if worst <= TOLERANCE:
-        return ""
-    return f"{action} changes the results by {100 * worst:.2g} %" if worst < 1 else f"{action} gives other results"
+def _distance(got: Sequence[Tensor], expected: Sequence[Tensor]) -> float:
+    """The largest relative difference; not a number if a value is not."""
+    errors = [(a - b).norm() / b.norm().clamp(min=1e-12) for a, b in zip(got, expected, strict=True)]
+    return float(torch.stack(errors).max())
 
 
 def _by_modules(found: Any, model: nn.Module, batch: tuple[Tensor, ...], *, loss: Loss) -> Any:

@@ -84,7 +84,8 @@ def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Ext
             equal=reads.equal,
         )
         write_whole((folder := aside) / MANIFEST, manifest.model_dump_json())
-    return folder / MANIFEST, [*headers, *reads.extents], {name: its for name, its in tensors.items() if its}
+    read = [extent for extent in reads.extents if extent[0] not in hub.ADAPTER_WEIGHTS]  # an adapter travels whole
+    return folder / MANIFEST, [*headers, *read], {name: its for name, its in tensors.items() if its}
 
 
 def tokenizer_of(folder: Path) -> dict[str, Path]:

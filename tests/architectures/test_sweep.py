@@ -1,0 +1,62 @@
+"""Every causal language model of transformers, with LoRA on 16-bit weights: data parallel and in two stages, a step
+equals that of transformers, or the job is refused with the cause listed here and in ``docs/limits.md``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from architectures.sweep import assert_equals_transformers, kinds, save_miniature, simulate, write_job
+from shoal.core.graph import fake_tensors
+from shoal.models.miniature import NoMiniature
+
+pytestmark = pytest.mark.system
+
+VARIED = (
+    "bloom",
+    "falcon",
+    "gemma3_text",
+    "gpt2",
+    "gpt_oss",
+    "lfm2",
+    "llama",
+    "mamba",
+    "opt",
+    "phi3",
+    "qwen3_5_text",
+    "qwen3_moe",
+)
+"""These are not slow tests."""
+REFUSED: dict[str, str] = {}
+REFUSED_IN_STAGES: dict[str, str] = {}
+WITHOUT_MINIATURE: dict[str, str] = {}
+
+
+@pytest.mark.parametrize("kind", [k if k in VARIED else pytest.param(k, marks=pytest.mark.slow) for k in kinds()])
+def test_a_step_equals_that_of_transformers(
+    shoal: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    try:
+        save_miniature(kind, tmp_path / "model")
+    except NoMiniature:
+        if kind not in WITHOUT_MINIATURE:
+            raise
+        pytest.skip(WITHOUT_MINIATURE[kind])
+    for plan, refused in (("data-parallel", REFUSED), ("even", REFUSED | REFUSED_IN_STAGES)):
+        step = simulate(shoal, write_job(tmp_path, model__adapt__name="lora", plan__name=plan))
+        if kind in refused:
+            assert step.run is None and refused[kind] in step.messages
+        else:
+            assert_equals_transformers(step)
+        monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)  # stages are planned from shapes, as for a large model
+
+
+def test_few_architectures_are_refused() -> None:
+    built = {*kinds()} - {*WITHOUT_MINIATURE}
+    assert len(built - {*REFUSED}) >= 0.9 * len(built)
+    assert len(built - {*REFUSED, *REFUSED_IN_STAGES}) >= 0.8 * len(built)
+    page = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
+    assert [kind for kind in (*REFUSED, *REFUSED_IN_STAGES) if f"`{kind}`" not in page] == []
