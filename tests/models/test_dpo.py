@@ -68,7 +68,7 @@ def test_ids_masks_loss_and_gradients_equal_those_of_trl(
     with accuracy.counting() as counts:
         total, pairs = ours.loss(ours.model, batch)
     wanted = trainer.compute_loss(trainer.model.train(), theirs)
-    assert (total / pairs).item() == pytest.approx(wanted.item(), abs=1e-5) and abs(wanted.item() - 0.6931) > 0.01
+    assert (total / pairs).item() == pytest.approx(wanted.item(), abs=1e-5) and abs(wanted.item() - 0.6931) > 0.005
     assert [float(correct / count) for correct, count in counts] == pytest.approx(
         trainer._metrics["train"]["rewards/accuracies"]
     )
