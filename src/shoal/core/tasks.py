@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,7 +11,7 @@ from torch import nn
 from shoal.data import Corpus
 from shoal.data.tasks import TEXT_TASKS, fields, load_images, load_sequences
 from shoal.data.tokenizer import load_tokenizer
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN, PRETRAINED, Task
 from shoal.models import heads, losses
@@ -118,6 +119,10 @@ def _preference_loss(job: Job) -> Loss:
         raise UserError(problem, key="model.task", value="dpo", hint=f'{hint} and data.fields = ["prompt", "chosen"]')
     if job.model.local.wanted:
         raise UserError("DPO cannot train with local losses", key="model.local", hint="leave it out")
+    if job.model.adapt.initial is not None:
+        problem = "the reference of DPO is the base model, without the adapter that this job continues"
+        hint = "to make the adapted model the reference, write it with `shoal export --merge` and start from that"
+        warnings.warn(f"{problem}; {hint}", Notice, stacklevel=3)
     return PreferenceLoss(job.model.beta)
 
 

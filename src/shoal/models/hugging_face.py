@@ -114,9 +114,10 @@ def pretrained(
         if (indexed or not skeleton) and (sources := sources_in(folder)):
             sources = sources if keeps_head else heads.without_head(sources, made)
             load = partial(_with_placeholders, library, made, as_saved=as_saved, fresh=fresh, task=task, where=where)
-            model = load(known, sources)
-            if loaded := _sources_of_fresh(model, fresh):
-                model = load(known, {name: source for name, source in sources.items() if source not in loaded})
+            with quiet():  # its list of missing and unexpected tensors repeats Shoal's error, or is about a new head
+                model = load(known, sources)
+                if loaded := _sources_of_fresh(model, fresh):
+                    model = load(known, {name: source for name, source in sources.items() if source not in loaded})
         else:
             model = _from_config_alone(made, known, folder)
     model = _with_vocabulary(model, vocab)
