@@ -297,6 +297,19 @@ def test_the_page_has_the_terminals_figures_from_before_training_on(folder: RunF
     assert not [attributes for _, attributes in page.tags if attributes.get("class") == "map"]
 
 
+def test_every_step_figure_leaves_out_a_step_that_saved(folder: RunFolder) -> None:
+    logged(folder, 30, {"at": 15.0, "kind": "saving", "step": 14})
+    for peer in ("a", "b"):
+        for path, keys in ((folder.events(peer), ("at",)), (folder.spans(peer), ("start", "stop"))):
+            lines = [json.loads(line) for line in path.read_text().splitlines()]
+            write(path, [line | {key: line[key] + 9 * (line[key] > 15.1) for key in keys} for line in lines])
+    told, found = gather(folder), explain(folder, advice=False)
+    assert 14 in found.steps and 15 not in found.steps and 16 in found.steps
+    steps = [told.step_s, told.step_of("a"), found.step_s, sum(cause.seconds for cause in found.causes)]
+    assert steps == pytest.approx([1.0] * 4)
+    assert [told.figures.computing_s, found.workers[0].computing_s] == pytest.approx([0.2, 0.2])
+
+
 def test_membership_changes_are_listed_once_and_marked(folder: RunFolder) -> None:
     def members(step: int, peers: str, **more: Any) -> dict[str, Any]:
         return {"at": step + 0.5, "kind": "members", "step": step, "peers": [*peers], **more}

@@ -40,6 +40,12 @@ def graph_of(recorded: Recorded) -> Graph:
     return Graph.of(recorded.spans, slack_s=slack, beside=BACKGROUND, seconds=recorded.prepared.cluster.seconds)
 
 
+def critical_path_of(recorded: Recorded) -> list[Piece]:
+    """The critical path through the timed steps, without those that evaluated or saved."""
+    graph, last = graph_of(recorded), recorded.window[2]
+    return [piece for window in recorded.stretches for piece in graph.critical_path(*window, last)]
+
+
 def causes_of(path: Sequence[Piece], steps: int) -> list[Cause]:
     """The pieces of `path`, summed by cause and divided by `steps`, largest first."""
     sums = defaultdict[tuple[Kind, Peer, Peer | None], float](float)
@@ -51,10 +57,14 @@ def causes_of(path: Sequence[Piece], steps: int) -> list[Cause]:
 
 def workers_of(recorded: Recorded) -> list[Worker]:
     """Each worker's totals over the timed steps."""
-    begin, end, _ = recorded.window
     found = []
     for peer, spans in sorted(recorded.spans.items()):
-        own = spent(spans, (begin, end), recorded.window_steps)
+        computing_s, waiting_s = 0.0, defaultdict[Peer, float](float)
+        for window in recorded.stretches:
+            own = spent(spans, window, len(recorded.steps))
+            computing_s += own.computing_s
+            for source, seconds in own.waiting_s.items():
+                waiting_s[source] += seconds
         fetching_s = recorded.fetching_s.get(peer, 0.0)
-        found.append(Worker(peer=peer, computing_s=own.computing_s, waiting_s=own.waiting_s, fetching_s=fetching_s))
+        found.append(Worker(peer=peer, computing_s=computing_s, waiting_s=dict(waiting_s), fetching_s=fetching_s))
     return found

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from shoal.analysis.explain.advice import Advice, advise
-from shoal.analysis.explain.causes import Cause, Worker, causes_of, graph_of, workers_of
+from shoal.analysis.explain.causes import Cause, Worker, causes_of, critical_path_of, workers_of
 from shoal.analysis.explain.change import Change, asked
 from shoal.analysis.explain.elastic import local_totals, remote_totals
 from shoal.analysis.explain.epochs import Epoch, epochs_of, last_trained
@@ -123,8 +123,8 @@ def explain(
             problem, hint = f"this run cannot be replayed: {error.problem}", "leave it out to see each member's totals"
             raise UserError(problem, key="--what-if", value=what_if[0], hint=hint) from None
         return _totals_only(logs, error)
-    path = graph_of(run).critical_path(*run.window)
-    causes, replayer, found, answers = causes_of(path, run.window_steps), None, [], []
+    path = critical_path_of(run)
+    causes, replayer, found, answers = causes_of(path, len(run.steps)), None, [], []
     if advice or what_if:
         tell("replaying the run")
         replayer = Replayer(run)

@@ -16,6 +16,7 @@ from shoal.runtime.launch.log_reader import SIMULATED, Logs
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs.steady_state import measured_steps
+from shoal.utils.intervals import Interval
 from shoal.utils.trace import Event, Span
 
 STEPS = 40
@@ -60,9 +61,10 @@ class Recorded:
         return self.ends[last][self.steps[0] - 1], self.ends[last][self.steps[-1]], last
 
     @property
-    def window_steps(self) -> int:
-        """The number of steps in `window`, including interrupted ones."""
-        return self.steps[-1] - self.steps[0] + 1
+    def stretches(self) -> list[Interval]:
+        """The parts of `window` between interrupted steps."""
+        ends, steps = self.ends[self.window[2]], {*self.steps}
+        return [(ends[first - 1], ends[_last(first, steps)]) for first in self.steps if first - 1 not in steps]
 
 
 def mean_step(ends: Ends, steps: Sequence[int]) -> float:

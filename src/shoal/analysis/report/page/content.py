@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from shoal.analysis.explain import Cause, Piece
-from shoal.analysis.explain.causes import causes_of, graph_of
+from shoal.analysis.explain.causes import causes_of, critical_path_of
 from shoal.analysis.explain.elastic import remote_totals
 from shoal.analysis.explain.epochs import Epoch, epochs_of, last_trained, waiting_for
-from shoal.analysis.explain.recorded import Recorded, recorded, recorded_locally
+from shoal.analysis.explain.recorded import Recorded, mean_step, recorded, recorded_locally
 from shoal.analysis.predict import at_once
 from shoal.analysis.report.compare import Figures, Worker, figures
 from shoal.analysis.report.measured import RUNNING, Measured, logs_of, summarise
@@ -88,7 +88,7 @@ class Told:
     """The content of a run's page.
 
     Args:
-        figures: over all timed steps from `epochs.first_step` on.
+        figures: over the steps that `why` covers, or else all timed steps from `epochs.first_step` on.
         summary: the contents of ``summary.json``; empty without one.
         recent: `figures`, `flows` and `why` cover only the newest steps.
         reported: the losses and accuracies that the terminal showed.
@@ -143,17 +143,23 @@ class Told:
     @property
     def step_s(self) -> float | None:
         """The mean step time over workers; of uninterrupted steps if the run has been analysed."""
-        if not isinstance(self.why, str) and not self.why.missing:
-            return self.why.run.step_s
+        if run := _analysed(self.why):
+            return run.step_s
         means = [mean for peer in self.measured.peers if (mean := self.step_of(peer)) is not None]
         return statistics.fmean(means) if means else None
 
     def step_of(self, peer: str) -> float | None:
-        """The mean of this worker's timed steps."""
+        """The mean of this worker's timed steps, or of those that have been analysed."""
+        if (run := _analysed(self.why)) and peer in run.ends:
+            return mean_step({peer: run.ends[peer]}, run.steps)
         if peer not in self.measured.timed:
             return self.figures.workers[peer].step_s if peer in self.figures.workers else None
         steps = self.measured.timed[peer].values()
         return statistics.fmean(step.seconds for step in steps) if steps else None
+
+
+def _analysed(why: Why | str) -> Recorded | None:
+    return None if isinstance(why, str) or why.missing else why.run
 
 
 @contextmanager
@@ -211,11 +217,13 @@ def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) ->
     elif any({*each.members} != {*prepared.plan.peers} for each in epochs):
         prediction = None
     flows, unplaced = _flows(logs.spans, prepared.cluster, seconds)
-    shown = reported(folder)
+    shown, why = reported(folder), _why(logs)
+    analysed = _analysed(why)
+    timed_steps = measured.timed_steps & {*analysed.steps} if analysed else ()
     return Told(
         prepared=prepared,
         measured=measured,
-        figures=_with_remote(figures(measured, measured.timed_steps), logs),
+        figures=_with_remote(figures(measured, timed_steps or measured.timed_steps), logs),
         summary=logs.summary(),
         steps=steps,
         recent=since > 0.0,
@@ -224,7 +232,7 @@ def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) ->
         sent_bytes=max(shown.sent_bytes, sum(flow.nbytes for flow in flows) + unplaced),
         flows=flows,
         unplaced_bytes=unplaced,
-        why=_why(logs),
+        why=why,
         prediction=prediction,
         happened=list(_happened(logs.events)),
         changes=membership_changes(logs.events),
@@ -254,8 +262,8 @@ def _why(logs: Logs) -> Why | str:
             with suppress(UserError):  # the lanes of this machine's workers can still be drawn
                 return Why(run=recorded_locally(logs), missing=error.problem)
         return error.problem
-    path = graph_of(run).critical_path(*run.window)
-    return Why(run=run, path=path, causes=causes_of(path, run.window_steps))
+    path = critical_path_of(run)
+    return Why(run=run, path=path, causes=causes_of(path, len(run.steps)))
 
 
 def _covered(measured: Measured) -> float:

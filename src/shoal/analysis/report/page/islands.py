@@ -56,7 +56,7 @@ def draw_map(cluster: Cluster, peers: Sequence[str], flows: Sequence[Flow]) -> E
         for n, peer in enumerate(there)
     }
     top = min(y for _, y in centres.values()) - radius - 4
-    bottom = max(y for _, y in centres.values()) + radius + 22  # names are below the islands
+    bottom = max(y for _, y in centres.values()) + radius + 26  # names are below the islands
     left = min(x for x, _ in centres.values()) - radius - 24
     inside = [f for f in flows if island_of(cluster, f.source) == island_of(cluster, f.target)]
     return tag(
@@ -124,9 +124,9 @@ def _towards(target: Point, place: Point, distance: float) -> Point:
 
 
 def _label(peer: str, place: Point) -> Element:
-    return tag("text", peer, x=place[0], y=place[1] + 16, class_="label")
+    return tag("text", peer, x=place[0], y=place[1] + 19, class_="label")
 
 
 def _name(island: str, workers: int, centre: Point, radius: float) -> Element:
     label = island if workers == 1 else f"{island} ({workers})"
-    return tag("text", label, x=centre[0], y=centre[1] + radius + 15, class_="name")
+    return tag("text", label, x=centre[0], y=centre[1] + radius + 18, class_="name")
