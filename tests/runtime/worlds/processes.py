@@ -66,7 +66,7 @@ class Crowd:
         self._context = forks.context()
 
     def begin(self, program: Callable[..., Any], names: Sequence[Peer], **settings: Any) -> Launch:
-        """Start ``program(world)`` on one process per name; `settings` are those of `run_process`."""
+        """Start ``program(world)`` on one process per name; `settings`: `run_process`'s, or `devices` by peer."""
         while len(self._members) < len(names):
             self._members.append(self._member())
         members = dict(zip(names, self._members, strict=False))
@@ -106,11 +106,12 @@ class Launch:
 
     def __enter__(self) -> Launch:
         names = sorted(self._members)
-        absent = self._settings.pop("absent", ())
+        absent, devices = self._settings.pop("absent", ()), self._settings.pop("devices", {})
         coordinator = self._store.__enter__()
         for peer, member in self._members.items():
             if peer not in absent:
-                job = (self._program, {**self._settings, "me": peer, "peers": names, "coordinator": coordinator})
+                own = {"me": peer, "peers": names, "coordinator": coordinator, "device": devices.get(peer)}
+                job = (self._program, own | self._settings)
                 member.pipe.send_bytes(pickle.dumps(job))
         self._members = {peer: member for peer, member in self._members.items() if peer not in absent}
         return self
