@@ -111,6 +111,11 @@ def save_model(folder: Path, family: str, head: str | None = None, **changes: An
 
 
 def write_records(path: Path, records: Sequence[dict[str, Any]]) -> None:
+    if path.suffix == ".parquet":
+        import pyarrow.parquet
+
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(records), path)
+        return
     with path.open("w", newline="", encoding="utf-8") as file:
         if path.suffix == ".csv":
             table = csv.DictWriter(file, [*records[0]])

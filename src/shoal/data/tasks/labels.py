@@ -11,6 +11,9 @@ from shoal.errors import UserError
 
 MOST_CLASSES = 30_000
 MOST_CHARACTERS = 200
+MOST_SCORES = 20
+"""Distinct fractions, such as half stars, that are still taken for classes."""
+_FRACTION = re.compile(r"-?\d*\.\d+")
 _INTEGER = re.compile(r"(-?\d{1,18})(\.0*)?")
 
 
@@ -46,6 +49,9 @@ def classes_of(found: Mapping[str, Place], saved: Sequence[str], accounting: Acc
         has = f'only the class "{escaped(next(iter(found)))}"' if len(found) == 1 else f"{len(found):,} classes"
         hint = "give each class a subfolder" if accounting.unit == "image" else "name the label last in data.fields"
         raise UserError(f"the data has {has}; 2 to {MOST_CLASSES:,} are needed", key="data.files", hint=hint)
+    if len(scores := [*filter(_FRACTION.fullmatch, found)]) > MOST_SCORES:
+        problem = f"the labels look like scores, not classes: there are {len(found):,}, such as {scores[0]}"
+        raise UserError(problem, key="data.files", hint="round them to a few classes; regression needs your own source")
     folded = dict[str, str]()
     for label, place in found.items():
         if (other := folded.setdefault(label.casefold(), label)) != label:
