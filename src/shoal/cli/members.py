@@ -9,7 +9,7 @@ from typing import Any
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import MemberView, View
 from shoal.transport.peering.invitation import Invitation
-from shoal.utils.text import aligned, count, plural, size
+from shoal.utils.text import SAMPLE_NAMES, aligned, count, plural, size
 
 
 def machines_of(said: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
@@ -59,7 +59,8 @@ def _state(workers: Sequence[MemberView]) -> tuple[str, str, str]:
     name = workers[0].peer + (f" ({len(workers)} devices)" if len(workers) > 1 else "")
     doing = {"guest": "downloading to join", "relay": "forwarding"}.get(first.part) or _doing(first.doing)
     speeds = [speed for each in workers if isinstance(speed := each.doing.get("tokens_per_s"), int | float)]
-    return name, doing, f"{count(sum(speeds))} tokens/s" if speeds else ""
+    unit = SAMPLE_NAMES.get(str(first.doing.get("task")), "token")
+    return name, doing, f"{count(sum(speeds))} {unit}s/s" if speeds else ""
 
 
 def _links(workers: Collection[str], views: Sequence[View]) -> tuple[str, str, str]:

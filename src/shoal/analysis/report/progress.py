@@ -20,14 +20,12 @@ from rich.table import Table
 from rich.text import Text
 
 from shoal.runtime.worker import Report
-from shoal.utils.text import baselines, clock, count, nats, plural, size, to_json
+from shoal.utils.text import SAMPLE_NAMES, baselines, clock, count, nats, plural, size, to_json
 from shoal.utils.units import show_seconds
 
 UNPRINTED = ("sample", "done", "members", "refused")
 """Reports that may print no line."""
 SERVING = "ready for `shoal chat` until Ctrl-C"
-SAMPLE_NAMES = {"classification": "text", "image-classification": "image", "dpo": "pair"}
-"""Task → what its loss and its throughput count, where that is not tokens."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -279,10 +277,11 @@ def _line(report: Report, p: Progress) -> str:
     match report.kind:
         case "start":
             where = f", from step {p.first_step}" if p.first_step else ""
-            name = SAMPLE_NAMES.get(p.task)
+            name, task = SAMPLE_NAMES.get(p.task), f" (task: {p.task})" * (p.task not in ("", "causal-lm", "custom"))
             each = plural(p.samples_per_step, name) if name else plural(p.tokens_per_step, "input token")
             steps = f"{plural(p.steps, 'step')} of {each}"
-            return f"{plural(len(p.peers), 'worker')}, {plural(p.parameters, 'trainable parameter')}, {steps}{where}"
+            parameters = plural(p.parameters, "trainable parameter")
+            return f"{plural(len(p.peers), 'worker')}, {parameters}, {steps}{where}{task}"
         case "step":
             left = f"  {clock(p.time_left)} left" if p.time_left is not None else ""
             moved = f"sent {size(p.sent_bytes)}  received {size(p.received_bytes)}"

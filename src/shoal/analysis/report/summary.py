@@ -12,12 +12,12 @@ from typing import Any, Literal
 
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
-from shoal.analysis.report.progress import SAMPLE_NAMES, Progress
+from shoal.analysis.report.progress import Progress
 from shoal.data.accounting import Accounting
 from shoal.runtime.launch.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
-from shoal.utils.text import baselines, clock, count, plural, printable, size, to_json
+from shoal.utils.text import SAMPLE_NAMES, baselines, clock, count, plural, printable, size, to_json
 
 World = Literal["processes", "lab", "virtual", "timing", "open", "joined"]
 PACE_DEBT_LIMIT = 0.02

@@ -33,7 +33,7 @@ class Member:
         self._network = network = NetworkFolder(prepared.folder.root)
         self._peer, self._number = peer, prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
-        self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers)
+        self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
         self.known = {contact.peer: contact.address for contact in network.contacts()} if prepared.joined else {}
         self.host = (from_environment(), peer, prepared.workers) if prepared.as_one else None
         if not prepared.as_one and not prepared.joined and self._number:

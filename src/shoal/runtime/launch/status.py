@@ -39,9 +39,11 @@ class WorkerStatus:
 
     Args:
         workers: all workers of its machine.
+        task: the job's, which says what the throughput counts.
     """
 
-    def __init__(self, steps: int, workers: Sequence[Peer] = ()) -> None:
+    def __init__(self, steps: int, workers: Sequence[Peer] = (), task: str = "") -> None:
+        self._task = {"task": task} if task else {}
         self._machine = {"machine": sorted(workers)} if len(workers) > 1 else {}
         self.trace: Trace | None = None
         self._steps = steps
@@ -69,7 +71,7 @@ class WorkerStatus:
         doing = "training" if self._step < self._steps else "done"
         (first, _), (last, _) = self._done[0], self._done[-1]
         tokens = sum(weight for _, weight in self._done[1:])
-        speed = {"tokens_per_s": round(tokens / (last - first), 1)} if last > first else {}
+        speed = {"tokens_per_s": round(tokens / (last - first), 1), **self._task} if last > first else {}
         if self.trace is not None and last >= self._spent_at + SPEED_S / 2 and last > first:
             self._spent_at = last
             self._spent = spent(_since(first, self.trace.spans), (first, last), len(self._done) - 1)

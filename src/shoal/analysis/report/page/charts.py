@@ -11,7 +11,7 @@ from typing import Any
 
 from shoal.analysis.report.page.content import Told
 from shoal.analysis.report.page.thinning import Curve, kept
-from shoal.analysis.report.progress import SAMPLE_NAMES
+from shoal.utils.text import SAMPLE_NAMES
 
 MOST_MARKS = 100
 Points = Mapping[int, float]
