@@ -19,6 +19,7 @@ from shoal.analysis.report.page.element import html, tag
 from shoal.analysis.report.page.thinning import kept
 from shoal.analysis.report.summary import Summary
 from shoal.cli.running import Shown, Watching
+from shoal.data.accounting import Accounting, Place
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.hosting import begin
@@ -295,6 +296,18 @@ def test_the_page_has_the_terminals_figures_from_before_training_on(folder: RunF
     ):
         assert tile in page.text, tile
     assert not [attributes for _, attributes in page.tags if attributes.get("class") == "map"]
+
+
+def test_the_page_accounts_for_the_records(folder: RunFolder) -> None:
+    logged(folder, 30)
+    accounting = Accounting()
+    accounting.keep(Place("chats.jsonl", 1), count=90)
+    accounting.drop(Place(EVIL, 7), "no answer", count=10)
+    folder.summary.write_text(json.dumps({"status": "done", "step": 30, "data": accounting.to_json()}))
+    page = page_of(folder)
+    assert f"Data\nkept\n90 records\ndropped\n10 records: no answer (first: {EVIL}, record 7)" in page.text
+    folder.summary.write_text(json.dumps({"status": "done", "step": 30, "data": {"kept": 3}}))
+    assert "Data\n" not in page_of(folder).text
 
 
 def test_every_step_figure_leaves_out_a_step_that_saved(folder: RunFolder) -> None:

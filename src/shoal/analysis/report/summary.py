@@ -110,10 +110,7 @@ class Summary:
         return rows + [("lost", f"{lost}; the others continued")] * (self.status == "done" and bool(lost))
 
     def _data(self) -> list[tuple[str, str]]:
-        with suppress(LookupError, TypeError, ValueError, AttributeError):  # another member may have reported it
-            rows = Accounting.from_json(self.data).rows() if self.data else []
-            return [("" if n else "data", f"{label} {text}") for n, (label, text) in enumerate(rows)]
-        return []
+        return [("" if n else "data", f"{label} {text}") for n, (label, text) in enumerate(data_rows(self.data))]
 
     def _learned(self) -> list[tuple[str, str]]:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]
@@ -251,6 +248,13 @@ def summarize(
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )
+
+
+def data_rows(data: Any) -> list[tuple[str, str]]:
+    """`Summary.data` as (label, text) rows; none if it is missing or malformed."""
+    with suppress(LookupError, TypeError, ValueError, AttributeError):  # another member may have reported it
+        return Accounting.from_json(data).rows() if data else []
+    return []
 
 
 def verdict(loss: float | None, table: Mapping[str, float]) -> str:

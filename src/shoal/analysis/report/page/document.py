@@ -25,6 +25,7 @@ from shoal.analysis.report.page.membership import membership_table
 from shoal.analysis.report.placement import plan_headline, plan_table, replica_table, replicas_headline
 from shoal.analysis.report.planning import codec_lines
 from shoal.analysis.report.progress import accuracy_name
+from shoal.analysis.report.summary import data_rows
 from shoal.analysis.report.tables import cause_table
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
@@ -130,6 +131,11 @@ def _accuracy(told: Told) -> Element | None:
     return _part(accuracy_name(told.prepared.job.model.task).capitalize(), _chart("accuracy"))
 
 
+def _data(told: Told) -> Element | None:
+    rows = data_rows(told.summary.get("data"))
+    return _part("Data", table(Table((), rows), wrap=True)) if rows else None
+
+
 def _membership(told: Told) -> Element | None:
     if not told.changes:
         return None
@@ -192,6 +198,7 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "head": sections.head,
     "loss": _loss,
     "accuracy": _accuracy,
+    "data": _data,
     "layers": _plan,
     "membership": _membership,
     "step": _step,
