@@ -2,6 +2,8 @@
 
     python benchmarks/dropin.py
     python benchmarks/dropin.py --workers 4        # four workers share two cores; adds one topology
+    python benchmarks/dropin.py --workers 4 --only "all-reduce, auto"        # the default route; under a minute
+    python benchmarks/dropin.py --cpu-time --pairs 10                        # for tuning on a busy machine
 
 Every row uses fresh single-threaded processes. Two contenders each wrap a copy of one model and alternate in turns of
 six steps, swapping their order every time. The first step of a turn is not counted, because its messages had the other
@@ -33,7 +35,12 @@ from shoal.topology.alternating_exponential_ring import AlternatingExponentialRi
 WIDTH, LAYERS, BATCH = 512, 6, 64
 WARMUP, PAIRS, TURN = 2, 80, 6
 
-AGAINST_DDP = [("all-reduce, engine", "DDP"), ("all-reduce, ring", "DDP"), ("gossip one-peer-exponential", "DDP")]
+AGAINST_DDP = [
+    ("all-reduce, auto", "DDP"),
+    ("all-reduce, engine", "DDP"),
+    ("all-reduce, ring", "DDP"),
+    ("gossip one-peer-exponential", "DDP"),
+]
 AGAINST_DECENT_DP = [
     ("gossip complete", "decent-dp complete"),
     ("gossip ring", "decent-dp ring"),
@@ -107,41 +114,44 @@ def _decent_dp(inner: nn.Module, topology: str) -> Callable[[], None]:
     return step
 
 
-def turn(step: Callable[[], None]) -> float:
+def turn(step: Callable[[], None], clock: Callable[[], float]) -> float:
     """Seconds per step."""
     distributed.barrier()
     step()
-    began = time.perf_counter()
+    began = clock()
     for _ in range(TURN - 1):
         step()
-    return (time.perf_counter() - began) / (TURN - 1)
+    return (clock() - began) / (TURN - 1)
 
 
-def work(rank: int, workers: int, kind: str, other: str, environment: dict[str, str], results: Any) -> None:
+def work(
+    rank: int, asked: argparse.Namespace, kind: str, other: str, environment: dict[str, str], results: Any
+) -> None:
+    workers, clock = asked.workers, time.process_time if asked.cpu_time else time.perf_counter
     torch.set_num_threads(1)
     os.environ.update(environment, RANK=str(rank), WORLD_SIZE=str(workers), LOCAL_WORLD_SIZE=str(workers // 2))
     distributed.init_process_group("gloo")
     base, ours = contender(other), contender(kind)
     for _ in range(WARMUP):
-        turn(base)
-        turn(ours)
+        turn(base, clock)
+        turn(ours, clock)
     pairs = []
-    for k in range(PAIRS):
+    for k in range(asked.pairs):
         first, second = (base, ours) if k % 2 else (ours, base)
-        times = turn(first), turn(second)
+        times = turn(first, clock), turn(second, clock)
         pairs.append(times if k % 2 else times[::-1])
     if rank == 0:
         results.put(pairs)
     distributed.barrier()
 
 
-def measure(kind: str, other: str, workers: int) -> list[tuple[float, float]]:
+def measure(kind: str, other: str, asked: argparse.Namespace) -> list[tuple[float, float]]:
     """Seconds per step of (the baseline, Shoal) for each turn, in dedicated processes."""
     context = multiprocessing.get_context("spawn")
     results = context.Queue()
     with keep_store() as where:
-        arguments = workers, kind, other, where.environment(), results
-        processes = [context.Process(target=work, args=(rank, *arguments)) for rank in range(workers)]
+        arguments = asked, kind, other, where.environment(), results
+        processes = [context.Process(target=work, args=(rank, *arguments)) for rank in range(asked.workers)]
         for process in processes:
             process.start()
         pairs = results.get(timeout=300)
@@ -160,7 +170,11 @@ def interval(ratios: Sequence[float], tries: int = 4000) -> tuple[float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workers", type=int, default=2)
-    workers = parser.parse_args().workers
+    parser.add_argument("--only", nargs="+", metavar="ROW", help="measure only these contenders")
+    parser.add_argument("--pairs", type=int, default=PAIRS)
+    parser.add_argument("--cpu-time", action="store_true", help="the first process's CPU time, not wall-clock time")
+    asked = parser.parse_args()
+    workers = asked.workers
     rows = list(AGAINST_DDP)
     if importlib.util.find_spec("decent_dp") is not None:
         rows += [*AGAINST_DECENT_DP, *([PAIRED] if workers == 4 else [])]
@@ -169,7 +183,9 @@ def main() -> None:
     size = sum(p.numel() for p in model().parameters())
     print(f"{size:,} parameters, batch {BATCH}, {workers} processes on loopback; step time ÷ the other's")
     for kind, other in rows:
-        pairs = measure(kind, other, workers)
+        if asked.only and kind not in asked.only:
+            continue
+        pairs = measure(kind, other, asked)
         ratios = [ours / base for base, ours in pairs]
         low, high = interval(ratios)
         base, ours = (1e3 * statistics.median(column) for column in zip(*pairs, strict=True))
