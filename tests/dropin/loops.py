@@ -26,6 +26,8 @@ from shoal.runtime.worlds.rendezvous import keep_store
 EXAMPLES = Path(__file__).parents[2] / "examples" / "drop-in"
 PATIENCE = 60.0
 """Seconds in which every launch must have ended."""
+IMPORT_PATIENCE = 300.0
+"""Seconds for importing a loop's module before that, which for a framework takes a minute on a busy machine."""
 
 WAITS: dict[str, Any] = {"peer_deadline": 10.0, "wait_deadline": 20.0, "start_deadline": 30.0}
 
@@ -44,7 +46,7 @@ class Loops:
         members = self._members[:n]
         with keep_store() as where:
             for rank, (_, pipe) in enumerate(members):
-                place = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(n)}
+                place = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(n), "OMP_NUM_THREADS": "1"}
                 pipe.send_bytes(pickle.dumps(({**where.environment(), **place}, loop, (rank, *args))))
             return [self._ending(member) for member in members]
 
@@ -58,7 +60,7 @@ class Loops:
     def _ending(self, member: tuple[Any, Connection]) -> Any:
         process, pipe = member
         try:
-            if pipe.poll(PATIENCE):
+            if pipe.poll(IMPORT_PATIENCE) and pipe.recv_bytes() == b"imported" and pipe.poll(PATIENCE):
                 return pickle.loads(pipe.recv_bytes())
         except (EOFError, ConnectionError):
             process.join()
@@ -99,6 +101,7 @@ def _serve(pipe: Connection) -> None:
             environment, loop, arguments = pickle.loads(pipe.recv_bytes())
         except (EOFError, OSError):
             return
+        pipe.send_bytes(b"imported")
         os.environ.update(environment)
         try:
             ending = loop(*arguments)

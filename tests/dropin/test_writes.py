@@ -234,3 +234,30 @@ def test_what_is_written_into_the_mean_stays(loops: Loops) -> None:
     for before, inside, after in found:
         assert_close(inside, oracles.mean_of([each[0] for each in found]))
         assert_close(after, {**before, "0.bias": torch.full_like(before["0.bias"], 2.0)}, atol=0)
+
+
+def looked_at(rank: int, cases: list[tuple[str, dict[str, Any]]]) -> list[tuple[Values, Values]]:
+    """Five steps of each algorithm, without and with the mean and the training state taken after every step."""
+    found = []
+    for mixing, options in cases:
+        ends = []
+        for looks in (False, True):
+            model = oracles.model()
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+            with wrap(model, optimizer, mixing, options=options) as ddp:
+                for t in range(5):
+                    oracles.steps(ddp, optimizer, rank, range(t, t + 1))
+                    if looks:
+                        with ddp.averaged():
+                            ddp.training_state() if t % 2 else ddp.mean_model()
+            ends.append(values(model))
+        found.append((ends[0], ends[1]))
+    return found
+
+
+def test_the_mean_is_never_sent_as_a_replica(loops: Loops) -> None:
+    cases = [(name, {"codec": "int8"}) for name in ("gossip", "choco", "ecd", "dcd")]
+    cases += [("dmsgd", {}), ("oldsgd", {"period": 2}), ("diloco", {"period": 3, "overlap": 1})]
+    for found in run(loops, 2, looked_at, cases):
+        for plain, looked in found:
+            assert_close(looked, plain, atol=0)

@@ -114,6 +114,11 @@ class Replica:
         groups = [direct.connect(world, route.backend, coordinator, self._settings, n) for n in range(count)]
         return [direct.DirectSum(self.background, group, self._settings) for group in groups]
 
+    @property
+    def is_direct(self) -> bool:
+        """Whether gradients go straight through torch.distributed."""
+        return self.steppings[0].direct is not None
+
     def _print(self, route: direct.Route) -> None:
         if self.background.world.me == self.background.world.members.leader:
             sys.stderr.write(f"shoal: {route}\n")
@@ -345,10 +350,10 @@ class Replica:
         self.release_mean()
         self._train_new_parameters()
         self._reloaded = False
-        was_direct = self.steppings[0].direct is not None
+        was_direct = self.is_direct
         self._resuming.load(state)
-        if was_direct and self.steppings[0].direct is None:
-            self._print(direct.Route(None, "the resumed run did so"))
+        if was_direct and not self.is_direct:
+            self._print(direct.Route(None, "the checkpoint was not written on the other route"))
 
     def everywhere(self, here: bool) -> bool:
         """Whether `here` is true in all processes. Collective."""

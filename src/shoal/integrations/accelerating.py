@@ -28,21 +28,24 @@ def prepare(accelerator: Any, objects: Sequence[Any], settings: Mapping[str, Any
     optimizers = [each for each in objects if isinstance(each, torch.optim.Optimizer)]
     trained = {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
     models: dict[int, torch.nn.Module] = {}
+    frozen: dict[int, torch.nn.Module] = {}
     for n, each in enumerate(objects):
         if not isinstance(each, torch.nn.Module):
             continue
         trainable = [p for p in each.parameters() if p.requires_grad]
         if n == 0 or any(id(p) in trained for p in trainable):
             models[n] = accelerator.prepare_model(each, evaluation_mode=True)  # skips DDP
-        elif trainable:
+        elif not trainable:
+            frozen[n] = accelerator.prepare_model(each, evaluation_mode=True)
+        else:
             warnings.warn(
                 f"no optimizer in this call trains {type(each).__name__}, so Accelerate gives it to torch's DDP: pass "
                 "its optimizer too, or freeze it with requires_grad_(False)",
                 stacklevel=3,
             )
-    rest = {n: each for n, each in enumerate(objects) if n not in models}
+    rest = {n: each for n, each in enumerate(objects) if n not in models and n not in frozen}
     done = accelerator.prepare(*rest.values())
-    prepared = dict(zip(rest, done if len(rest) > 1 else [done], strict=True))
+    prepared: dict[int, Any] = frozen | dict(zip(rest, done if len(rest) > 1 else [done], strict=True))
     proxies = [each for each in prepared.values() if isinstance(each, torch.optim.Optimizer)]
     for n, model in models.items():
         own = set(map(id, model.parameters()))

@@ -144,11 +144,11 @@ class _Decentralized(_Base):
         wrapping.hold_mean(self.shoal)
         return super().predict(*args, **kwargs)
 
-    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
         """If replicas differ, all processes must call this during training, except where the model holds the mean."""
-        if self.shoal is not None and (_internal_call or replica_of(self.shoal).differs):
+        if self.shoal is not None and (kwargs.get("_internal_call") or replica_of(self.shoal).differs):
             wrapping.hold_mean(self.shoal)
-        super().save_model(output_dir, _internal_call=_internal_call)
+        super().save_model(*args, **kwargs)
 
     # Called by the callbacks.
 

@@ -1,13 +1,14 @@
 """Shared by the integrations: validation, metrics, per-process checkpoints and shutdown.
 
 The framework's checkpoint holds the mean model. If replicas differ (gossip), each process writes a file next to it with
-its optimizer states, its step counts, and the tensors in which it may differ from the mean.
+its optimizer states, its step counts, and the tensors in which it may differ from the mean. Under all-reduce an empty
+file records that gradients went through torch.distributed, which rounds sums differently from the ring.
 """
 
 from __future__ import annotations
 
 import glob
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -73,12 +74,15 @@ def save(checkpoint: str, wrapped: DecentralizedDataParallel | None, *, scaler: 
         wrapped: its model holds the mean that the framework has saved; None if the checkpoint cannot be resumed.
         scaler: the `GradScaler`, whose scale differs between processes if their gradients do.
     """
-    if wrapped is None or not wrapped.own_checkpoint:
-        forget(checkpoint)
+    files = {} if wrapped is None else _files(checkpoint, wrapped)
+    forget(checkpoint, but=files.values())
+    if wrapped is None or not files:
         return
-    forget(checkpoint, but=wrapped)
-    replica, path = replica_of(wrapped), _own(checkpoint, wrapped.me, wrapped)
+    replica, path = replica_of(wrapped), files[wrapped.me]
     path.parent.mkdir(parents=True, exist_ok=True)
+    if not wrapped.own_checkpoint:
+        path.touch()
+        return
     parts = {
         "optimizers": [optimizer.state_dict() for optimizer in replica.optimizers],
         "training": wrapped.training_state(),
@@ -88,11 +92,10 @@ def save(checkpoint: str, wrapped: DecentralizedDataParallel | None, *, scaler: 
         torch.save({"model": model, **parts}, aside)
 
 
-def forget(checkpoint: str, *, but: DecentralizedDataParallel | None = None) -> None:
-    """Delete the per-process files at `checkpoint`, except those that the processes of `but` write."""
-    kept = set() if but is None else {_own(checkpoint, peer, but) for peer in but.peers}
-    for path in map(Path, glob.glob(f"{glob.escape(checkpoint)}shoal-*-of-*.pt")):
-        if path not in kept:
+def forget(checkpoint: str, *, but: Collection[Path] = ()) -> None:
+    """Delete the files of `save` at `checkpoint`."""
+    for path in [*map(Path, glob.glob(f"{glob.escape(checkpoint)}shoal-*-of-*.pt")), _direct(checkpoint)]:
+        if path not in but:
             path.unlink(missing_ok=True)
 
 
@@ -102,7 +105,7 @@ def resume(checkpoint: str, wrapped: DecentralizedDataParallel, *, step: int, sc
     replica, path = replica_of(wrapped), _own(checkpoint, wrapped.me, wrapped)
     if not replica.everywhere(path.is_file()):
         state = {**wrapped.training_state(), "steps": [step] * len(wrapped.steps), "memory": {}}
-        wrapped.load_training_state(state)
+        wrapped.load_training_state({**state, "direct": replica.everywhere(_direct(checkpoint).is_file())})
         return
     found: dict[str, Any] = torch.load(path, weights_only=True, map_location="cpu")
     wrapped.load_state_dict(found["model"], strict=False)  # the rest came from the framework's checkpoint
@@ -111,6 +114,17 @@ def resume(checkpoint: str, wrapped: DecentralizedDataParallel, *, step: int, sc
     if scaler is not None and found.get("scaler"):
         scaler.load_state_dict(found["scaler"])
     wrapped.load_training_state(found["training"])
+
+
+def _files(checkpoint: str, wrapped: DecentralizedDataParallel) -> dict[str, Path]:
+    """Process → the file that it writes; empty if none is needed."""
+    if wrapped.own_checkpoint:
+        return {peer: _own(checkpoint, peer, wrapped) for peer in wrapped.peers}
+    return dict.fromkeys(wrapped.peers, _direct(checkpoint)) if replica_of(wrapped).is_direct else {}
+
+
+def _direct(checkpoint: str) -> Path:
+    return Path(f"{checkpoint}shoal-direct")
 
 
 def _own(checkpoint: str, peer: str, wrapped: DecentralizedDataParallel) -> Path:

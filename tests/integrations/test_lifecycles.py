@@ -1,0 +1,74 @@
+"""Under gossip, DiLoCo and all-reduce, each framework evaluates, saves and resumes the mean model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+pytest.importorskip("accelerate")
+pytest.importorskip("lightning")
+
+from dropin.loops import Loops
+from dropin.oracles import assert_close, distance, mean_of, recorded_warnings, run
+from integrations import lifecycles
+from integrations.lifecycles import BEST, EVERY, STEPS, Record
+
+MIXINGS: dict[str, dict[str, Any]] = {
+    "gossip": {"mixing": "gossip"},
+    "diloco": {"mixing": "diloco", "options": {"period": 5}},  # so that checkpoints fall within a round
+    "all-reduce": {"mixing": "all-reduce"},
+}
+
+
+def quietly(rank: int, framework: str, *args: Any) -> Record:
+    with recorded_warnings() as warned:
+        record = getattr(lifecycles, f"in_{framework}")(rank, *args)
+    assert not [text for text in warned if "replica" in text or "overlaps" in text], warned
+    return record
+
+
+def as_released(folder: Path) -> None:
+    """Rewrite the per-process files with only the keys that earlier releases wrote."""
+    for file in folder.rglob("*shoal-rank-*.pt"):
+        found = torch.load(file, weights_only=True)
+        training = {key: found["training"][key] for key in ("peers", "mixing", "steps", "memory")}
+        torch.save({"model": found["model"], "optimizers": found["optimizers"], "training": training}, file)
+
+
+@pytest.mark.parametrize("mixing", MIXINGS)
+@pytest.mark.parametrize("framework", ["trainer", "accelerate", "lightning"])
+def test_train_evaluate_keep_the_best_resume_and_save(
+    loops: Loops, tmp_path: Path, framework: str, mixing: str
+) -> None:
+    settings = {**MIXINGS[mixing], "drift_alarm": 9.0}
+    whole: list[Record] = run(loops, 2, quietly, framework, str(tmp_path), settings, None)
+    means = {step: mean_of([record.local[step] for record in whole]) for step in range(EVERY, STEPS + 1, EVERY)}
+    for step in means:
+        assert (distance(whole[0].local[step], whole[1].local[step]) > 1e-4) == (mixing != "all-reduce")
+    last = means[STEPS if framework == "lightning" else BEST]  # the others load their best checkpoint
+    for record in whole:
+        for step, mean in means.items():
+            assert_close(record.evaluated[step], mean)
+            assert_close(record.in_callback[step], mean)
+        assert f"checkpoint-{BEST}" in record.best_path
+        assert_close(record.best, means[BEST])
+        assert_close(record.at_end, last)
+        assert_close(record.saved, last)
+
+    if mixing == "diloco":
+        as_released(tmp_path)
+    checkpoint = whole[0].best_path.replace(f"checkpoint-{BEST}", f"checkpoint-{EVERY}")
+    for before, after in zip(
+        whole, run(loops, 2, quietly, framework, str(tmp_path), settings, checkpoint), strict=True
+    ):
+        assert list(after.local) == list(range(EVERY + 1, STEPS + 1))
+        assert_close(after.local[STEPS], before.local[STEPS], atol=0)
+        assert_close(after.saved, before.saved, atol=0)
+
+    if mixing == "all-reduce":
+        ddp, _ = run(loops, 2, quietly, framework, str(tmp_path / "ddp"), None, None)
+        assert_close(whole[0].local[STEPS], ddp.local[STEPS], atol=0)
+        assert_close(whole[0].saved, ddp.saved, atol=0)
