@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
 
+DTYPES = ("float32", "bfloat16", "float16")
 REPLAY_EXAMPLES = "\b\nExample:\n  shoal replay runs/job/1"
 EXPORT_EXAMPLES = """\
 \b
@@ -27,6 +29,7 @@ Examples:
   shoal export runs/job/1 --step 100 --out trained
   shoal export runs/job/1 --layout huggingface      for from_pretrained
   shoal export runs/job/1 --merge                   the base model with the adapter merged in
+  shoal export runs/job/1 --gguf                    the same, also for llama.cpp and Ollama
 """
 COMPARE_EXAMPLES = """\
 \b
@@ -112,7 +115,9 @@ def _ending(folder: RunFolder, recording: Recording) -> list[str]:
 
 def export(
     run: Run,
-    out: Annotated[Path | None, typer.Option("--out", help="Folder to write (default: RUN/export).")] = None,
+    out: Annotated[
+        Path | None, typer.Option("--out", help="Folder to write (default: RUN/export, or RUN/gguf).")
+    ] = None,
     step: Annotated[int | None, typer.Option("--step", help="Step of the checkpoint (default: the newest).")] = None,
     peer: Annotated[str | None, typer.Option("--peer", help="Export this worker's copy (default: the mean).")] = None,
     layout: Annotated[
@@ -123,40 +128,79 @@ def export(
             autocompletion=lambda: ["plain", "huggingface"],
         ),
     ] = None,
-    merge: Annotated[bool, typer.Option("--merge", help="Merge the trained adapter into the base model.")] = False,
+    merge: Annotated[
+        bool | None,
+        typer.Option(
+            "--merge/--no-merge", help="Merge the trained adapter into the base model (default: only a classifier's)."
+        ),
+    ] = None,
+    gguf: Annotated[
+        bool, typer.Option("--gguf", help="Write the whole model, with a GGUF file and an Ollama Modelfile.")
+    ] = False,
+    dtype: Annotated[
+        str | None,
+        typer.Option(
+            "--dtype",
+            help="float32, bfloat16 or float16, for a whole Hugging Face model (default: as the pretrained one).",
+            autocompletion=lambda: list(DTYPES),
+        ),
+    ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing model.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a run's trained model, averaged over its workers and assembled from all pipeline stages.
 
     The plain layout is one safetensors file with the keys of the model's state_dict, for safetensors.torch.load_file.
-    The huggingface layout is a folder for from_pretrained, with the tokenizer; for a LoRA run it holds only the peft
-    adapter, unless --merge is given. Loading either needs no Shoal.
+    The huggingface layout is a folder for from_pretrained, with the tokenizer or image processor and the chat template
+    of training; for a LoRA run it holds only the peft adapter, unless --merge is given. Loading needs no Shoal.
     """
+    if dtype not in (None, *DTYPES):
+        raise UserError("no such dtype", key="--dtype", value=dtype, hint=f"write {' or '.join(DTYPES)}")
+    if gguf and (layout == "plain" or merge is False):
+        hint = "leave out --layout and --no-merge"
+        raise UserError("it is converted from a whole Hugging Face model", key="--gguf", hint=hint)
+    import torch
+
     from shoal.analysis.report.measured import run_folder
+    from shoal.core.tasks import task_of
+    from shoal.models.heads import CLASSIFIERS
     from shoal.runtime.launch.prepare import read
     from shoal.runtime.worker.export import ADAPTER, FILE, LAYOUTS, newest
     from shoal.runtime.worker.export import export as write
+    from shoal.runtime.worker.export_files import GGUF, MODELFILE, check_gguf
 
     if layout is not None and layout not in LAYOUTS:
         raise UserError("no such layout", key="--layout", value=layout, hint=f"write {' or '.join(LAYOUTS)}")
     folder = run_folder(run)
     prepared = read(folder)
-    target = out or folder.root / "export"
+    target = out or folder.root / ("gguf" if gguf else "export")
+    if target.exists() and not target.is_dir():
+        raise UserError("is a file", key="--out", value=str(target), hint="name a folder")
     if (there := [name for name in (FILE, ADAPTER) if (target / name).exists()]) and not force:
         raise UserError("a model exists already", file=str(target / there[0]), hint="write --force, or another --out")
     model = prepared.job.model
+    if gguf:
+        check_gguf()
+        layout = "huggingface"
+    if merge is None:  # transformers cannot load a classifier's adapter, whose base model has another head
+        merge = model.adapt.name != "none" and layout != "plain" and (gguf or task_of(prepared.job) in CLASSIFIERS)
     layout = layout or ("plain" if model.pretrained is None and model.adapt.name == "none" else "huggingface")
-    done = write(prepared.job, newest(folder.checkpoints, step), target, peer=peer, layout=layout, merge_adapter=merge)
+    found, kind = newest(folder.checkpoints, step), None if dtype is None else getattr(torch, dtype)
+    with waiting("writing the model", silent=as_json):
+        done = write(prepared.job, found, target, peer=peer, layout=layout, merge_adapter=merge, dtype=kind, gguf=gguf)
+    files = {"gguf": str(target / GGUF), "modelfile": str(target / MODELFILE)} if gguf else {}
     if as_json:
         data = {"path": str(done.path), "step": done.step, "peers": done.peers, "parameters": done.parameters}
-        typer.echo(json.dumps(data))
+        typer.echo(json.dumps(data | files))
         return
     of = f"of {', '.join(done.peers)}" if len(done.peers) < 2 else f"the mean of {len(done.peers)} workers"
     what = plural(done.parameters, "parameter")
     if model.adapt.name != "none" and layout == "huggingface" and not merge:
         what = f"the adapter for a model of {what}"
     typer.echo(f"wrote {done.path}: {what} after {plural(done.step, 'step')}, {of}")
+    if gguf:
+        typer.echo(f"  {shlex.join(['llama-cli', '-m', files['gguf']])}")
+        typer.echo(f"  {shlex.join(['ollama', 'create', 'NAME', '-f', files['modelfile']])}")
 
 
 def compare(

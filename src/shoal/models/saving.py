@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -15,10 +17,12 @@ from torch import Tensor, nn
 from shoal.errors import Notice
 from shoal.models import adapter_files, lora, vocabulary, weight_files
 from shoal.models.deferred import Deferred
+from shoal.models.weight_files import Source
 from shoal.utils import hub, placeholders
 
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""
+_FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 _ADDING = ("Linear", "Embedding")
 """`peft` layers that merge by adding to one weight. Other layers have their own merge rules."""
 
@@ -66,8 +70,20 @@ def _with_adapter(weight: Tensor, layer: Any) -> Tensor:
     return placeholders.values(weight) + layer.get_delta_weight(layer.active_adapters[0])
 
 
-def save_transformers(model: Any, out: Path, metadata: Mapping[str, str]) -> None:
-    """Like ``save_pretrained``, in a single file with the names and shapes of the original checkpoint."""
+def save_transformers(
+    model: Any,
+    out: Path,
+    metadata: Mapping[str, str],
+    *,
+    dtype: torch.dtype | None = None,
+    like: Mapping[str, Source] = MappingProxyType({}),
+) -> None:
+    """Like ``save_pretrained``, in a single file with the names and shapes of the original checkpoint.
+
+    Args:
+        dtype: of floating-point tensors; None keeps theirs.
+        like: the original's tensors, whose dtypes take precedence. A new tensor gets the one that most weights have.
+    """
     from transformers.core_model_loading import revert_weight_conversion
 
     state = model.state_dict(keep_vars=True)
@@ -79,11 +95,20 @@ def save_transformers(model: Any, out: Path, metadata: Mapping[str, str]) -> Non
     keep_last = _keeping_last()
     lazy = {name: Deferred.of(keep_last(t) if t.ndim > 2 else t) for name, t in state.items()}
     tensors = revert_weight_conversion(model, lazy)  # type: ignore[arg-type]
+    stored, sizes = {n: s for n, s in like.items() if s.dtype in _FLOATS}, Counter[torch.dtype]()
+    for source in stored.values():
+        sizes[source.dtype] += math.prod(source.shape)
+    usual = max(sizes, key=sizes.__getitem__, default=dtype)
+    for name, tensor in tensors.items():
+        if usual is not None and tensor.is_floating_point():
+            tensors[name] = tensor.to(stored[name].dtype if name in stored else usual)
     weight_files.write(out / hub.WEIGHT_FILES[0], tensors, lambda tensor: tensor.node.read(), metadata)
-    model.config.dtype, model.config.architectures = model.dtype, [type(model).__name__]
+    for config in (module.config for module in model.modules() if hasattr(module, "can_generate")):
+        config.dtype = usual or model.dtype
+    model.config.architectures = [type(model).__name__]
     model.config.save_pretrained(out)
-    if model.can_generate():
-        model.generation_config.save_pretrained(out)
+    if model.can_generate():  # `save_pretrained` would refuse some settings that published models have
+        model.generation_config.to_json_file(out / "generation_config.json")
 
 
 def _keeping_last() -> Callable[[Tensor], Tensor]:

@@ -7,7 +7,7 @@ One tensor is in memory at a time, and an adapter is written without reading the
 
 from __future__ import annotations
 
-import shutil
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,19 +17,21 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core import loading
+from shoal.core.loading import LoadedJob
 from shoal.core.state import checkpoint, merge, snapshot
 from shoal.core.state.checkpoint import Found
 from shoal.core.world import Peer
-from shoal.data.tokenizer import save_bytes
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.mixing import traits_of
-from shoal.models import local, partial, saving, weight_files
+from shoal.models import hugging_face, local, partial, saving, weight_files
+from shoal.runtime.worker import export_files
 from shoal.runtime.worker.checkpointing import refuse_other_base
 from shoal.utils import hub, placeholders
 
 FILE = "model.safetensors"
 ADAPTER = "adapter_model.safetensors"
+LAYOUTS = ("plain", "huggingface")
 COMPILED = "_orig_mod."
 """The prefix that ``torch.compile`` adds to parameter names, which other programs do not expect."""
 
@@ -59,20 +61,11 @@ def newest(folder: Path, step: int | None) -> Found:
     return found
 
 
-def export(
-    job: Job, found: Found, out: Path, *, peer: Peer | None = None, layout: str = "plain", merge_adapter: bool = False
-) -> Exported:
-    """Write the trained model atomically to the folder `out`.
-
-    Args:
-        peer: the worker whose parameters are exported; None: the mean over all.
-        layout: ``"plain"``: a safetensors file with every name of ``model.state_dict()``, including tied ones.
-            ``"huggingface"``: a folder for ``from_pretrained``; for an adapted model, the adapter in `peft` format.
-        merge_adapter: merge the adapter into the base weights, and write the model without it.
+def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
+    """The workers whose mean is the model: `peer`, or all.
 
     Raises:
-        UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
-            no such layout.
+        UserError: there is no such worker, or the workers do not hold one model.
     """
     if peer is not None and peer not in found.shards:
         hint = f"name one of {', '.join(sorted(found.shards))}"
@@ -83,36 +76,89 @@ def export(
         if not traits_of(name, part.options.get("mixing")).agrees:
             problem = f"with mixing {name!r} each worker trains a model of its own, so their mean is meaningless"
             raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
-    adapted = job.model.adapt.name != "none"
+    return peers
+
+
+def export(
+    job: Job,
+    found: Found,
+    out: Path,
+    *,
+    peer: Peer | None = None,
+    layout: str = "plain",
+    merge_adapter: bool = False,
+    dtype: torch.dtype | None = None,
+    gguf: bool = False,
+) -> Exported:
+    """Write the trained model atomically to the folder `out`.
+
+    Args:
+        peer: the worker whose parameters are exported; None: the mean over all.
+        layout: ``"plain"``: a safetensors file with every name of ``model.state_dict()``, including tied ones.
+            ``"huggingface"``: a folder for ``from_pretrained``; for an adapted model, the adapter in `peft` format.
+        merge_adapter: merge the adapter into the base weights, and write the model without it.
+        dtype: of a whole model in the huggingface layout; None: that of the pretrained model's files.
+        gguf: add a GGUF file and an Ollama Modelfile to such a model.
+
+    Raises:
+        UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
+            no such layout.
+    """
+    peers, adapted = peers_of(job, found, peer), job.model.adapt.name != "none"
     if merge_adapter and not adapted:
         raise UserError("the run trained no adapter", key="--merge", hint="leave it out")
     adapter_only = adapted and layout == "huggingface" and not merge_adapter
+    if dtype is not None and (adapter_only or layout != "huggingface"):
+        hint = "add --merge" if adapter_only else "add --layout huggingface"
+        raise UserError("it applies only to a whole Hugging Face model", key="--dtype", hint=hint)
     embeddings = "vocab_size" in job.model.args and job.model.pretrained is not None
     embeddings |= any(name in saving.EMBEDDINGS for name in job.model.adapt.targets or ())
     job = published.pinned(job, weights=embeddings or not adapter_only)
-    model = _trained(job, found, peers)
-    base = published.origin(job)
-    if job.model.pretrained is not None and (copy := partial.manifest_in(folder := published.model_folder(job))):
-        base = copy.origin and (copy.origin.name, copy.origin.commit)
-        read = [model] if not adapter_only else _embeddings(model) if embeddings else []
-        partial.complete(folder, [e for p in nn.ModuleList(read).parameters() for e in weight_files.extents_of(p)])
+    loaded = trained(_unquantised(job), found, peers)
+    model = loaded.model
+    download(job, nn.ModuleList([model] if not adapter_only else _embeddings(model) if embeddings else []))
     model = local.detach(saving.merged(model) if merge_adapter else model)
     out.mkdir(parents=True, exist_ok=True)
-    about = {"step": str(found.step), "job": job.name, "peers": " ".join(peers)}
-    if adapter_only:
-        saving.save_adapter(model, out, embeddings=embeddings, base=base)
-    path = out if adapter_only else _LAYOUTS[layout](model, out, about)
-    if layout == "huggingface" and job.data.source in published.TEXT_SOURCES:
-        _tokenizer(job, out)
+    about, path = {"step": str(found.step), "job": job.name, "peers": " ".join(peers)}, out
+    if layout == "plain":
+        path = _plain(model, out, about)
+    elif adapter_only:
+        saving.save_adapter(model, out, embeddings=embeddings, base=_origin(job))
+        export_files.write_labels(job, loaded.corpus, model, out)
+    else:
+        _hugging_face(job, model, out, about, dtype)
+    if layout == "huggingface":
+        export_files.write_files(job, loaded.corpus, out, generates=getattr(model, "can_generate", bool)())
+    if gguf:
+        export_files.write_gguf(job, out)
     return Exported(path=path, step=found.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
 
 
-def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
-    """The model with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
-    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})  # merge into the unquantised base weights
+def download(job: Job, model: nn.Module) -> None:
+    """Fetch the weights of `model` that a member of a pooled run has never needed."""
+    if job.model.pretrained is not None and partial.manifest_in(folder := published.model_folder(job)):
+        partial.complete(folder, [extent for p in model.parameters() for extent in weight_files.extents_of(p)])
+
+
+def _origin(job: Job) -> tuple[str, str | None] | None:
+    """The name and commit of the base model on the Hub, also where a member has a copy of it."""
+    if job.model.pretrained is not None and (copy := partial.manifest_in(published.model_folder(job))):
+        return copy.origin and (copy.origin.name, copy.origin.commit)
+    return published.origin(job)
+
+
+def _unquantised(job: Job) -> Job:
+    """An adapter is merged into the base weights as they were published."""
+    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})
     kernels = "legacy" if job.model.kernels == "legacy" else "plain"  # under "legacy" an adapter has no fresh modules
-    plain = job.model.model_copy(update={"adapt": adapt, "kernels": kernels})
-    loaded = loading.unloaded(job.model_copy(update={"model": plain}), weights=False)
+    return job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt, "kernels": kernels})})
+
+
+def trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> LoadedJob:
+    """The job with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # the run has shown them
+        loaded, adapt = loading.unloaded(job, weights=False), job.model.adapt
     refuse_other_base(found.meta, loaded.frozen, job)
     model, saved = loaded.model, merge.model_placeholders(found, peers)
     keys = {p: f"{snapshot.MODEL}/{name}" for name, p in model.named_parameters() if adapt.name == "none"}
@@ -124,7 +170,7 @@ def _trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> nn.Module:
     tensors = {key: p if p in unread else placeholders.values(p) for key, p in saved.items()}
     unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
     snapshot.restore(model, (), unused | tensors, {})
-    return model
+    return loaded
 
 
 def _is_unread(parameter: Tensor) -> bool:
@@ -152,31 +198,19 @@ def _plain(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path:
     return out / FILE
 
 
-def _hugging_face(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path:
+def _hugging_face(job: Job, model: nn.Module, out: Path, about: Mapping[str, str], dtype: torch.dtype | None) -> None:
     """The folder that ``from_pretrained`` reads."""
     inner: Any = next((m for m in model.modules() if hasattr(m, "save_pretrained")), None)
     if inner is None:
         problem = f"{type(model).__name__} is not a Hugging Face model: it has no save_pretrained"
         raise UserError(problem, key="--layout", value="huggingface", hint="write --layout plain")
     if inner.save_pretrained.__module__ == "transformers.modeling_utils":
-        saving.save_transformers(inner, out, about)
+        export_files.restore_settings(job, inner)
+        as_published = dtype is None and job.model.pretrained is not None and job.run.precision != "float64"
+        sources = hugging_face.sources_in(published.model_folder(job)) if as_published else {}
+        saving.save_transformers(inner, out, about, dtype=dtype, like=sources)
     else:
         placeholders.materialize(inner)
-        inner.save_pretrained(out, safe_serialization=True)
-    return out
-
-
-def _tokenizer(job: Job, out: Path) -> None:
-    """Write the tokenizer next to the model."""
-    if job.data.tokenizer == "bytes":
-        save_bytes(out)
-        return
-    named = job.base / published.tokenizer(job)
-    files = [named / name for name in hub.TOKENIZER_FILES] if named.is_dir() else [named]
-    for file in files:
-        if file.is_file() and file.parent.resolve() != out.resolve():
-            shutil.copyfile(file, out / (file.name if named.is_dir() else hub.TOKENIZER_FILES[0]))
-
-
-_LAYOUTS = {"plain": _plain, "huggingface": _hugging_face}
-LAYOUTS = tuple(_LAYOUTS)
+        inner.to(dtype=dtype).save_pretrained(out, safe_serialization=True)
+    for name in (ADAPTER, hub.ADAPTER_CONFIG):  # of an export that is overwritten: transformers would apply it again
+        (out / name).unlink(missing_ok=True)

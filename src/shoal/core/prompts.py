@@ -1,0 +1,114 @@
+"""How a job's model is prompted, and where its answers end. ``shoal chat`` and exports use what training used."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from shoal.core.tasks import task_of
+from shoal.data import Corpus
+from shoal.data.chat import Template, load_template
+from shoal.data.packing import Packed
+from shoal.data.tokenizer import Tokenizer, load_tokenizer
+from shoal.data.turns import ASSISTANT, USER, Conversation, Turn
+from shoal.job import Job, published
+from shoal.models.losses import IGNORE
+
+GENERATIVE = ("causal-lm", "dpo", "seq2seq", "custom")
+"""The tasks whose models may write text."""
+_ANSWER = "8093716"
+_TRIAL = Conversation([Turn(role=USER, content="a"), Turn(role=ASSISTANT, content=_ANSWER)])
+_SAMPLED = 64
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prompting:
+    """A job's tokenizer and chat template.
+
+    Args:
+        template: None for a model that knows no conversations, and only continues or answers a text.
+        translates: the model is an encoder-decoder.
+        ends: the ids that end an answer; first the one that was learned.
+        context: the most tokens that the model can see.
+    """
+
+    tokenizer: Tokenizer
+    template: Template | None
+    translates: bool
+    ends: tuple[int, ...]
+    context: int
+
+    def ids(self, turns: Sequence[Turn]) -> list[int]:
+        """The model's input for answering `turns`.
+
+        Raises:
+            ValueError: the template does not accept them.
+        """
+        if self.template is not None:
+            return self.template.encode(Conversation(turns), generation_prompt=True)[0].tolist()
+        text = "\n\n".join(turn["content"] for turn in turns).encode(errors="replace").decode()
+        if self.translates and (library := getattr(self.tokenizer, "transformers", None)) is not None:
+            return library.encode(text, verbose=False)
+        return [*self.tokenizer.begin, *self.tokenizer.encode(text)]
+
+
+def tokenizer_of(job: Job) -> Tokenizer:
+    return load_tokenizer(published.tokenizer(job), job.base, job.data.rendering)
+
+
+def prompting(job: Job, corpus: Corpus) -> Prompting:
+    """For a job with one of the `published.TEXT_SOURCES`.
+
+    Raises:
+        UserError: its tokenizer or template cannot be read.
+    """
+    tokenizer, task, template = tokenizer_of(job), task_of(job), None
+    if task in GENERATIVE and task != "seq2seq":
+        chats = job.data.template is not None or task == "dpo" or _has_prompts(corpus) or tokenizer.templates
+        template = load_template(job.data.template, tokenizer, job.base) if chats else None
+    config = published.configuration(job)
+    config |= config.get("text_config") or {}
+    saved = generation_settings(job).get("eos_token_id", config.get("eos_token_id"))
+    ends = [*_learned_end(template), *tokenizer.end, *(saved if isinstance(saved, list) else [saved])]
+    lengths = [config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len")]
+    unlimited = job.data.sequence if job.model.pretrained is None else 1 << 20  # as for ALiBi or a recurrent model
+    return Prompting(
+        tokenizer=tokenizer,
+        template=template,
+        translates=task == "seq2seq",
+        ends=tuple(dict.fromkeys(end for end in ends if isinstance(end, int) and 0 <= end < tokenizer.vocab)),
+        context=next((length for length in lengths if isinstance(length, int) and length > 0), unlimited),
+    )
+
+
+def generation_settings(job: Job) -> dict[str, Any]:
+    """The pretrained model's ``generation_config.json``; empty if it has no readable one."""
+    if job.model.pretrained is not None:
+        with suppress(OSError, ValueError, TypeError):
+            return {**json.loads((published.model_folder(job) / "generation_config.json").read_bytes())}
+    return {}
+
+
+def _has_prompts(corpus: Corpus) -> bool:
+    """Whether any of some samples begins with tokens that are not learned."""
+    if not isinstance(windows := corpus.train, Packed):
+        return False
+    targets = windows.batch(range(0, len(windows), -(-len(windows) // _SAMPLED)))[1]
+    return bool((targets[:, 0] == IGNORE).any())
+
+
+def _learned_end(template: Template | None) -> list[int]:
+    """The first special token that the model learns after the text of an answer."""
+    if template is None:
+        return []
+    try:
+        learned = "".join(text for text, is_learned in template.parts(_TRIAL) if is_learned)
+    except ValueError:
+        return []
+    tokenizer = template.tokenizer
+    special = {token for token in tokenizer.added if not token.isspace()}
+    after = tokenizer.encode(learned.partition(_ANSWER)[2])
+    return [token for token in after if tokenizer.decode([token]).strip() in special][:1]

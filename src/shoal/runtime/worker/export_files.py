@@ -1,0 +1,137 @@
+"""What an export holds beside the weights: tokenizer, chat template, generation settings and input processors."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from shoal.core import prompts
+from shoal.core.prompts import Prompting
+from shoal.data import Corpus
+from shoal.data.tokenizer import has_tokenizer, save_bytes
+from shoal.errors import UserError
+from shoal.job import Job, published
+from shoal.utils import hub
+from shoal.utils.files import write_whole
+
+TEMPLATE, TOKENIZER, GENERATION = "chat_template.jinja", "tokenizer_config.json", "generation_config.json"
+GGUF, MODELFILE, LABELS = "model.gguf", "Modelfile", "classifier_config.json"
+_PROCESSORS = ("preprocessor_config.json", "processor_config.json")
+
+
+def restore_settings(job: Job, model: nn.Module) -> None:
+    """Undo the changes to a Hugging Face model's configuration that were made only for training."""
+    if "use_cache" in job.model.args:
+        return
+    saved = published.configuration(job)
+    for module in (module for module in model.modules() if hasattr(module, "can_generate")):
+        config: Any = module.config
+        vars(config).pop("use_cache", None)
+        if (value := saved.get("use_cache", getattr(type(config), "use_cache", None))) is not None:
+            config.use_cache = value
+        if (settings := getattr(module, "generation_config", None)) is not None:
+            settings.use_cache = prompts.generation_settings(job).get("use_cache", value)
+        return
+
+
+def write_files(job: Job, corpus: Corpus, out: Path, *, generates: bool) -> None:
+    """Add them to the folder `out`.
+
+    Args:
+        generates: the model writes text.
+    """
+    base = None if job.model.pretrained is None else published.model_folder(job)
+    if base is not None:
+        _copy(base, _PROCESSORS, out)
+    if job.data.source not in published.TEXT_SOURCES:
+        if base is not None and has_tokenizer(base):
+            _copy(base, hub.TOKENIZER_FILES, out)
+        return
+    prompting = prompts.prompting(job, corpus)
+    _write_tokenizer(job, prompting, out)
+    if (pad := getattr(corpus, "pad", None)) is not None:  # a decoder classifies the last token before it
+        _edit(out / TOKENIZER, lambda saved: saved | {"pad_token": saved.get("pad_token") or corpus.decode([pad])})
+    if generates and prompting.ends:
+        ends = list(prompting.ends) if len(prompting.ends) > 1 else prompting.ends[0]
+        _edit(out / GENERATION, lambda saved: (prompts.generation_settings(job) or saved) | {"eos_token_id": ends})
+        _edit(out / GENERATION, lambda saved: {k: v for k, v in saved.items() if k != "_from_model_config"})
+
+
+def write_labels(job: Job, corpus: Corpus, model: Any, out: Path) -> None:
+    """Beside a classifier's adapter, the configuration that gives the base model its new head and label names."""
+    if getattr(corpus, "labels", None) and hasattr(model, "config"):
+        restore_settings(job, model)
+        model.config.to_json_file(out / LABELS)
+
+
+def check_gguf() -> None:
+    """Raise a `UserError` if `write_gguf` lacks its library."""
+    if find_spec("gguf") is None:
+        raise UserError("it needs the gguf library", key="--gguf", hint="pip install 'shoal[hf]'")
+
+
+def write_gguf(job: Job, out: Path) -> None:
+    """Add `GGUF` and `MODELFILE` to the whole model that is in the folder `out`.
+
+    Raises:
+        UserError: it cannot be converted; gives the command of llama.cpp's converter.
+    """
+    from transformers import AutoTokenizer
+
+    from shoal.models.gguf.convert import convert
+    from shoal.models.gguf.modelfile import modelfile
+    from shoal.models.gguf.vocabulary import Unsupported
+
+    settings = _read(out / GENERATION)
+    ends = settings.get("eos_token_id", [])
+    ends = ends if isinstance(ends, list) else [ends]
+    for name in (GGUF, MODELFILE):  # they are of another model
+        (out / name).unlink(missing_ok=True)
+    try:
+        if not has_tokenizer(out):
+            raise Unsupported("a model without a tokenizer")
+        tokenizer = AutoTokenizer.from_pretrained(out, local_files_only=True, trust_remote_code=False)
+        convert(out, out / GGUF, tokenizer, ends=ends, name=job.name)
+    except Unsupported as error:
+        command = shlex.join(["python", "convert_hf_to_gguf.py", str(out.resolve())])
+        hint = f"the Hugging Face model is written; for llama.cpp's own converter, run in its source folder: {command}"
+        raise UserError(f"Shoal cannot convert {error}", key="--gguf", hint=hint) from None
+    write_whole(out / MODELFILE, modelfile(GGUF, tokenizer, ends, settings))
+
+
+def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
+    named, template = job.base / published.tokenizer(job), prompting.template
+    if named.resolve() != out.resolve():
+        (out / TEMPLATE).unlink(missing_ok=True)
+    if job.data.tokenizer == "bytes":
+        save_bytes(out)
+    elif named.is_dir() and ((named / TOKENIZER).is_file() or not (named / "tokenizer.json").is_file()):
+        _copy(named, hub.TOKENIZER_FILES, out)
+    else:  # a bare tokenizer.json, which does not name its special tokens
+        prompting.tokenizer.transformers.save_pretrained(out)  # type: ignore[attr-defined]
+    if template is not None and template.source not in prompting.tokenizer.templates.values():
+        write_whole(out / TEMPLATE, template.source)
+        _edit(out / TOKENIZER, lambda saved: {key: value for key, value in saved.items() if key != "chat_template"})
+
+
+def _copy(folder: Path, names: tuple[str, ...], out: Path) -> None:
+    for name in names if folder.resolve() != out.resolve() else ():
+        if (folder / name).is_file():
+            shutil.copyfile(folder / name, out / name)
+
+
+def _read(file: Path) -> dict[str, Any]:
+    return json.loads(file.read_bytes()) if file.is_file() else {}
+
+
+def _edit(file: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    saved = _read(file)
+    if (changed := change(saved)) != saved:
+        write_whole(file, json.dumps(changed, indent=2) + "\n")
