@@ -55,6 +55,7 @@ def test_the_commands_are_a_decision() -> None:
     """A new command or flag changes this list on purpose, or not at all."""
     assert sorted(" ".join(words) for words in COMMANDS) == [
         "attained",
+        "chat",
         "cluster show",
         "compare",
         "data",

@@ -16,7 +16,7 @@ FIRST = (
     ("shoal doctor", "diagnose this machine"),
 )
 GROUPS = {
-    "Start": ("init", "doctor", "data", "train", "export"),
+    "Start": ("init", "doctor", "data", "train", "chat", "export"),
     "Elastic runs": ("host", "join", "leave", "peers", "invite", "expel", "relay"),
     "Measure and predict": ("probe", "plan", "simulate"),
     "Inspect a run": ("watch", "report", "explain", "compare", "replay"),

@@ -14,7 +14,7 @@ import typer
 
 from shoal.cli import options
 from shoal.cli.options import JobFile, Overrides, Recipe, all_overrides, read
-from shoal.cli.training import AsJson, Runs, Steps
+from shoal.cli.training import AsJson, Runs, Serve, Steps
 from shoal.cli.waiting import PLANNING, starting, waiting
 from shoal.errors import UserError
 from shoal.utils import limits
@@ -97,6 +97,7 @@ def host(
     resume: Annotated[
         bool, typer.Option("--resume", help="Resume this job's newest elastic run; its invitations stay valid.")
     ] = False,
+    serve: Serve = False,
     steps: Steps = None,
     overrides: Overrides = None,
     recipe: Recipe = None,
@@ -120,6 +121,7 @@ def host(
     Ctrl-C stops at once.
     """
     lasting = read("--invite-for", invite_for, seconds)
+    overrides = [*(overrides or ()), *["run.serve=true"] * serve]
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
     if device is not None:
         use_only(device, key="--device")

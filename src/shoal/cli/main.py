@@ -21,6 +21,7 @@ from typing import Annotated, Any
 import typer
 
 from shoal.cli import (
+    chat,
     data,
     doctor,
     explain,
@@ -64,6 +65,7 @@ speeds.add_to(app)
 learning.add_to(app)
 watching.add_to(app)
 runs.add_to(app)
+chat.add_to(app)
 explain.add_to(app)
 topologies.add_to(app)
 listing.add_to(app)

@@ -55,6 +55,10 @@ Resume = Annotated[
     bool, typer.Option("--resume", help="Resume the newest run from its last complete checkpoint, if it has one.")
 ]
 Steps = Annotated[int | None, typer.Option("--steps", min=1, help="Total steps to train; short for --set run.steps=N.")]
+Serve = Annotated[
+    bool,
+    typer.Option("--serve", help="Keep a model's stages up for `shoal chat` after the last step; sets run.serve."),
+]
 Runs = Annotated[Path, typer.Option("--runs", help="Folder that stores runs.", autocompletion=complete_run)]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON lines: the reports, then the summary.")]
 
@@ -86,6 +90,7 @@ def train(
         bool, typer.Option("--pace/--no-pace", help="In a lab, slow computation to the cluster's device speeds.")
     ] = True,
     resume: Resume = False,
+    serve: Serve = False,
     steps: Steps = None,
     overrides: Overrides = None,
     recipe: Recipe = None,
@@ -105,6 +110,7 @@ def train(
         raise UserError("faults need a lab or a simulation", key="--faults", value=str(script), hint=hint)
     if lab is not None and world is not World.lab:
         raise UserError("only used when training in a lab", key="--lab", value=lab, hint="add --world lab")
+    overrides = [*(overrides or ()), *["run.serve=true"] * serve]
     from shoal.runtime.launch.forkserver import ForkServer, modules_for
     from shoal.runtime.launch.ranks import as_started, place
 

@@ -58,7 +58,7 @@ class Images:
 
     def _pixels(self, image: _Image) -> Tensor:
         try:
-            decoded = _decoded(image.read())
+            decoded = decode_image(image.read())
         except (OSError, ValueError) as error:
             hint = "leave the files unchanged during a run"
             raise UserError(f"{escaped(image.name)} can no longer be read", key="data.files", hint=hint) from error
@@ -94,7 +94,7 @@ class ImageCorpus(Corpus):
         split, made = self._splits[held_out], list[Example]()
         for index in range(0, len(split), max(1, len(split) // max(1, count)))[:count]:  # they are sorted by class
             image, (height, width) = split.images[index], split.batch([index])[0].shape[-2:]
-            remark = "{} × {} pixels, resized to {} × {}".format(*_decoded(image.read()).size, width, height)
+            remark = "{} × {} pixels, resized to {} × {}".format(*decode_image(image.read()).size, width, height)
             made.append(
                 Example(title=escaped(image.name), texts={"label": [(self.labels[image.label], True)]}, remark=remark)
             )
@@ -216,13 +216,13 @@ def _verdict(path: Path) -> int | str:
     except OSError as error:
         return f"cannot be read ({error.strerror})"
     try:
-        _decoded(content, draft=True)
+        decode_image(content, draft=True)
     except ValueError as error:
         return str(error)
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "big")
 
 
-def _decoded(content: bytes, *, draft: bool = False) -> Any:
+def decode_image(content: bytes, *, draft: bool = False) -> Any:
     """The image upright and in RGB, as ``transformers.pipeline`` sees it. Raises `ValueError` with the reason.
 
     Args:

@@ -12,7 +12,7 @@ import json
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -89,7 +89,7 @@ def is_open(run: Path) -> bool:
     return (run / FOLDER).is_dir() and is_going_on(run)
 
 
-def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) -> Iterator[Reply]:
+def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) -> Generator[Reply, None, None]:
     """The replies of the run's workers, up to the last token. Closing the iterator cancels the answer.
 
     Args:

@@ -1,0 +1,276 @@
+"""What ``shoal chat`` prints for a prompt: a streamed answer, or a classifier's labels."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import time
+import warnings
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from shoal.cli.waiting import waiting
+from shoal.core import loading, prompts
+from shoal.core.prompts import Prompting
+from shoal.core.tasks import task_of
+from shoal.data.tokenizer import Tokenizer
+from shoal.data.turns import ASSISTANT, SYSTEM, USER, Turn
+from shoal.errors import Notice, UserError
+from shoal.job import Job, published
+from shoal.models import hugging_face
+from shoal.models.decoding import Prompt
+from shoal.runtime.launch.answering import Answerer, LocalModel
+from shoal.runtime.worker.chat import Reply
+
+SHOWN_LABELS = 5
+_PIPELINES = {
+    "classification": "text-classification",
+    "image-classification": "image-classification",
+    "masked-lm": "fill-mask",
+}
+_CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+"""What could move a terminal's cursor, change its state or reorder its text. Tabs and line ends cannot."""
+_CUT_OFF = {
+    "length": "the answer was cut off after {} tokens (--max-tokens, or the model's context)",
+    "time": "the answer was cut off after {} tokens, so that the run's workers do not time out (run.wait_deadline)",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """The options of the command. `models` are "base" and "trained", in the order in which they answer."""
+
+    system: str | None
+    max_tokens: int
+    temperature: float
+    seed: int
+    models: Sequence[str]
+    raw: bool
+    as_json: bool
+
+
+class Partner(ABC):
+    @abstractmethod
+    def respond(self, text: str) -> bool:
+        """Print the response to `text`. False if Ctrl-C stopped it, after which it is not part of the history."""
+
+    def reset(self) -> None:  # noqa: B027 - optional
+        """Forget the history."""
+
+    def note(self, text: str) -> None:
+        typer.echo(f"shoal: {harmless(' '.join(text.split()))}", err=True)
+
+
+def partner(
+    job: Job, settings: Settings, *, answerer: Callable[[], Answerer], local: Callable[[], LocalModel]
+) -> Partner:
+    """The partner for the job's task. Options are checked before a model is loaded.
+
+    Raises:
+        UserError: the model takes no text, or an option does not apply to it.
+    """
+    task, pretrained = task_of(job), job.model.pretrained is not None
+    if "base" in settings.models and (task in _PIPELINES or not (pretrained or job.model.weights)):
+        problem = "it needs a run that began with a pretrained text generator"
+        raise UserError(problem, key="--compare" if "trained" in settings.models else "--base", hint="leave it out")
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # the run has shown them
+        if task in _PIPELINES and pretrained:
+            return _Classifier(job, local(), settings)
+        if job.data.source not in published.TEXT_SOURCES or task in _PIPELINES:
+            problem = f"Shoal cannot turn a prompt into this model's input, which comes from {job.data.source}"
+            raise UserError(problem, key="data.source", hint="use the model from `shoal export` in your own code")
+        prompting = prompts.prompting(job, loading.load_corpus(job))
+        prompting = replace(prompting, template=None) if settings.raw else prompting
+        if settings.system is not None and prompting.template is None and not prompting.translates:
+            raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
+        return _Writer(prompting, answerer(), settings, slides=not pretrained)
+
+
+def harmless(text: str) -> str:
+    """`text` with control characters written as escapes, such as ``\\x1b``."""
+    return _CONTROL.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+
+
+class _Writer(Partner):
+    """A model that writes text. Only one with a chat template has a history.
+
+    Args:
+        slides: the model goes on with the latest tokens when its context is full.
+    """
+
+    def __init__(self, prompting: Prompting, answerer: Answerer, settings: Settings, *, slides: bool) -> None:
+        self._prompting, self._answerer, self._settings, self._slides = prompting, answerer, settings, slides
+        self._continues = prompting.template is None and not prompting.translates
+        self.reset()
+
+    def reset(self) -> None:
+        self._histories = {model: list[Turn]() for model in self._settings.models}
+        self._asked = 0
+
+    def respond(self, text: str) -> bool:
+        question = Turn(role=USER, content=text)
+        try:
+            answers = {model: self._answer(model, question) for model in self._histories}
+        except KeyboardInterrupt:
+            return False
+        for model, answer in answers.items() if self._prompting.template is not None else ():
+            self._histories[model] += [question, Turn(role=ASSISTANT, content=answer)]
+        self._asked += 1
+        return True
+
+    def _answer(self, model: str, question: Turn) -> str:
+        settings, prompt, began = self._settings, self._prompt(model, question), time.monotonic()
+        text = _Text(self._prompting.tokenizer, prompt.ids if self._continues else ())
+        show = (lambda _: None) if settings.as_json else _show
+        show(f"{model}:\n" if len(settings.models) > 1 else "")
+        tokens, last = list[int](), Reply()
+        try:
+            with closing(self._answerer(prompt)) as replies:
+                for last in self._tokens(replies):
+                    assert last.token is not None
+                    show(question["content"] if self._continues and not tokens else "")
+                    tokens.append(last.token)
+                    show("" if last.ending == "end" else text.add(last.token))
+        finally:
+            show(text.rest() + "\n" if tokens else "")
+        if settings.as_json:
+            found = {"model": model, "step": last.step, "text": text.whole(), "ending": last.ending, "tokens": tokens}
+            typer.echo(json.dumps(found | {"prompt_tokens": len(prompt.ids), "seconds": time.monotonic() - began}))
+        elif last.ending in _CUT_OFF and not self._continues:
+            self.note(_CUT_OFF[last.ending].format(f"{len(tokens):,}"))
+        return text.whole()
+
+    def _tokens(self, replies: Iterator[Reply]) -> Iterator[Reply]:
+        """The replies that hold a token. Until the first one, say what the answer waits for."""
+        with waiting("waiting for the first token", silent=self._settings.as_json) as tell:
+            while (first := next(replies)).token is None:
+                tell(0, 0, harmless(first.waiting))
+        yield first
+        yield from (reply for reply in replies if reply.token is not None)
+
+    def _prompt(self, model: str, question: Turn) -> Prompt:
+        """The oldest exchanges are forgotten until half of the context, or `max_tokens`, is left for the answer."""
+        settings, prompting, history = self._settings, self._prompting, self._histories[model]
+        system = [] if settings.system is None else [Turn(role=SYSTEM, content=settings.system)]
+        context, before = prompting.context, len(history)
+        try:
+            ids = prompting.ids([*system, *history, question])
+            while history and len(ids) > context - min(settings.max_tokens, context // 2):
+                del history[:2]
+                ids = prompting.ids([*system, *history, question])
+        except ValueError as error:
+            raise UserError(f"the conversation {error}", hint="leave out --system" if system else "") from error
+        if len(history) < before:
+            self.note(f"the oldest messages are forgotten: the model sees at most {context:,} tokens")
+        room = settings.max_tokens if self._slides else context - (0 if prompting.translates else len(ids))
+        if not ids or room < 1 or (prompting.translates and len(ids) > context):
+            problem = f"it has {len(ids):,} tokens, and the model takes 1 to {context - 1:,}"
+            raise UserError(problem, key="PROMPT", hint="shorten it" if ids else "write some words")
+        return Prompt(
+            ids=tuple(ids),
+            max_tokens=min(settings.max_tokens, room),
+            context=context,
+            temperature=settings.temperature,
+            seed=settings.seed + self._asked,
+            stop=prompting.ends,
+            base=model == "base",
+        )
+
+
+def _show(text: str) -> None:
+    sys.stdout.write(harmless(text))
+    sys.stdout.flush()
+
+
+class _Text:
+    """Decodes an answer while it grows. A token's text depends on its neighbours, and may be part of a character.
+
+    Args:
+        before: the tokens that the answer continues.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, before: Sequence[int]) -> None:
+        self._tokenizer, self._tokens = tokenizer, list(before[-4:])
+        self._start = self._given = len(tokenizer.decode(self._tokens))
+
+    def add(self, token: int) -> str:
+        """The text that is certain now."""
+        if token < self._tokenizer.vocab:  # an embedding may have spare rows
+            self._tokens.append(token)
+        return self._up_to(self._tokenizer.decode(self._tokens).rstrip("\N{REPLACEMENT CHARACTER}"))
+
+    def rest(self) -> str:
+        return self._up_to(self._tokenizer.decode(self._tokens))
+
+    def whole(self) -> str:
+        return self._tokenizer.decode(self._tokens)[self._start :]
+
+    def _up_to(self, text: str) -> str:
+        new, self._given = text[self._given :], max(self._given, len(text))
+        return new
+
+
+class _Classifier(Partner):
+    """Prints the likeliest labels of a text or an image file, or the likeliest words for each mask."""
+
+    def __init__(self, job: Job, local: LocalModel, settings: Settings) -> None:
+        import transformers
+
+        self._task, self._step, self._as_json, self._limit = (
+            task_of(job),
+            local.step,
+            settings.as_json,
+            job.data.sequence,
+        )
+        if self._task == "image-classification":
+            inputs: dict[str, Any] = {"image_processor": str(published.model_folder(job))}
+        else:
+            inputs = {"tokenizer": prompts.tokenizer_of(job).transformers}  # type: ignore[attr-defined]
+        model: Any = local.model
+        model = model.get_base_model() if hasattr(model, "peft_config") else model  # it contains the adapters
+        with hugging_face.quiet():
+            make: Any = transformers.pipeline
+            self._pipeline = make(_PIPELINES[self._task], model=model, device=local.device, **inputs)
+
+    def respond(self, text: str) -> bool:
+        try:
+            found = self._scores(text)
+        except KeyboardInterrupt:
+            return False
+        for scores in found if isinstance(found[0], list) else [found]:
+            labels = [{"label": one.get("label", one.get("token_str")), "score": one["score"]} for one in scores]
+            lines = [f"{one['score']:6.1%}  {harmless(' '.join(str(one['label']).split()))}" for one in labels]
+            typer.echo(json.dumps({"step": self._step, "labels": labels}) if self._as_json else "\n".join(lines))
+        return True
+
+    def _scores(self, text: str) -> list[Any]:
+        pipeline, text = self._pipeline, text.encode(errors="replace").decode()
+        if self._task == "image-classification":
+            return pipeline(_image(text), top_k=SHOWN_LABELS)
+        cut = {"truncation": True, "max_length": self._limit}
+        if self._task == "classification":
+            first, tab, second = text.partition("\t")
+            return pipeline({"text": first, "text_pair": second} if tab else text, top_k=SHOWN_LABELS, **cut)
+        if pipeline.tokenizer.mask_token_id not in pipeline.tokenizer(text, **cut)["input_ids"]:
+            hint = f"put {pipeline.tokenizer.mask_token} into its first {self._limit:,} tokens"
+            raise UserError("the model fills in masks, and the text has none", key="PROMPT", hint=hint)
+        return pipeline(text, top_k=SHOWN_LABELS, tokenizer_kwargs=cut)
+
+
+def _image(name: str) -> Any:
+    from shoal.data.tasks.images import decode_image
+
+    try:
+        return decode_image(Path(name.strip()).expanduser().read_bytes())
+    except (OSError, ValueError) as error:
+        why = getattr(error, "strerror", None) or error
+        problem, hint = f"the model classifies images, and this is none ({why})", "name an image file"
+        raise UserError(problem, key="PROMPT", value=name[:200], hint=hint) from error
