@@ -117,7 +117,7 @@ def test_a_gpu_that_emulates_bfloat16_gets_a_notice(install: Install) -> None:
 def test_apples_gpu_has_no_float64_and_no_memory_to_offload_to(install: Install, tmp_path: Path) -> None:
     install("mps", None)
     slots = on_this_machine()
-    (tmp_path / "cluster.toml").write_text(clusters.to_toml(cluster_for(slots)))
+    (tmp_path / "cluster.toml").write_text(clusters.dump(cluster_for(slots)))
     cluster = clusters.load(tmp_path / "cluster.toml")
     assert [(device.kind, device.memory_bytes) for device in cluster.devices] == [("mps", 12e9)]
     assert torch_device(cluster, "worker-0") == torch.device("mps", 0)
