@@ -87,22 +87,23 @@ def on_cpus(home: Path, settings: Sequence[str]) -> float:
 
 JOBS = {
     "window in a pipeline": (PIPELINE, 'memory={name="window", activations="0 B"}', 'compress.name="int8"'),
-    "lossy codec and offload": ('mixing={name="diloco", period=2, codec="int4"}', 'memory.name="offload"'),
     "Llama in stages": (LLAMA, FLOAT32, PIPELINE, 'plan.execution="modules"'),
     "captured Llama": (LLAMA, FLOAT32, PIPELINE, 'plan.execution="graph"', "plan.recompute=true"),
     "frozen weights in a window": (LLAMA, FLOAT32, 'memory.name="window"'),
     "top-k gossip": ('mixing={name="choco", topology="ring", codec="top-k/0.1"}',),
-    "merged deltas": ('mixing={name="decoupled-diloco", period=2}',),
+    "merged deltas": ('mixing={name="decoupled-diloco", period=2, overlap=1}',),
     "power-sgd": ('mixing.name="power-sgd"',),
+    "lossy codec and offload": ('mixing={name="diloco", period=2, codec="int4"}', 'memory.name="offload"'),
     "zero": ('mixing.name="zero"',),
-    "zero-one-adam": ('mixing.name="zero-one-adam"', 'optimizer.name="adamw"'),
+    "zero-one-adam": ('mixing.name="zero-one-adam"', 'optimizer={name="adamw", lr=1e-3, eps=1e-2}'),
     "zero-bubble": (PIPELINE, 'plan.schedule="zero-bubble"'),
 }
 
 
 @pytest.mark.parametrize("kind", some(JOBS, 3))
 def test_a_job_has_the_loss_of_cpus(home: Path, kind: str) -> None:
-    tolerance = 0.2 if kind == "merged deltas" else 2e-3 if any("int" in each for each in JOBS[kind]) else 1e-4
+    """A quantiser may round a value the other way, and decoupled DiLoCo merges what has arrived in time."""
+    tolerance = {"window in a pipeline": 2e-3, "lossy codec and offload": 2e-3, "merged deltas": 0.1}.get(kind, 1e-4)
     assert train(home, JOBS[kind]) == pytest.approx(on_cpus(home, JOBS[kind]), abs=tolerance)
 
 
@@ -146,6 +147,7 @@ def test_a_cpu_joins_a_host_that_trains_on_the_device(
     [
         ((), {"STAND_IN_WRONG": "_log_softmax"}, "standin:0 (Stand-in) failed the self-test: cross entropy in float32"),
         (("--set", 'run.precision="float64"'), {}, "standin:0 (Stand-in) has no float64"),
+        (("--set", 'run.collective="engine"'), {}, "neither Gloo nor NCCL sums on standin"),
     ],
 )
 def test_a_device_that_cannot_compute_the_job_is_named_at_the_start(
@@ -187,10 +189,20 @@ print(about_me(find_device(None, 0)).kind)
     assert kind == "standin"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["probe --out cluster.toml", "plan job.toml --measure"])
+def test_the_device_can_be_measured(home: Path, command: str) -> None:
+    ran = shoal(home, *command.split())
+    assert ran.returncode == 0, ran.stderr
+    assert any('"standin"' in file.read_text() for file in home.glob("*.*") if file.suffix in (".toml", ".json"))
+
+
 def test_the_stand_in_is_strict_and_merging_waits_for_it_twice() -> None:
     program = f"""{INSTALL}
 import pytest, torch
 from concurrent.futures import ThreadPoolExecutor
+from shoal.dropin.wrapper import _device_of
+from shoal.errors import UserError
 from shoal.mixing._merge import _rda_of_each
 from shoal.utils.gpu import gpu_of
 
@@ -203,6 +215,7 @@ def in_turn():
         return float(x.sum())
 
 assert ThreadPoolExecutor().submit(in_turn).result() == 3.0
+pytest.raises(UserError, _device_of, torch.nn.Linear(2, 2).to(x.device)).match("the wrapper")
 stand_in.calls.clear()
 _rda_of_each([[x, 2 * x, 3 * x]] * 10, [1.0, 1.0, 1.0])
 assert stand_in.calls["read"] == 2, stand_in.calls

@@ -44,7 +44,9 @@ def operators(
     device: Annotated[
         str | None, typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: a GPU if any).')
     ] = None,
-    precision: Annotated[str, typer.Option("--precision", help="float32 or bfloat16, as run.precision.")] = "float32",
+    precision: Annotated[
+        str, typer.Option("--precision", help="float32, bfloat16 or float16, as run.precision.")
+    ] = "float32",
     threads: Annotated[
         int, typer.Option("--threads", min=1, max=limits.THREADS, help="CPU threads; use as many as a worker will.")
     ] = 1,
@@ -69,8 +71,10 @@ def operators(
     from shoal.core.durations.fit import check_installed
     from shoal.planners._profile import Profile, read
 
-    if precision not in PRECISIONS:
-        raise UserError("no such precision", key="--precision", value=precision, hint="write float32 or bfloat16")
+    if precision not in (*PRECISIONS, "float16"):
+        raise UserError(
+            "no such precision", key="--precision", value=precision, hint="write float32, bfloat16 or float16"
+        )
     check_installed()
     check_target(out)
     if out.exists():

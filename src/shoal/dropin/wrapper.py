@@ -33,6 +33,7 @@ from shoal.errors import UserError
 from shoal.runtime.worlds.process import run_process
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.topology import Topology
+from shoal.utils.gpu import has_float64, has_streams, is_gpu
 from shoal.utils.registry import Chosen
 from shoal.utils.schema import nearest
 
@@ -400,4 +401,10 @@ def _device_of(module: nn.Module) -> torch.device:
     if len(devices) != 1:
         listed = ", ".join(sorted(map(str, devices)))
         raise UserError(f"the model's parameters are on {listed or 'no device'}", hint="put the model on one device")
-    return devices.pop()
+    device = devices.pop()
+    if is_gpu(device) and not (has_streams(device) and has_float64(device)):
+        problem = (
+            f"the wrapper averages beside the training loop, which needs streams and float64, and {device} lacks one"
+        )
+        raise UserError(problem, hint="train this model as a job, or on the CPU")
+    return device

@@ -142,6 +142,26 @@ def test_lora_with_lean_kernels_resumes_in_stages_of_which_the_last_trains_nothi
     assert resumed.outcomes[first].digest == whole.outcomes[first].digest
 
 
+@pytest.mark.parametrize("frozen", ["published", "nf4"])
+def test_lean_kernels_keep_gradients_that_would_underflow_unscaled(
+    make_job: MakeJob, tmp_path: Path, frozen: str
+) -> None:
+    model: Any = miniature("llama", vocab=256)
+    model.save_pretrained(tmp_path)
+    source = f'model={{pretrained="{tmp_path}", adapt={{name="lora", frozen="{frozen}"}}}}'
+
+    def gradient(kernels: str, scale: float, *, half: bool) -> torch.Tensor:
+        loaded = loading.load(make_job(*FLOAT16, source, f'model.kernels="{kernels}"', 'data.tokenizer="bytes"'))
+        with torch.autocast("cpu", torch.float16, enabled=half):
+            loss, _ = loaded.loss(loaded.model, tuple(loaded.corpus.train.batch(range(4))))
+        (loss * 1e-7 * scale).backward()
+        return torch.cat([p.grad.flatten() for p in loaded.model.parameters() if p.grad is not None]) / scale
+
+    exact = gradient("plain", 1.0, half=False)
+    scaled, unscaled = ((gradient("lean", s, half=True) - exact).norm() / exact.norm() for s in (INITIAL, 1.0))
+    assert scaled < 0.01 and unscaled > 0.1
+
+
 def test_the_scale_survives_another_partition(make_job: MakeJob, tmp_path: Path) -> None:
     folder = RunFolder(tmp_path).make()
     train(make_job(*FLOAT16, PIPELINE, "run.steps=6"), 3, folder=folder)

@@ -389,6 +389,9 @@ def run_process(
         raise UserError(
             "not a supported device kind", key="device.kind", value=device.type, hint=f"write {one_of(kinds())}"
         )
+    if settings.collective == "engine" and device.type not in ("cpu", "cuda"):
+        problem = f"neither Gloo nor NCCL sums on {device.type}"
+        raise UserError(problem, key="run.collective", value="engine", hint='write "ring"')
     if me not in peers or len(set(peers)) != len(peers):
         raise ValueError(f"{me!r} must be one of distinct peers, got {list(peers)}")
 
