@@ -39,4 +39,7 @@ def complete(model: Path, text: str, tokens: int, *, chat: bool = False) -> str:
     mode = ("--jinja", "--conversation", "--single-turn") if chat else ("--no-conversation",)
     settings = ("--temp", 0, "--threads", 1, "--ctx-size", 256, "--cache-type-k", "f32", "--cache-type-v", "f32")
     quiet = ("--offline", "--no-warmup", "--no-display-prompt", "--simple-io", "--flash-attn", "off")
-    return _run("llama-completion", model, text, "--predict", tokens, *mode, *settings, *quiet)
+    for _ in range(5):  # it prints from a thread, for which it does not wait when it exits
+        if (out := _run("llama-completion", model, text, "-n", tokens, *mode, *settings, *quiet)).endswith("\n\n"):
+            return out
+    pytest.fail(f"llama-completion has not printed all of its output: {out!r}")
