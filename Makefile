@@ -3,6 +3,8 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+# The tests of GGUF exports need llama.cpp. Without micromamba they use the one on the PATH, or are skipped.
+LLAMA := $(if $(shell command -v micromamba),.llama/bin/llama-completion)
 
 # Cache bytecode even where a container has turned that off, because setup does not precompile the libraries.
 export PYTHONDONTWRITEBYTECODE :=
@@ -21,6 +23,10 @@ $(READY): pyproject.toml constraints.txt
 		--editable '.[dev,hf,lightning,tensorboard,open,parquet,exact]'
 	@$(BIN)/python -c 'import torch._dynamo'
 	@touch $@
+
+.llama/bin/llama-completion:
+	@echo "Installing llama.cpp from conda-forge into .llama"
+	@micromamba create --quiet --yes --prefix $(abspath .llama) --override-channels --channel conda-forge 'llama.cpp>=9222=cpu*'
 
 setup: $(READY) ## create the virtual environment
 
@@ -41,10 +47,10 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
 
-test-system: $(READY) ## whole runs, real processes and networks, published models; CI runs it after make test
+test-system: $(READY) $(LLAMA) ## whole runs, real processes and networks, published models; CI runs it after make test
 	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not slow and not gpu' $(ARGS),2100)
 
-test-all: $(READY) style ## both tiers and the slow checks
+test-all: $(READY) $(LLAMA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
 
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.
@@ -90,4 +96,4 @@ bench: $(READY) ## run the benchmarks; DATA=records.jsonl adds those of publishe
 	@for script in $(if $(DATA),$(ON_RECORDS)); do echo "== $$script"; $(BIN)/python $$script "$(DATA)" || exit 1; done
 
 clean: ## delete the virtual environment and caches
-	rm -rf $(VENV) .pytest_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .llama .pytest_cache .ruff_cache .hypothesis .import_linter_cache

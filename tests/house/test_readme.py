@@ -36,6 +36,14 @@ ELSEWHERE = {
     "shoal export runs/finetune --merge --out merged": "released/test_projects.py::test_a_stored_run_opens_and_goes_on",
     'shoal host examples/finetune/job.toml --memory "800 MB"': POOL,
     'shoal join INVITATION --memory "800 MB"': POOL,
+    "shoal chat runs/finetune": "cli/test_chat.py::test_a_conversation_has_a_history_without_interrupted_answers",
+    'shoal chat runs/finetune "A table for two at eight" --compare': (
+        "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
+    ),
+    "shoal export runs/finetune --gguf": "cli/test_gguf.py::test_llama_cpp_gives_the_learned_answer_and_stops",
+    "shoal host examples/finetune/job.toml --resume --serve": (
+        "cli/test_chat_with_friends.py::test_members_chat_while_they_train_and_after_resuming_to_serve"
+    ),
     "shoal invite": POOL,
     "shoal join runs/job-open/1": POOL,
     "shoal host my-job/job.toml": JOIN,
