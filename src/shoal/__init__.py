@@ -6,12 +6,14 @@ Importing this package does not import torch.
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from shoal.utils import compat
 
 if TYPE_CHECKING:
     from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
+    from shoal.integrations.notebook import finetune as finetune
 
 compat.install()
 
@@ -24,12 +26,12 @@ plan that peers exchange changes its format or meaning. Shoal 0.1.0 has protocol
 WINDOWS = "Shoal runs on Linux; on Windows use WSL: type wsl --install, and install Shoal there"
 """Shown before importing modules that Windows lacks."""
 
+_LAZY = {"DecentralizedDataParallel": "shoal.dropin", "finetune": "shoal.integrations.notebook"}
+
 
 def __getattr__(name: str) -> Any:
-    if name == "DecentralizedDataParallel":
-        if sys.platform == "win32":
-            raise ImportError(WINDOWS)
-        from shoal.dropin import DecentralizedDataParallel
-
-        return DecentralizedDataParallel
-    raise AttributeError(f"module 'shoal' has no attribute {name!r}")
+    if name not in _LAZY:
+        raise AttributeError(f"module 'shoal' has no attribute {name!r}")
+    if sys.platform == "win32":
+        raise ImportError(WINDOWS)
+    return getattr(import_module(_LAZY[name]), name)

@@ -11,12 +11,13 @@ from typer.core import TyperGroup
 from shoal.errors import UserError
 
 FIRST = (
+    ("shoal finetune MODEL DATA", "fine-tune a published model"),
     ("shoal init my-job", "write a job"),
     ("shoal train my-job/job.toml", "train it"),
     ("shoal doctor", "diagnose this machine"),
 )
 GROUPS = {
-    "Start": ("init", "doctor", "data", "train", "chat", "export"),
+    "Start": ("finetune", "init", "doctor", "data", "train", "chat", "export"),
     "Elastic runs": ("host", "join", "leave", "peers", "invite", "expel", "relay"),
     "Measure and predict": ("probe", "plan", "simulate"),
     "Inspect a run": ("watch", "report", "explain", "compare", "replay"),

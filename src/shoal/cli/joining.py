@@ -55,6 +55,10 @@ Port = Annotated[
         help="UDP port to listen on; set it to one that your router forwards (default: any).",
     ),
 ]
+Relays = Annotated[
+    list[str] | None,
+    typer.Option("--relay", help="An invitation printed by `shoal relay`, or an iroh relay's URL; repeatable."),
+]
 Address = Annotated[
     str | None,
     typer.Option("--address", help="Public host name or IP address of that port, if it cannot be detected."),
@@ -108,10 +112,7 @@ def host(
     name: Name = None,
     port: Port = None,
     address: Address = None,
-    relays: Annotated[
-        list[str] | None,
-        typer.Option("--relay", help="An invitation printed by `shoal relay`, or an iroh relay's URL; repeatable."),
-    ] = None,
+    relays: Relays = None,
     runs: Runs = Path("runs"),
     as_json: AsJson = False,
 ) -> None:

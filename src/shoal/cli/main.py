@@ -26,6 +26,7 @@ from shoal.cli import (
     doctor,
     explain,
     files,
+    finetuning,
     joining,
     labs,
     learning,
@@ -55,6 +56,7 @@ app = typer.Typer(
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+finetuning.add_to(app)
 training.add_to(app)
 joining.add_to(app)
 membership.add_to(app)

@@ -27,6 +27,7 @@ from typing import BinaryIO, NoReturn
 
 from shoal.runtime.launch import kernel
 from shoal.runtime.launch.signals import FROM_SYSTEM
+from shoal.utils import limits
 from shoal.utils.devices import has_gpu_driver
 from shoal.utils.imports import is_module, run_module
 
@@ -70,11 +71,19 @@ class ForkServer(AbstractContextManager["ForkServer"]):
             importing: entered for the imports, and left before the fork.
             preload: more modules that the planner and the workers will need; see `modules_for`.
         """
+        if _started_early:
+            return _started_early.pop()
         if sys.platform != "linux" or "torch" in sys.modules:
             return None
         with importing or nullcontext():
             import_libraries(preload)
         return cls.begin()
+
+    @classmethod
+    def start_early(cls, importing: AbstractContextManager[object] | None, preload: Sequence[str]) -> None:
+        """`start`, for a command that needs torch before it launches. The next `start` returns this server."""
+        if (server := cls.start(importing, preload)) is not None:
+            _started_early.append(server)
 
     @classmethod
     def begin(cls) -> ForkServer:
@@ -126,15 +135,24 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         self._connection.close()
 
 
-def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
-    """The modules that a job's workers will probably import, guessed from its text before it is parsed.
+_started_early: list[ForkServer] = []
+
+
+def pretrained_modules() -> tuple[str, ...]:
+    """The modules to preload for a pretrained model.
 
     Empty on a machine with a GPU: these libraries may initialise CUDA, which does not survive a fork.
     """
+    return () if has_gpu_driver() else PRETRAINED_MODULES
+
+
+def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
+    """The modules that a job's workers will probably import, guessed from its text before it is parsed."""
     with suppress(OSError):
-        texts = [job.read_text(errors="replace") if job.is_file() else "", *(overrides or ())]
-        if any(re.search(r"^[^#\n]*\bpretrained\s*=", text, re.MULTILINE) for text in texts) and not has_gpu_driver():
-            return PRETRAINED_MODULES
+        readable = job.is_file() and job.stat().st_size <= limits.SETTINGS_BYTES
+        texts = [job.read_text(errors="replace") if readable else "", *(overrides or ())]
+        if any(re.search(r"^[^#\n]*\bpretrained\s*=", text, re.MULTILINE) for text in texts):
+            return pretrained_modules()
     return ()
 
 

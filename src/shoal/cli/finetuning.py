@@ -1,0 +1,89 @@
+"""``shoal finetune``: from a model and its data to a trained run, without writing a job file."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli import joining, training
+from shoal.cli.options import Overrides
+from shoal.cli.waiting import starting, waiting
+from shoal.errors import UserError
+from shoal.utils import limits, toml
+
+EXAMPLES = """\
+\b
+Examples:
+  shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct questions.jsonl
+  shoal finetune HuggingFaceTB/SmolLM2-360M-Instruct chats.jsonl --host
+  shoal finetune distilbert/distilbert-base-uncased reviews.csv --epochs 1
+  shoal finetune microsoft/resnet-50 photos --set optimizer.lr=1e-4
+"""
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command(epilog=EXAMPLES, short_help="Fine-tune a published model on your data.")(finetune)
+
+
+def finetune(
+    model: Annotated[
+        str, typer.Argument(metavar="MODEL", help="A name on the Hugging Face Hub, or a model's or adapter's folder.")
+    ],
+    data: Annotated[
+        list[str], typer.Argument(metavar="DATA...", help="Records, plain text, or a folder of images per class.")
+    ],
+    validation: Annotated[
+        list[str] | None, typer.Option("--validation", help="Data to evaluate on (default: 5 % of DATA); repeatable.")
+    ] = None,
+    task: Annotated[
+        str | None, typer.Option("--task", help="What to learn; see model.task (default: from the model and the data).")
+    ] = None,
+    epochs: Annotated[float | None, typer.Option("--epochs", help="Passes over the data (default: 1 to 3).")] = None,
+    steps: training.Steps = None,
+    overrides: Overrides = None,
+    host: Annotated[bool, typer.Option("--host", help="Print an invitation with which other machines join.")] = False,
+    relays: joining.Relays = None,
+    port: joining.Port = None,
+    workers: Annotated[
+        int | None,
+        typer.Option("--workers", min=1, max=limits.PROCESSES, help="Workers here (default: one per GPU, or 1)."),
+    ] = None,
+    resume: training.Resume = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Write the job file, but do not train.")] = False,
+    runs: training.Runs = Path("runs"),
+    as_json: training.AsJson = False,
+) -> None:
+    """Fine-tune MODEL on DATA. The task, sequence length, adapter, learning rate and number of steps are chosen from
+    the model, the data and this machine. They are printed, and written to a job file that `shoal train`, `shoal host`
+    and `shoal data` accept.
+
+    Ctrl-C saves a checkpoint and stops; the same command with --resume continues.
+    """
+    for flag, value in (("--relay", relays), ("--port", port)):
+        if value and not host:
+            raise UserError("only used when other machines join", key=flag, hint="add --host")
+    from shoal.runtime.launch.forkserver import ForkServer, pretrained_modules
+
+    ForkServer.start_early(starting(silent=as_json), pretrained_modules())
+    with starting(silent=as_json):
+        from shoal.analysis.report.progress import json_line
+        from shoal.runtime.launch import finetuning
+
+    given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
+    flags = [f"{key}={toml.inline(value)}" for key, value in given.items() if value is not None]
+    with waiting("reading the data and the model's configuration", silent=as_json):
+        settings = finetuning.choose(model, data, [*flags, *(overrides or ())], pooled=host)
+    file = finetuning.write_job(settings)
+    if as_json:
+        json_line({"kind": "job", "file": str(file), "settings": [asdict(setting) for setting in settings]})
+    else:
+        typer.echo("\n".join(finetuning.describe(settings, file)))
+    if dry_run:
+        return
+    if host:
+        joining.host(file, resume=resume, workers=workers, port=port, relays=relays, runs=runs, as_json=as_json)
+    workers = workers or finetuning.default_workers(settings)
+    training.train(file, resume=resume, workers=workers, runs=runs, as_json=as_json)

@@ -1,0 +1,180 @@
+"""`shoal finetune` and `shoal.finetune`: the choices, the job file, and runs from the data to an answer."""
+
+import asyncio
+import json
+import signal
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import shoal as package
+from cli.test_joining import machines, started, until
+from shoal import job as jobs
+from shoal.errors import UserError
+from shoal.integrations import notebook
+from shoal.runtime.launch import finetuning
+from shoal.runtime.launch.slots import Slot
+from shoal.utils.devices import GpuInfo
+from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
+
+__all__ = ["machines", "started"]
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_model(tmp_path / "model", "llama")
+    write_records(tmp_path / "fish.jsonl", QUESTIONS)
+    return tmp_path
+
+
+def chosen(*overrides, data="fish.jsonl", **options):
+    return {each.key: each.value for each in finetuning.choose("model", [data], overrides, **options)}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_task_follows_from_the_model_and_the_data(shoal, tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    case = CASES[name]
+    case.write(tmp_path).unlink()
+    ran = shoal("finetune", "model", case.file if case.records else "images", "--dry-run")
+    assert ran.status == 0, ran.err
+    (file,) = tmp_path.glob("*.toml")
+    assert jobs.load(file).model.task == case.task and f'model.task = "{case.task}"' in ran.out
+    assert shoal("data", file).status == 0 and not (tmp_path / "runs").exists()
+
+
+def test_the_sequence_holds_the_records_but_not_an_outlier(home):
+    assert chosen()["data.sequence"] == 32
+    write_records(home / "fish.jsonl", [*QUESTIONS, {"question": "fish " * 100, "answer": "cod"}])
+    assert chosen()["data.sequence"] == 128
+    write_records(home / "fish.jsonl", [*QUESTIONS * 50, {"question": "fish " * 1000, "answer": "cod"}])
+    assert chosen()["data.sequence"] == 32
+    save_model(home / "model", "llama", max_position_embeddings=16)
+    assert chosen()["data.sequence"] == 16
+    (home / "prose.txt").write_text("the cod swims . " * 400)
+    assert chosen(data="prose.txt").items() >= {"data.source": "files", "data.sequence": 16}.items()
+
+
+def test_given_values_are_kept_and_the_others_adapt(home):
+    usual, full = chosen(), chosen("model.adapt.name=none", "run.steps=400", "batch.micro=16")
+    assert usual["model.adapt.name"] == "lora" and usual["run.epochs"] == 3
+    assert full["optimizer.lr"] == pytest.approx(usual["optimizer.lr"] / 10)
+    assert not {"model.adapt.rank", "run.epochs"} & full.keys()
+    assert (full["schedule.warmup"], full["batch.size"]) == (20, 16)
+
+
+@pytest.mark.parametrize(
+    ("gpu_bytes", "pooled", "expected"),
+    [
+        ([1e9], False, {}),
+        ([1e4], False, {"model.adapt.frozen": "nf4"}),
+        ([3e4, 3e4], False, {"plan.name": "auto"}),
+        ([1e4, 1e4], False, {"plan.name": "auto", "model.adapt.frozen": "nf4"}),
+        ([1e4], True, {}),
+    ],
+)
+def test_a_model_that_is_too_large_is_split_or_quantised(home, monkeypatch, gpu_bytes, pooled, expected):
+    slot = replace(Slot.here(), gpus=tuple(GpuInfo(name=f"g{n}", memory_bytes=b) for n, b in enumerate(gpu_bytes)))
+    monkeypatch.setattr(Slot, "here", lambda: slot)
+    settings = chosen(pooled=pooled)
+    assert {key: settings[key] for key in ("plan.name", "model.adapt.frozen") if key in settings} == expected
+
+
+def test_a_job_file_is_reused_but_never_overwritten(shoal, home):
+    name = 'my "fish" #1 [é].jsonl'
+    (home / "fish.jsonl").rename(home / name)
+    written = [json.loads(shoal("finetune", "model", name, "--dry-run", "--json").out)["file"] for _ in range(2)]
+    assert written == ["my-fish-1.toml"] * 2
+    assert tomllib.loads(Path(written[0]).read_text())["data"]["files"] == [name]
+    Path(written[0]).write_text("# edited by hand\n")
+    assert "wrote my-fish-1-2.toml" in shoal("finetune", "model", name, "--dry-run").out
+    assert Path(written[0]).read_text() == "# edited by hand\n"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["model", "absent.jsonl"], "DATA: no file matches"),
+        (["./absent", "fish.jsonl"], "absent"),
+        (["model", "fish.jsonl", "--task", "dop"], "did you mean 'dpo'"),
+        (["model", "fish.jsonl", "--epochs", "0"], "run.epochs"),
+        (["model", "fish.jsonl", "--set", "optimizer.lr=-1"], "--set optimizer.lr=-1"),
+        (["model", "fish.jsonl", "--port", "4433"], "add --host"),
+    ],
+)
+def test_a_mistake_gives_one_line_and_writes_nothing(shoal, home, arguments, message):
+    ran = shoal("finetune", *arguments)
+    assert ran.status == 2 and message in ran.err and ran.err.count("\n") == 1, ran.err
+    assert {path.name for path in home.iterdir()} == {"model", "fish.jsonl"}
+
+
+def test_the_command_trains_resumes_and_its_job_file_gives_the_same_run(shoal, home):
+    def summary(*arguments):
+        ran = shoal(*arguments, "--json")
+        assert ran.status == 0, ran.err
+        return json.loads(ran.out.splitlines()[-1])
+
+    command = ("finetune", "model", "fish.jsonl", "--validation", "held.jsonl", "--epochs", "20")
+    write_records(home / "held.jsonl", QUESTIONS[:2])
+    first = summary(*command)
+    assert first["held_out_loss"] < first["held_out_before"] / 2 and first["workers"] == 1
+    assert summary(*command, "--resume")["folder"] == first["folder"]
+    assert summary("train", "fish.toml", "--workers", 1)["digests"] == first["digests"]
+
+
+def test_with_host_a_friend_joins(machines, started):
+    a, b = machines("a"), machines("b")
+    save_model(a.home / "model", "bert")
+    write_records(a.home / "films.csv", FILMS * 4)
+    started.append(host := a.start("finetune", "model", "films.csv", "--host", "--steps", "1000000", "--json"))
+    started.append(friend := b.start("join", until(host, "invitation")["invitation"], "--name", "b", "--json"))
+    until(friend, "step")
+    for program in (friend, host):
+        program.send_signal(signal.SIGINT)
+        summary = until(program, "summary")
+        assert summary["task"] == "classification" and summary["sent_bytes"] > 0
+        program.communicate()
+
+
+def test_the_call_works_inside_a_running_event_loop_as_in_a_notebook(home, capsys):
+    records = [{"question": "name a fish", "answer": "a cod ."}] * 8
+
+    async def cell():
+        return package.finetune("model", records, validation=records[:1], steps=40, settings={"run.sample": 0})
+
+    result = asyncio.run(cell())
+    assert result.steps == 40 and result.loss < result.loss_before and result.job.is_file()
+    assert "step 40/40" in capsys.readouterr().out
+    assert result.answer("name a fish", max_tokens=3).split() == ["a", "cod", "."]
+    assert (result.export() / "adapter_config.json").is_file()
+    with pytest.raises(UserError, match="--force"):
+        result.export()
+
+
+def test_an_interrupted_call_leaves_a_checkpoint(home, monkeypatch):
+    def interrupt_at_a_step(text):
+        if text.startswith("step "):
+            monkeypatch.setattr(notebook, "_show", print)
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(notebook, "_show", interrupt_at_a_step)
+    with pytest.raises(KeyboardInterrupt):
+        package.finetune("model", home / "fish.jsonl", steps=10**6, settings={"run.sample": 0})
+    summary = json.loads((home / "runs/fish/1/summary.json").read_text())
+    assert summary["status"] == "stopped" and summary["checkpoint"]
+
+
+def test_tables_and_numpy_values_become_records(home):
+    pandas = pytest.importorskip("pandas")
+    table = pandas.DataFrame({"text": ["fine", "dull"], "label": np.arange(2)})
+    for data in (table, [{"text": text, "label": n} for text, n in zip(table.text, np.arange(2), strict=True)]):
+        (path,) = notebook._paths(data, home)
+        assert Path(path).read_text() == '{"text": "fine", "label": 0}\n{"text": "dull", "label": 1}\n'
+    for wrong in ([], [1], {"text": ["fine"]}, [{"text": object()}]):
+        with pytest.raises(UserError):
+            package.finetune("model", wrong)
