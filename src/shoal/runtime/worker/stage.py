@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain
 
 import torch
 from torch import Tensor, nn
@@ -222,7 +222,8 @@ class Stage:
         """A context that offloads saved activations, except `lasting`, parameters and buffers."""
         if self._offload is None or self._model is None:
             return nullcontext()
-        return self._offload.saving(self.segment, (*lasting, *self._model.parameters(), *self._model.buffers()))
+        lasting = chain(lasting, self._model.parameters(), self._model.buffers())  # walked only if anything offloads
+        return self._offload.saving(self.segment, lasting)
 
     def _own_statistics(self) -> Mapping[str, Tensor]:
         """Buffers for a recomputation: what a pass writes is a copy."""
