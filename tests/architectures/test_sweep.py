@@ -51,7 +51,8 @@ def test_a_step_equals_that_of_transformers(
             assert step.run is None and refused[kind] in step.messages
         else:
             assert_equals_transformers(step)
-        monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)  # stages are planned from shapes, as for a large model
+        if kind in VARIED and step.job.data.pack:  # recurrent layers are too slow on fake tensors
+            monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)  # plan the stages from shapes, as for a large model
 
 
 def test_few_architectures_are_refused() -> None:

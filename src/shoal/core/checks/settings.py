@@ -36,7 +36,7 @@ def with_checked_model(job: Job, *, stored: Job | None = None) -> Job:
         return job
     verdicts, may_pad = Verdicts(job), stored is None or not stored.data.pack
     try:
-        if task_of(job) == "causal-lm" and job.model.loss == NEXT_TOKEN:
+        if task_of(job) in ("causal-lm", "dpo") and job.model.loss == NEXT_TOKEN:
             _refuse_unless_causal(job, verdicts)
         if _is_packed(job) and (cause := verdicts.failure("packing")):
             action = "each record is padded instead (data.pack = false)" if may_pad else "start a fresh run to pad them"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache, cached_property
 from importlib import metadata
 from typing import Any
@@ -45,9 +46,7 @@ class Verdicts:
         """
         question = json.dumps([trial, args, settings], sort_keys=True)
         if question not in self._known:
-            with torch.random.fork_rng(devices=[]), warnings.catch_warnings(), hugging_face.quiet():
-                warnings.simplefilter("ignore")  # the real model repeats those that matter
-                torch.default_generator.manual_seed(0)
+            with _isolated():
                 try:
                     self._known[question] = True, getattr(self._trials, trial)(*args, **settings)
                 except NoMiniature as error:
@@ -63,6 +62,20 @@ class Verdicts:
     @cached_property
     def _trials(self) -> Trials:
         return Trials(self._job)
+
+
+@contextmanager
+def _isolated() -> Iterator[None]:
+    """Seeded, silent, and on one thread, which is quicker for such small tensors."""
+    threads = torch.get_num_threads()
+    with torch.random.fork_rng(devices=[]), warnings.catch_warnings(), hugging_face.quiet():
+        warnings.simplefilter("ignore")  # the real model repeats those that matter
+        torch.default_generator.manual_seed(0)
+        torch.set_num_threads(1)
+        try:
+            yield
+        finally:
+            torch.set_num_threads(threads)
 
 
 def _key(job: Job) -> str:
