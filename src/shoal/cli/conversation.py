@@ -27,9 +27,11 @@ from shoal.job import Job, published
 from shoal.models import hugging_face
 from shoal.models.decoding import Prompt
 from shoal.runtime.launch.answering import Answerer, LocalModel
-from shoal.runtime.worker.chat import Reply
+from shoal.runtime.worker.chat import Reply, longest_context
 
 SHOWN_LABELS = 5
+_HELD_TOKENS = 32
+"""How many tokens may wait for the rest of a character."""
 _PIPELINES = {
     "classification": "text-classification",
     "image-classification": "image-classification",
@@ -91,7 +93,9 @@ def partner(
         prompting = replace(prompting, template=None) if settings.raw else prompting
         if settings.system is not None and prompting.template is None and not prompting.translates:
             raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
-        return _Writer(prompting, answerer(), settings, slides=not pretrained)
+        if not isinstance(source := answerer(), LocalModel):
+            prompting = replace(prompting, context=min(prompting.context, longest_context(job)))
+        return _Writer(prompting, source, settings, slides=not pretrained)
 
 
 def harmless(text: str) -> str:
@@ -199,23 +203,25 @@ class _Text:
 
     def __init__(self, tokenizer: Tokenizer, before: Sequence[int]) -> None:
         self._tokenizer, self._tokens = tokenizer, list(before[-4:])
-        self._start = self._given = len(tokenizer.decode(self._tokens))
+        self._start = len(tokenizer.decode(self._tokens))
+        self._context, self._shown = 0, len(self._tokens)  # indices of tokens
 
     def add(self, token: int) -> str:
         """The text that is certain now."""
         if token < self._tokenizer.vocab:  # an embedding may have spare rows
             self._tokens.append(token)
-        return self._up_to(self._tokenizer.decode(self._tokens).rstrip("\N{REPLACEMENT CHARACTER}"))
+        partial = self._tokenizer.decode(self._tokens[self._context :]).endswith("\N{REPLACEMENT CHARACTER}")
+        return "" if partial and len(self._tokens) - self._shown < _HELD_TOKENS else self.rest()
 
     def rest(self) -> str:
-        return self._up_to(self._tokenizer.decode(self._tokens))
+        """The text that has not been returned yet."""
+        old, new = (self._tokenizer.decode(self._tokens[self._context : end]) for end in (self._shown, None))
+        if len(new) > len(old):
+            self._context, self._shown = self._shown, len(self._tokens)
+        return new[len(old) :]
 
     def whole(self) -> str:
         return self._tokenizer.decode(self._tokens)[self._start :]
-
-    def _up_to(self, text: str) -> str:
-        new, self._given = text[self._given :], max(self._given, len(text))
-        return new
 
 
 class _Classifier(Partner):

@@ -129,10 +129,17 @@ def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
 @pytest.mark.system
 def test_a_fully_trained_model_answers_and_bad_prompts_do_not_end_the_run(job_file: Path, tmp_path: Path) -> None:
     job, folder = lively(job_file, tmp_path, "gpt2"), RunFolder(tmp_path / "run").make()
+    endless = replace(PROMPT, max_tokens=5000, context=5000)
     too_long = replace(PROMPT, ids=(1,) * 40, context=64)  # for its table of 32 positions
-    serve(job, folder, 2, user := User([replace(PROMPT, base=True), replace(PROMPT, ids=(256,)), too_long, PROMPT]))
+    serve(
+        job,
+        folder,
+        2,
+        user := User([replace(PROMPT, base=True), replace(PROMPT, ids=(256,)), too_long, PROMPT, endless]),
+    )
     errors = [answer[-1].error for answer in user.answers]
     assert "base model" in errors[0] and "vocabulary" in errors[1] and "IndexError" in errors[2]
+    assert "at most 4,096 tokens" in errors[4]
     assert user.tokens[3] == generated(exported(job, folder))
 
 

@@ -79,6 +79,11 @@ class _Round:
     over: bool = False
 
 
+def longest_context(job: Job) -> int:
+    """The most tokens of a prompt and its answer. The workers' memory was planned for training, not for a cache."""
+    return max(4096, 2 * job.data.sequence)
+
+
 class Chat:
     """One member's part in answering prompts. Either all members of a run have one, or none.
 
@@ -230,6 +235,8 @@ class Chat:
             return OPERATOR_GRAPH
         if prompt.base and self._job.model.adapt.name == "none":
             return "the run trains all weights, so its workers do not hold the base model"
+        if min(prompt.context, len(prompt.ids) + prompt.max_tokens) > (longest := longest_context(self._job)):
+            return f"the run's workers take at most {longest:,} tokens"
         if not all(0 <= token < (pipeline.loaded.corpus.vocab or 0) for token in prompt.ids):
             return "the prompt has tokens that are not in the run's vocabulary"  # on a GPU they would be fatal
         return ""

@@ -120,15 +120,16 @@ def export(
     model = local.detach(saving.merged(model) if merge_adapter else model)
     out.mkdir(parents=True, exist_ok=True)
     about, path = {"step": str(found.step), "job": job.name, "peers": " ".join(peers)}, out
+    export_files.restore_settings(job, model)
     if layout == "plain":
         path = _plain(model, out, about)
     elif adapter_only:
         saving.save_adapter(model, out, embeddings=embeddings, base=_origin(job))
-        export_files.write_labels(job, loaded.corpus, model, out)
+        export_files.write_labels(loaded.corpus, model, out)
     else:
         _hugging_face(job, model, out, about, dtype)
     if layout == "huggingface":
-        export_files.write_files(job, loaded.corpus, out, generates=getattr(model, "can_generate", bool)())
+        export_files.write_files(job, loaded.corpus, model, out)
     if gguf:
         export_files.write_gguf(job, out)
     return Exported(path=path, step=found.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
@@ -205,7 +206,6 @@ def _hugging_face(job: Job, model: nn.Module, out: Path, about: Mapping[str, str
         problem = f"{type(model).__name__} is not a Hugging Face model: it has no save_pretrained"
         raise UserError(problem, key="--layout", value="huggingface", hint="write --layout plain")
     if inner.save_pretrained.__module__ == "transformers.modeling_utils":
-        export_files.restore_settings(job, inner)
         as_published = dtype is None and job.model.pretrained is not None and job.run.precision != "float64"
         sources = hugging_face.sources_in(published.model_folder(job)) if as_published else {}
         saving.save_transformers(inner, out, about, dtype=dtype, like=sources)

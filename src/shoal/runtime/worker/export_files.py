@@ -28,25 +28,22 @@ _PROCESSORS = ("preprocessor_config.json", "processor_config.json")
 
 def restore_settings(job: Job, model: nn.Module) -> None:
     """Undo the changes to a Hugging Face model's configuration that were made only for training."""
-    if "use_cache" in job.model.args:
+    if "use_cache" in job.model.args or (inner := _transformers_model(model)) is None:
         return
-    saved = published.configuration(job)
-    for module in (module for module in model.modules() if hasattr(module, "can_generate")):
-        config: Any = module.config
-        vars(config).pop("use_cache", None)
-        if (value := saved.get("use_cache", getattr(type(config), "use_cache", None))) is not None:
-            config.use_cache = value
-        if (settings := getattr(module, "generation_config", None)) is not None:
-            settings.use_cache = prompts.generation_settings(job).get("use_cache", value)
-        return
+    config = inner.config
+    vars(config).pop("use_cache", None)
+    if (value := published.configuration(job).get("use_cache", getattr(type(config), "use_cache", None))) is not None:
+        config.use_cache = value
+    if (settings := getattr(inner, "generation_config", None)) is not None:
+        settings.use_cache = prompts.generation_settings(job).get("use_cache", value)
 
 
-def write_files(job: Job, corpus: Corpus, out: Path, *, generates: bool) -> None:
-    """Add them to the folder `out`.
+def _transformers_model(model: nn.Module) -> Any:
+    return next((module for module in model.modules() if hasattr(module, "can_generate")), None)
 
-    Args:
-        generates: the model writes text.
-    """
+
+def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
+    """Add them to the folder `out`."""
     base = None if job.model.pretrained is None else published.model_folder(job)
     if base is not None:
         _copy(base, _PROCESSORS, out)
@@ -58,16 +55,17 @@ def write_files(job: Job, corpus: Corpus, out: Path, *, generates: bool) -> None
     _write_tokenizer(job, prompting, out)
     if (pad := getattr(corpus, "pad", None)) is not None:  # a decoder classifies the last token before it
         _edit(out / TOKENIZER, lambda saved: saved | {"pad_token": saved.get("pad_token") or corpus.decode([pad])})
-    if generates and prompting.ends:
+    inner = _transformers_model(model)
+    if inner is not None and inner.can_generate() and prompting.ends:
+        settings = prompts.generation_settings(job) or inner.generation_config.to_diff_dict()
+        settings.pop("_from_model_config", None)  # transformers would take the end token from config.json again
         ends = list(prompting.ends) if len(prompting.ends) > 1 else prompting.ends[0]
-        _edit(out / GENERATION, lambda saved: (prompts.generation_settings(job) or saved) | {"eos_token_id": ends})
-        _edit(out / GENERATION, lambda saved: {k: v for k, v in saved.items() if k != "_from_model_config"})
+        _edit(out / GENERATION, lambda _: settings | {"eos_token_id": ends})
 
 
-def write_labels(job: Job, corpus: Corpus, model: Any, out: Path) -> None:
+def write_labels(corpus: Corpus, model: Any, out: Path) -> None:
     """Beside a classifier's adapter, the configuration that gives the base model its new head and label names."""
     if getattr(corpus, "labels", None) and hasattr(model, "config"):
-        restore_settings(job, model)
         model.config.to_json_file(out / LABELS)
 
 

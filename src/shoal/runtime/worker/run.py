@@ -146,8 +146,9 @@ class Run:
         membership, chat, done = self._membership, self._chat, self._history.done
         if chat is None or not membership.serves():
             return True
-        training.tell(Report(kind="serving", fields={"step": done}))
         pipeline, should_stop = training.parts.trainer.pipeline, self._run_options.should_stop
+        if not should_stop():
+            training.tell(Report(kind="serving", fields={"step": done}))
         while await chat.serve(pipeline, done, stop=should_stop(), over=membership.ends_serving):
             membership.idled()
             if await membership.regroup() != self._members:
