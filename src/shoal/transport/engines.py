@@ -34,10 +34,10 @@ from typing import Any, Literal, Protocol, cast
 
 import torch
 from torch import Tensor
-from torch.distributed import HashStore as HashStore
-from torch.distributed import PrefixStore as PrefixStore
-from torch.distributed import ProcessGroupGloo, Store
-from torch.distributed import TCPStore as TCPStore
+from torch.distributed import HashStore as HashStore  # pyright: ignore[reportPrivateImportUsage]
+from torch.distributed import PrefixStore as PrefixStore  # pyright: ignore[reportPrivateImportUsage]
+from torch.distributed import ProcessGroupGloo, Store  # pyright: ignore[reportPrivateImportUsage]
+from torch.distributed import TCPStore as TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 from shoal.errors import ShoalError
 from shoal.utils.torch_private import gloo_options, with_timeout
