@@ -15,8 +15,11 @@ import pytest
 from cli.test_joining import JOB, Machine, machines, node_a, started, until
 from cli.test_pooling import alone, plan_of
 from forks import Program
-from shoal.cli.members import machines_of
+from shoal.cli.members import machines_of, peer_lines
+from shoal.core.world import Members
+from shoal.runtime.launch.credentials import MemberView, View
 from shoal.runtime.launch.logs import read_events
+from shoal.runtime.worlds.peer_view import PeerView
 
 __all__ = ["machines", "node_a", "started"]
 
@@ -55,6 +58,30 @@ def test_a_worker_cannot_claim_to_be_on_another_machine() -> None:
     said = {"a-1": {"machine": ["a-1", "a-2"]}, "a-2": {"machine": ["a-1", "a-2"]}, "b-1": {}}
     said |= {"c-1": {"machine": ["a-1", "a-2"]}, "d-1": {"machine": ["b-1", "d-1"]}, "e-1": {"machine": "b-1"}}
     assert machines_of(said) == [("a-1", "a-2"), ("b-1",), ("c-1",), ("d-1",), ("e-1",)]
+
+
+def test_peers_adds_up_a_machines_workers() -> None:
+    def doing(machine: str, speed: float) -> dict[str, Any]:
+        workers = [f"{machine}-1", f"{machine}-2"]
+        return {"doing": "training", "step": 3, "steps": 9, "tokens_per_s": speed, "machine": workers}
+
+    theirs = tuple(
+        MemberView(peer=f"a-{n}", part="member", doing=doing("a", 100), sent_bytes_per_s=1000) for n in (1, 2)
+    )
+    views = [View(me=f"b-{n}", address="", at=0, doing=doing("b", 20), others=theirs) for n in (1, 2)]
+    assert [" ".join(row.split()) for row in peer_lines(views)[1:]] == [
+        "b-1 (2 devices) training step 3/9 40 tokens/s here",
+        "a-1 (2 devices) training step 3/9 200 tokens/s 4 kB/s 0 B/s",
+    ]
+
+
+def test_a_machine_is_admitted_once_all_its_workers_ask() -> None:
+    view = PeerView("a", Members(0, ("a",)), {"a", "b-1", "b-2", "c"})
+    view.knocks("b-1", True, ["b-2"])
+    view.knocks("c", True)
+    assert view.admissible() == {"c"}
+    view.knocks("b-2", True, ["b-1"])
+    assert view.admissible() == {"b-1", "b-2", "c"}
 
 
 @pytest.mark.system
@@ -120,3 +147,24 @@ def test_data_parallel_hosts_leave_as_units_and_resume(
     started.append(again := node_a.start(*hosting, "--resume"))
     assert until(again, "start")["first_step"] == stopped["step"]
     assert until(again, "step")["step"] > stopped["step"]
+
+
+@pytest.mark.slow
+def test_a_suspended_worker_ends_its_host_and_an_expelled_host_goes_whole(
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    options = ("--workers", 2, "--json")
+    started.append(host := node_a.start("host", "job.toml", "--name", "a", *GLOO, *options))
+    invitation = until(host, "invitation")["invitation"]
+    started.append(friend := machines("b").start("join", invitation, "--name", "b", *options))
+    until(friend, "step")
+    rows_when(node_a, lambda rows: len(rows) == 2)
+    node_a.run("expel", "b")
+    assert ["expelled" in failure["text"] for failure in until(friend, "summary")["failures"]] == [True, True]
+    while len(until(host, "members")["peers"]) > 2:
+        pass
+
+    until(host, "step")
+    os.kill(workers_of(host)[0], signal.SIGSTOP)
+    assert any("silent for 32 s" in failure["text"] for failure in until(host, "summary")["failures"])
+    assert host.communicate() and host.returncode == 3

@@ -68,6 +68,9 @@ def probe(
     precision: Annotated[
         str, typer.Option("--precision", help="Record device speed in float32 or bfloat16.")
     ] = "float32",
+    fast_links: Annotated[
+        str, typer.Option("--fast-links", help="Measure the path of this run.fast_links: auto, always or never.")
+    ] = "auto",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines: the progress, then the result.")] = False,
     operators: Annotated[
         bool, typer.Option("--operators", help="Time operators, for better predictions. Has its own --help.")
@@ -94,13 +97,15 @@ def probe(
     from shoal.analysis.probe import Settings
     from shoal.utils.units import byte_count
 
+    if fast_links not in ("auto", "always", "never"):
+        raise UserError("no such setting", key="--fast-links", value=fast_links, hint="write auto, always or never")
     target, old, named = _check(out, update, cluster, workers, here, precision=precision, force=force)
     settings = Settings(seconds=seconds, nbytes=float(read("--bytes", nbytes, byte_count)))
     with _shown(as_json, leads=here is None or here.leads) as tell:
         if lab and named:
-            survey = _measure_lab(settings, named, tell, server)
+            survey = _measure_lab(settings, named, tell, server, fast_links)
         else:
-            survey = _measure(here, settings, named, workers, tell, server)
+            survey = _measure(here, settings, named, workers, tell, server, fast_links)
     if survey is not None:
         _finish(survey, target, old, precision, as_json)
 
@@ -154,6 +159,7 @@ def _measure(
     workers: int | None,
     tell: Callable[[Progress], None],
     server: ForkServer | None,
+    fast_links: str,
 ) -> Survey | None:
     """Measure as one rank of a launcher, or in processes started here. Returns None on ranks other than 0."""
     import os
@@ -181,6 +187,7 @@ def _measure(
             kinds=kinds,
             numbers=numbers,
             names=names,
+            fast_links=fast_links,
             progress=tell,
             server=server,
         )
@@ -192,13 +199,14 @@ def _measure(
         kinds=kinds,
         numbers={me: here.local % max(1, gpus())},
         names=names,
+        fast_links=fast_links,
     )
     with gathered(here) as (meeting, _):
         return take_part(me, spec, tell, coordinator=meeting)
 
 
 def _measure_lab(
-    settings: Settings, cluster: Cluster, tell: Callable[[Progress], None], server: ForkServer | None
+    settings: Settings, cluster: Cluster, tell: Callable[[Progress], None], server: ForkServer | None, fast_links: str
 ) -> Survey:
     """Measure a lab's links, with devices paced to the speeds in the cluster file."""
     from shoal.analysis.probe import measure
@@ -215,6 +223,7 @@ def _measure_lab(
             kinds=dict.fromkeys(peers, "cpu"),
             names=_names(peers, cluster),
             paces={d.name: (d.flops, d.memory_bandwidth_bytes_per_s) for d in cluster.devices},
+            fast_links=fast_links,
             progress=tell,
             server=server,
         )

@@ -353,7 +353,7 @@ class Run(Table):
     fast_links: Literal["auto", "always", "never"] = Field(
         default="auto",
         description="Whether torch.distributed carries the tensors between the devices of a host, or of an island whose"
-        ' links have at least 1 GB/s and at most 1 ms. "auto" uses NCCL between GPUs, if each worker has its own and'
+        ' links have at least 1 GB/s and at most 2 ms. "auto" uses NCCL between GPUs, if each worker has its own and'
         ' on_failure is "stop". "always" also uses Gloo between CPUs, where it is rarely faster. Encrypted and elastic'
         " runs, labs and runs with a port range use it only within a host.",
     )

@@ -32,6 +32,7 @@ class Spec:
         kinds, numbers: peer → its device's kind (default: a GPU if there is one) and index.
         names: peer → (device, host) names chosen by the user.
         paces: peer → (FLOP/s, bytes/s) of an emulated device; computations are slowed to match.
+        fast_links: as ``run.fast_links``.
     """
 
     peers: Sequence[Peer]
@@ -41,6 +42,7 @@ class Spec:
     numbers: Mapping[Peer, int] = field(default_factory=dict)
     names: Mapping[Peer, tuple[str, str]] = field(default_factory=dict)
     paces: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
+    fast_links: str = "auto"
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -62,6 +64,7 @@ def measure(
     numbers: Mapping[Peer, int] | None = None,
     names: Mapping[Peer, tuple[str, str]] | None = None,
     paces: Mapping[Peer, tuple[float, float]] | None = None,
+    fast_links: str = "auto",
     server: ForkServer | None = None,
 ) -> Survey:
     """Run a survey of `peers`, each in a child process, and return it. Leaves no process behind, whatever happens.
@@ -72,7 +75,7 @@ def measure(
             cannot be used; the first peer then hosts the store.
         progress: called after every measurement.
         threads: CPU threads of each peer.
-        kinds, numbers, names, paces: as in `Spec`.
+        kinds, numbers, names, paces, fast_links: as in `Spec`.
         server: forks the processes where possible.
 
     Raises:
@@ -86,6 +89,7 @@ def measure(
         numbers=numbers or {},
         names=names or {},
         paces=paces or {},
+        fast_links=fast_links,
     )
     found: list[Survey] = []
 

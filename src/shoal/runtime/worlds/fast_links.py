@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import permutations
 
@@ -24,11 +24,10 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.utils.text import plural
 
-FAST_LATENCY_S = 1e-3
-FAST_BYTES_PER_S = 1e9
-"""The least bandwidth between the hosts of a site: what 10 Gbps Ethernet delivers."""
-FAST_WITHIN_HOST_BYTES_PER_S = 125e6
-"""A cluster that states less within a host describes a network, not a bus."""
+FAST = Rule(latency_s=2e-3, bandwidth_bytes_per_s=1e9)
+"""The slowest link between the hosts of a site: what 10 Gbps Ethernet delivers, with time for agreeing on the order."""
+FAST_WITHIN_HOST = Rule(latency_s=10e-3, bandwidth_bytes_per_s=125e6)
+"""A cluster that states a slower link within a host describes a network, not a bus."""
 STAGED = Rule(latency_s=1e-4, bandwidth_bytes_per_s=2e9)
 """An assumed limit for tensors that pass from a GPU through host memory and loopback TCP."""
 
@@ -112,16 +111,21 @@ def site_of(job: Job, cluster: Cluster, peer: Peer, *, emulated: bool = False) -
     """
     if not _allowed(job):
         return None
+    trusted = job.run.transport == "streams" and not emulated
+    return site_in(cluster, peer, gloo=job.run.fast_links == "always", trusted=trusted)
+
+
+def site_in(cluster: Cluster, peer: Peer, *, gloo: bool, trusted: bool) -> Site:
+    """The largest site of `peer` that the links of `cluster` allow. Other arguments as for `Site`."""
     host = cluster.host_of(peer)
     island = [name for name, other in cluster.hosts.items() if other.island == host.island]
-    trusted = job.run.transport == "streams" and not emulated
-    if not _is_fast(cluster.links[host.name, host.name], FAST_WITHIN_HOST_BYTES_PER_S):
+    if not _is_fast(cluster.links[host.name, host.name], FAST_WITHIN_HOST):
         name = f"device {peer}"
     elif trusted and _is_fast_island(cluster, island):
         name = f"island {host.island}"
     else:
         name = f"host {host.name}"
-    return Site(name=name, gloo=job.run.fast_links == "always", trusted=trusted)
+    return Site(name=name, gloo=gloo, trusted=trusted)
 
 
 def site_of_member(job: Job) -> Site | None:
@@ -158,12 +162,12 @@ def _allowed(job: Job) -> bool:
     return job.run.fast_links != "never" and job.run.on_failure == "stop"
 
 
-def _is_fast_island(cluster: Cluster, hosts: Iterable[str]) -> bool:
-    hosts = list(hosts)
+def _is_fast_island(cluster: Cluster, hosts: Sequence[str]) -> bool:
     ports = (min(cluster.hosts[name].up_bytes_per_s, cluster.hosts[name].down_bytes_per_s) for name in hosts)
     links = (cluster.links[pair] for pair in permutations(hosts, 2))
-    return min(ports) >= FAST_BYTES_PER_S and all(_is_fast(link, FAST_BYTES_PER_S) for link in links)
+    return min(ports) >= FAST.bandwidth_bytes_per_s and all(_is_fast(link, FAST) for link in links)
 
 
-def _is_fast(link: Link, bytes_per_s: float) -> bool:
-    return link.latency_s <= FAST_LATENCY_S and link.bandwidth_bytes_per_s >= bytes_per_s and not link.loss
+def _is_fast(link: Link, slowest: Rule) -> bool:
+    enough = link.bandwidth_bytes_per_s >= slowest.bandwidth_bytes_per_s
+    return enough and link.latency_s <= slowest.latency_s and not link.loss

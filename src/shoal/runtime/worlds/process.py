@@ -76,7 +76,13 @@ class ProcessWorld(BackendWorld):
         self._host, self._site = links.local.meeting if isinstance(links, HostLinks) else None, site
         self._siblings = () if self._host is None else [peer for peer in self._host.peers if peer != self.me]
         self._others = Peers(
-            self.me, lambda: self.present, links, deadline=settings.peer_deadline, on_gone=self._gone, elastic=elastic
+            self.me,
+            lambda: self.present,
+            links,
+            deadline=settings.peer_deadline,
+            on_gone=self._gone,
+            elastic=elastic,
+            siblings=self._siblings,
         )
         self._addresses: dict[Peer, str] = {}
         self._tasks: set[asyncio.Task[None]] = set()  # background sends

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Protocol
 
@@ -19,6 +19,10 @@ from shoal.transport import URGENT, Frame
 
 TICKS = 10
 """Ticks per peer deadline; a heartbeat is sent on every second tick."""
+
+SIBLING_DEADLINES = 8
+"""Peer deadlines that a worker of the same host may be silent for. Its loss ends the whole host, which a busy machine
+should not bring about; the other members do not wait that long for it."""
 
 TEXT_LIMIT = 2000
 
@@ -42,6 +46,7 @@ class Peers:
         deadline: seconds of silence after which a peer counts as failed.
         on_gone: called once for each peer that is gone.
         elastic: this peer outlives failures, so it must also learn of peers that stop because of one.
+        siblings: the other workers of its host in an elastic run.
     """
 
     def __init__(
@@ -53,8 +58,9 @@ class Peers:
         deadline: float,
         on_gone: OnGone,
         elastic: bool = False,
+        siblings: Collection[Peer] = (),
     ) -> None:
-        self._who, self._elastic = who, elastic
+        self._who, self._elastic, self._siblings = who, elastic, siblings
         self._me, self._transport, self._deadline, self._on_gone = me, transport, deadline, on_gone
         self._gone: dict[Peer, bool] = {}  # whether it failed
         self._silent = Counter[Peer]()  # ticks since the last byte
@@ -109,8 +115,9 @@ class Peers:
                     now = self._transport.heard(peer)
                     silent[peer] = silent[peer] + 1 if now == heard.get(peer) else 0
                     heard[peer] = now
-                    if silent[peer] >= TICKS - 1:
-                        self.gone(peer, f"silent for {self._deadline:g} s")
+                    deadlines = SIBLING_DEADLINES if peer in self._siblings else 1
+                    if silent[peer] >= deadlines * TICKS - 1:
+                        self.gone(peer, f"silent for {deadlines * self._deadline:g} s")
         finally:
             for sign in self._signs.values():
                 sign.cancel()
