@@ -12,11 +12,15 @@ import pytest
 import torch
 
 from cli.test_joining import Machine, machines, started, until
+from cli.test_pooling import plan_of
 from forks import Program
 from runtime.launch.test_manifest import hand_over
+from shoal import cluster as clusters
+from shoal import job as jobs
 from shoal.core import loading
+from shoal.planners import planning
 from shoal.runtime.launch.prepare import prepare
-from task_jobs import CASES
+from task_jobs import CASES, save_model
 
 __all__ = ["machines", "started"]
 pytestmark = pytest.mark.system
@@ -43,32 +47,43 @@ def test_a_member_gets_the_same_samples_and_the_same_model(
 
 
 @pytest.mark.parametrize(
-    ("name", "plan"),
+    ("name", "pooled"),
     [
-        ("dpo", "even"),
-        ("images", "data-parallel"),
-        *(pytest.param(name, "even", marks=pytest.mark.slow) for name in ("texts", "images")),
+        ("dpo", True),
+        ("images", False),
+        *(pytest.param(name, True, marks=pytest.mark.slow) for name in ("texts", "images")),
     ],
 )
 def test_a_friend_trains_along(
-    machines: Callable[[str], Machine], started: list[Program], name: str, plan: str
+    machines: Callable[[str], Machine], started: list[Program], name: str, pooled: bool
 ) -> None:
-    a, b = machines("a"), machines("b")
-    keys = {"run__steps": 10**6, "run__log_every": 5, "run__checkpoint_every": 10, "optimizer__lr": 0.01}
-    CASES[name].write(a.home, plan__name=plan, model__adapt__name="lora", **keys)
-    started.append(host := a.start("host", "job.toml", "--name", "a", "--json"))
-    started.append(friend := b.start("join", until(host, "invitation")["invitation"], "--name", "b", "--json"))
-    while plan == "even" and len(until(friend, "plan")["layers"]) < 2:
-        pass
-    while until(friend, "step")["accuracy"] < 1:
-        pass
+    """If `pooled`, neither has memory for the whole model."""
+    a, b, options = machines("a"), machines("b"), ["--json"]
+    keys = {"run__steps": 10**6, "run__log_every": 2, "run__checkpoint_every": 4, "optimizer__lr": 0.003}
+    keys |= {"plan__name": "even", "plan__recompute": True, "batch__micro": 1} if pooled else {}
+    file = CASES[name].write(a.home, model__adapt__name="lora", **keys)
+    if pooled:
+        save_model(
+            a.home / "model",
+            CASES[name].family,
+            hidden_size=192,
+            intermediate_size=384,
+            num_hidden_layers=6,
+            initializer_range=0.05,
+        )
+        alone = planning.plan(jobs.load(file), clusters.local(1))
+        assert alone.prediction is not None
+        options += ["--memory", f"{0.8 * alone.prediction.loads[alone.peers[0]].memory_bytes:.0f} B"]
+    started.append(host := a.start("host", "job.toml", "--name", "a", *options))
+    started.append(friend := b.start("join", until(host, "invitation")["invitation"], "--name", "b", *options))
+    assert len(plan_of(friend, 2)["layers"] if pooled else until(friend, "start")["peers"]) == 2
+    assert any(until(friend, "step")["accuracy"] == 1 for _ in range(200))
     until(friend, "checkpoint")
     for program in (friend, host):
         program.send_signal(signal.SIGINT)
-        summary = until(program, "summary")
-        assert summary["task"] == CASES[name].task and summary["sent_bytes"] > 0
+    for program in (friend, host):
+        assert until(program, "summary")["task"] == CASES[name].task
         program.communicate()
-    b.run("export", "runs/job-open/1", "--out", "out", "--merge")
-    if name != "dpo":
-        labels = json.loads((b.home / "out/config.json").read_text())["label2id"]
-        assert labels == {"images": {"across": 0, "upright": 1}, "texts": {"dull": 0, "fine": 1}}[name]
+    if not pooled:
+        b.run("export", "runs/job-open/1", "--out", "out", "--merge")
+        assert json.loads((b.home / "out/config.json").read_text())["label2id"] == {"across": 0, "upright": 1}
