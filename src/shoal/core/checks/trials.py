@@ -47,7 +47,8 @@ class Trials:
         real, self._loss, self._data = _architecture(job)
         build = partial(hugging_face.from_config, type(real))
         config = miniature.configuration(real.config, build, sequence=job.data.sequence)
-        self._ids = torch.randint(4, TOKENS, (1, sum(LENGTHS)))
+        self._tokens = min(TOKENS, getattr(config.get_text_config(), "vocab_size", None) or TOKENS)
+        self._ids = torch.randint(min(4, self._tokens - 1), self._tokens, (1, sum(LENGTHS)))
         try:
             self._plain = _trainable(job, build(config))
             self._expected(packed=False)
@@ -57,7 +58,7 @@ class Trials:
     def causality(self) -> str:
         """Whether later tokens change the logits of earlier ones."""
         first, other = LENGTHS[0], self._ids.clone()
-        other[:, first:] = other[:, first:].flip(1) % (TOKENS - 5) + 5
+        other[:, first:] = other[:, first:].flip(1) % max(1, self._tokens - 5) + min(5, self._tokens - 1)
         before = self._logits(self._ids)[:, :first]
         return self._difference("changing later tokens", lambda: (self._logits(other)[:, :first],), (before,))
 
