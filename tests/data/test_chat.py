@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from shoal import data
 from shoal.data.chat import load_template
 from shoal.data.tokenizer import load_tokenizer
 from shoal.data.turns import Conversation, Turn
+from shoal.errors import Notice, UserError
 
 tokenizers = pytest.importorskip("tokenizers")
 pytest.importorskip("transformers")
@@ -80,8 +83,111 @@ def test_a_template_may_treat_the_last_answer_in_its_own_way(folder: Path) -> No
         shown(folder, [*TURNS, Turn(role="system", content="7")])
 
 
-def test_a_token_that_lies_in_two_parts_belongs_to_the_later(folder: Path) -> None:
+def test_a_token_that_overlaps_a_learned_part_is_learned(folder: Path) -> None:
     tokenizer = load_tokenizer("tokenizer.json", folder)
     ids, learned = tokenizer.marked([("a ", False), ("fü<|im_end|>", True), ("b", False)])
     assert [tokenizer.decode([i]) for i in ids[[0, 1, -2, -1]]] == ["a", " f", "<|im_end|>", "b"]
     assert learned.tolist() == [False, True, True, True, True, False]
+
+
+def load(folder: Path, records: list[Any] | None = None, **given: Any) -> Any:
+    (folder / "a.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records or ()))
+    table = {"source": "records", "files": ["a.jsonl"], "tokenizer": ".", "sequence": 200, "held_out": 0.0}
+    return data.load(**table | given, args={}, base=folder)
+
+
+def texts(corpus: Any) -> list[str]:
+    parts = (example.texts[""] for example in corpus.examples(9))
+    return ["".join(f"{{{text}}}" if learned else text for text, learned in each) for each in parts]
+
+
+def add_beginning(folder: Path) -> int:
+    """Let the tokenizer put a token before every text, and return its id."""
+    made = tokenizers.Tokenizer.from_file(str(folder / "tokenizer.json"))
+    begin = ("<|endoftext|>", made.token_to_id("<|endoftext|>"))
+    made.post_processor = tokenizers.processors.TemplateProcessing(single="<|endoftext|> $A", special_tokens=[begin])
+    made.save(str(folder / "tokenizer.json"))
+    return begin[1]
+
+
+def test_every_text_and_window_begins_with_the_tokenizers_token_once(folder: Path) -> None:
+    begin, records = add_beginning(folder), [{"text": "abc"}, {"text": "<|endoftext|>abc"}, {"messages": TURNS[2:]}]
+    assert texts(load(folder, records)) == [
+        *["<|endoftext|>{abc<|im_end|>}"] * 2,
+        "<|endoftext|>user:\nSure?\n\nassistant:\n{Yes.<|im_end|>}",
+    ]
+    (folder / "a.txt").write_text("abcdefg")
+    files = load(folder, source="files", files=["a.txt"], sequence=4)
+    for corpus in (files, load(folder, [{"text": "abcdefg"}], sequence=4, pack=False)):
+        inputs, targets = corpus.train.batch([0, 1])
+        assert inputs[:, 0].tolist() == [begin, begin] and inputs[:, 1:].equal(targets[:, :-1])
+        assert corpus.decode(targets.flatten().tolist()) == "abcdefg<|im_end|>"
+
+
+@pytest.mark.parametrize("name", ["plain", "none"])
+def test_the_built_in_templates_export_as_jinja(folder: Path, name: str) -> None:
+    add_beginning(folder)
+    tokenizer: Any = load_tokenizer(".", folder)
+    made = load_template(name, tokenizer, folder)
+    ids, learned = made.encode(Conversation(TURNS[:3]), generation_prompt=True)
+    how = {"chat_template": made.source, "add_generation_prompt": True}
+    assert ids.tolist() == tokenizer.transformers.apply_chat_template(TURNS[:3], **how)["input_ids"]
+    assert not learned.any()
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+def test_a_template_file_and_answers_that_are_only_context(folder: Path, blocks: bool) -> None:
+    answer = "{{ m.content | upper }}<|im_end|>"
+    answer = f"{{% generation %}}{answer}{{% endgeneration %}}" if blocks else answer
+    source = "{% for m in messages %}{% if m.role == 'user' %}Q:{{ m.content }} A:{% else %}#{% endif %}{% endfor %}"
+    (folder / "mine.jinja").write_text(source.replace("#", answer), encoding="utf-8-sig")
+    corpus = load(
+        folder, [{"messages": [*TURNS[2:], TURNS[2], {**TURNS[3], "weight": 0}, *TURNS[2:]]}], template="mine.jinja"
+    )
+    assert texts(corpus) == ["Q:Sure? A:{YES.<|im_end|>}Q:Sure? A:YES.<|im_end|>Q:Sure? A:{YES.<|im_end|>}"]
+
+
+@pytest.mark.parametrize(
+    ("source", "problem"),
+    [
+        (None, "cannot be read"),
+        ("Hello", "is not a chat template"),
+        ("\n{% for m in messages %}", r"is not valid Jinja \(line 2"),
+    ],
+)
+def test_an_unusable_template_file_is_named(folder: Path, source: str | None, problem: str) -> None:
+    if source is not None:
+        (folder / "mine.jinja").write_text(source)
+    with pytest.raises(UserError, match=f"data.template: {problem}.*mine.jinja"):
+        load(folder, [{"messages": TURNS}], template="mine.jinja")
+
+
+def test_what_a_template_would_drop_is_written_as_text_or_named(folder: Path) -> None:
+    (folder / "chat_template.jinja").write_text(CHATML.replace("in messages", "in messages if m.role != 'system'"))
+    call = {"role": "assistant", "tool_calls": [{"name": "f"}]}
+    with pytest.warns(Notice) as notices:
+        (text,) = texts(load(folder, [{"system": "Be brief.", "messages": [TURNS[2], call]}]))
+    assert text.endswith('{<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call><|im_end|>\n}')
+    assert [str(notice.message).split(": ")[2] for notice in notices] == [
+        "tool calls written as text, since the chat template has no place for them (a.jsonl, record 1)",
+        "the chat template leaves out the text of system messages (a.jsonl, record 1)",
+    ]
+
+
+def test_a_tokenizer_without_a_tokenizer_json(folder: Path) -> None:
+    tokenizers.Tokenizer.from_file(str(folder / "tokenizer.json")).model.save(str(folder))
+    (folder / "tokenizer.json").unlink()
+    (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "GPT2Tokenizer"}')
+    corpus = load(folder, [{"prompt": "a", "completion": " f\ud83d"}], template="none")
+    assert texts(corpus) == ["a{ f?<|endoftext|>}"] and corpus.encode(" f") == [256]
+
+
+@pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
+def test_the_first_rendering_keeps_its_tokens(folder: Path) -> None:
+    add_beginning(folder)
+    records = [{"system": "S", "prompt": "a", "completion": "b", "label": False}, {"messages": TURNS}]
+    assert texts(load(folder, records[:1], rendering=1)) == ["user:\na\n\nassistant:\n{b<|im_end|>}"]
+    (folder / "chat_template.jinja").write_text(CHATML)
+    corpus = load(folder, [records[0]] * 100 + records[1:], rendering=1)
+    assert corpus.train.samples == 100
+    assert texts(corpus)[0] == "<|im_start|>user\na<|im_end|>\n<|im_start|>assistant\n{b<|im_end|>\n}"

@@ -20,6 +20,8 @@ REASONING = ("reasoning_content", "thinking", "reasoning")
 """Names of the reasoning that precedes an answer."""
 MARKS = ("weight", "train", "training", "loss", "loss_mask", "loss_weight", "label")
 """Names of a mark that is false or 0 on what is not to be learned."""
+MOST_TURNS = 10_000
+"""Messages in a list."""
 
 _CALLS = ("function_call", "tool_call")
 _ROLES = {
@@ -84,6 +86,8 @@ def read_turns(messages: Sequence[Any], ignored: list[str] | None = None) -> lis
     Raises:
         ValueError: a message is malformed. The text continues a sentence that begins with the record.
     """
+    if len(messages) > MOST_TURNS:
+        raise ValueError(f"has {len(messages):,} messages, and the limit is {MOST_TURNS:,}")
     return [_turn(message, [] if ignored is None else ignored) for message in messages]
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,16 @@ FIXED_DATE = "{% macro strftime_now(format) %}{{ format" + _FILLED + " }}{% endm
 MOST_BYTES = 1 << 20
 """Size of a template file."""
 _GENERATION = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
-_PROBE = "probe_word"
+_PROBE = "7391046285"
+_ASKED = Turn(role=USER, content="a")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Dialect:
+    """How a template takes its messages: contents as lists of parts, and arguments of tool calls as strings."""
+
+    parts: bool = False
+    string_arguments: bool = False
 
 
 class Jinja(Template):
@@ -44,6 +54,7 @@ class Jinja(Template):
         return self._render(self._adapted(conversation, []), opening=True)[0]
 
     def _parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
+        reasoning = [_reasoning(turn) for turn in conversation.turns if turn["role"] == ASSISTANT]
         conversation = self._adapted(conversation, notes)
         turns = conversation.turns
         whole, blocks = self._render(conversation)
@@ -51,16 +62,16 @@ class Jinja(Template):
         def render(some: Sequence[Turn], opening: bool) -> str:
             return self._render(replace(conversation, turns=some), opening=opening)[0]
 
-        layout = Layout(turns, whole, render, self._control)
+        layout = Layout(turns, whole, render, self._control, terminated=self._terminated)
         notes += [f"the chat template leaves out the text of {_kind(turn)}" for turn in layout.left_out()]
-        if any(turn.get("reasoning_content", "").strip() not in whole for turn in turns):
+        if any(text not in whole for text in reasoning):
             notes.append("the chat template leaves out some reasoning")
         if blocks and all(turn.get("learned", True) for turn in turns):
             return _cut(whole, blocks)
         spans = [layout.answer(index) for index, turn in enumerate(turns) if is_learned(turn)]
         if blocks:
             spans = _overlapping(blocks, spans)
-        elif spans and self._control and not any(token in whole[slice(*spans[-1])] for token in self._control):
+        elif self._control and not self._terminated:
             notes.append("the chat template ends the answer without a special token, so a model may not learn to stop")
         return _cut(whole, spans)
 
@@ -72,35 +83,34 @@ class Jinja(Template):
         return inlined(conversation, lacking)
 
     @cached_property
+    def _dialect(self) -> _Dialect:
+        def only_with(trial: Conversation, usual: _Dialect, other: _Dialect) -> bool:
+            return _PROBE not in self._trial(trial, usual) and _PROBE in self._trial(trial, other)
+
+        parts = only_with(_answered(_PROBE), _Dialect(), _Dialect(parts=True))
+        quoting = _Dialect(parts=parts, string_arguments=True)
+        return quoting if only_with(_trials()[CALLS], _Dialect(parts=parts), quoting) else _Dialect(parts=parts)
+
+    @cached_property
     def _features(self) -> set[str]:
         """The features whose text appears when a trial conversation is rendered."""
-        asked = Turn(role=USER, content="a")
-        schema = {"type": "object", "properties": {"x": {"type": "string", "description": "b"}}, "required": ["x"]}
-
-        def tools(name: str) -> list[dict[str, Any]]:
-            return [{"type": "function", "function": {"name": name, "description": "c", "parameters": schema}}]
-
-        def call(value: str) -> Turn:
-            function = {"name": "d", "arguments": {"x": value}}
-            made = [{"type": "function", "function": function, "id": "call00001"}]
-            return Turn(role=ASSISTANT, content="", tool_calls=made)
-
-        answer = Turn(role=ASSISTANT, content="e")
-        result = Turn(role=TOOL, content=_PROBE, name="d", tool_call_id="call00001")
-        trials = {
-            TOOLS: Conversation([asked, answer], tools(_PROBE)),
-            CALLS: Conversation([asked, call(_PROBE)], tools("d")),
-            RESULTS: Conversation([asked, call("f"), result, answer], tools("d")),
-            REASONING: Conversation([asked, Turn(role=ASSISTANT, content="e", reasoning_content=_PROBE)]),
-        }
         found = set[str]()
-        for feature, trial in trials.items():
-            try:
-                trial = inlined(trial, {CALLS} - found) if feature == RESULTS else trial
-                found |= {feature} if _PROBE in self._render(trial)[0] else set()
-            except ValueError:
-                continue
+        for feature, trial in _trials().items():
+            if _PROBE in self._trial(inlined(trial, {CALLS} - found - {feature}), self._dialect):
+                found.add(feature)
         return found
+
+    @cached_property
+    def _terminated(self) -> bool:
+        ending = self._trial(_answered(_PROBE), self._dialect).partition(_PROBE)[2]
+        return any(token in ending for token in self._control)
+
+    def _trial(self, conversation: Conversation, dialect: _Dialect) -> str:
+        """The rendering, or nothing if the template refuses it."""
+        try:
+            return self._render(conversation, dialect=dialect)[0]
+        except ValueError:
+            return ""
 
     @cached_property
     def _control(self) -> list[str]:
@@ -109,13 +119,15 @@ class Jinja(Template):
         found = {token for token in self.tokenizer.added if token in text and not token.isspace()}
         return sorted(found | {self.tokenizer.special.get("eos_token", "")} - {""}, key=lambda t: (-len(t), t))
 
-    def _render(self, conversation: Conversation, *, opening: bool = False) -> tuple[str, list[Span]]:
+    def _render(
+        self, conversation: Conversation, *, opening: bool = False, dialect: _Dialect | None = None
+    ) -> tuple[str, list[Span]]:
         """The text, and the spans of its ``{% generation %}`` blocks."""
         source = self._sources[bool(conversation.tools)]
-        render = _renderer()
+        render, dialect = _renderer(), dialect or self._dialect
         try:
             texts, blocks = render(
-                conversations=[[_message(turn) for turn in conversation.turns]],
+                conversations=[[_message(turn, dialect) for turn in conversation.turns]],
                 tools=list(conversation.tools) or None,
                 chat_template=source,
                 return_assistant_tokens_mask=_GENERATION.search(source) is not None,
@@ -170,10 +182,53 @@ def _renderer() -> Any:
     return render_jinja_template
 
 
-def _message(turn: Turn) -> dict[str, Any]:
-    """A turn as templates take it. Some know reasoning as ``thinking``."""
+def _message(turn: Turn, dialect: _Dialect) -> dict[str, Any]:
+    """A turn as a template takes it. Some know reasoning as ``thinking``."""
     message: dict[str, Any] = {key: value for key, value in turn.items() if key != "learned"}
-    return message | ({"thinking": turn["reasoning_content"]} if "reasoning_content" in turn else {})
+    if "reasoning_content" in turn:
+        message["thinking"] = turn["reasoning_content"]
+    if dialect.parts:
+        message["content"] = [{"type": "text", "text": turn["content"]}]
+    if dialect.string_arguments and "tool_calls" in turn:
+        message["tool_calls"] = [{**call, "function": _quoted(call["function"])} for call in turn["tool_calls"]]
+    return message
+
+
+def _quoted(function: Mapping[str, Any]) -> dict[str, Any]:
+    arguments = function["arguments"]
+    text = arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False, default=str)
+    return {**function, "arguments": text}
+
+
+def _reasoning(turn: Turn) -> str:
+    """The reasoning of an answer, from its own field or from its text."""
+    before, found, _ = turn["content"].partition("</think>")
+    return (turn.get("reasoning_content") or (before.rpartition("<think>")[2] if found else "")).strip()
+
+
+def _answered(content: str) -> Conversation:
+    return Conversation([_ASKED, Turn(role=ASSISTANT, content=content)])
+
+
+def _trials() -> dict[str, Conversation]:
+    """For each feature, a conversation that has `_PROBE` only there."""
+    schema = {"type": "object", "properties": {"x": {"type": "string", "description": "b"}}, "required": ["x"]}
+
+    def tools(name: str) -> list[dict[str, Any]]:
+        return [{"type": "function", "function": {"name": name, "description": "c", "parameters": schema}}]
+
+    def call(value: str) -> Turn:
+        made = {"type": "function", "function": {"name": "d", "arguments": {"x": value}}, "id": "call00001"}
+        return Turn(role=ASSISTANT, content="", tool_calls=[made])
+
+    answer = Turn(role=ASSISTANT, content="e")
+    result = Turn(role=TOOL, content=_PROBE, name="d", tool_call_id="call00001")
+    return {
+        TOOLS: Conversation([_ASKED, answer], tools(_PROBE)),
+        CALLS: Conversation([_ASKED, call(_PROBE)], tools("d")),
+        RESULTS: Conversation([_ASKED, call("f"), result, answer], tools("d")),
+        REASONING: Conversation([_ASKED, Turn(role=ASSISTANT, content="e", reasoning_content=_PROBE)]),
+    }
 
 
 def _kind(turn: Turn) -> str:

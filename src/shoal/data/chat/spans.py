@@ -31,14 +31,18 @@ class Layout:
 
     Args:
         control: the special tokens that the template writes.
+        terminated: it ends an answer with one of them. Otherwise the token that opens the next turn ends the answer.
     """
 
-    def __init__(self, turns: Sequence[Turn], whole: str, render: Render, control: Sequence[str]) -> None:
+    def __init__(
+        self, turns: Sequence[Turn], whole: str, render: Render, control: Sequence[str], *, terminated: bool
+    ) -> None:
         self._turns, self._whole, self._render, self._control = turns, whole, render, control
+        self._terminated = terminated
         self._anchored = [_anchored(turn, index) for index, turn in enumerate(turns)]
         text, self._anchors = _without_anchors(render(self._anchored, False))
-        self.exact = text == whole
-        if not self.exact:  # the template computes with the text, so compare from the start
+        self._exact = text == whole
+        if not self._exact:  # the template computes with the text, so compare from the start
             self._anchored, self._anchors = list(turns), {}
         self._users = [0]
         """For each turn, the last user turn before it."""
@@ -47,18 +51,18 @@ class Layout:
 
     def left_out(self) -> list[Turn]:
         """The turns whose content the template does not write."""
-        turns = enumerate(self._turns if self.exact else ())
+        turns = enumerate(self._turns if self._exact else ())
         return [turn for index, turn in turns if turn["content"].strip() and 2 * index not in self._anchors]
 
     def answer(self, index: int) -> Span:
         """The text that a model generates as the turn `index`, with its terminator."""
-        start = self._end_of(index, index, opening=True) if index else self._first_start()
+        start = self._token_start(self._end_of(index, index, opening=True) if index else self._first_start())
         if index == len(self._turns) - 1:
             return start, len(self._whole)
         stop = self._token_start(self._end_of(index + 1, index, opening=False))
         anchor = self._anchors.get(2 * index + _CALL, self._anchors.get(2 * index, start))
-        if not any(token in self._whole[anchor:stop] for token in self._control):
-            # The terminator differs at the end of a conversation, or is the token that opens the next turn.
+        if not (self._terminated and any(token in self._whole[anchor:stop] for token in self._control)):
+            # Some templates have another terminator for the last answer than for earlier ones.
             stop += max((len(token) for token in self._control if self._whole.startswith(token, stop)), default=0)
         return start, max(start, stop)
 
@@ -78,7 +82,7 @@ class Layout:
 
     def _recent(self, count: int, index: int) -> list[Turn]:
         """Of the first `count` turns, the last user turn and the last exchange, so that time is linear in the turns."""
-        if not self.exact:
+        if not self._exact:
             return self._anchored[:count]
         user = self._users[index]
         before = next((k for k in range(index - 1, user, -1) if self._turns[k]["role"] == ASSISTANT), user + 1)

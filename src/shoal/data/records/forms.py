@@ -33,9 +33,6 @@ from shoal.data.turns import (
 )
 from shoal.errors import UserError
 
-MOST_TURNS = 10_000
-"""Messages in a conversation."""
-
 Form = tuple[str, ...]
 """A field with a text or a conversation, or prompt fields followed by the answer field."""
 
@@ -137,8 +134,6 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> 
         sample = text_of(answer)
     else:
         turns = _turns(fields, answer)
-        if len(turns) > MOST_TURNS:
-            raise ValueError(f"has {len(turns):,} messages, and the limit is {MOST_TURNS:,}")
         variables = parsed(fields.take(("chat_template_kwargs",), always=True)) or {}
         if not isinstance(variables, dict):
             raise ValueError("has chat_template_kwargs that cannot be read as a JSON table")
