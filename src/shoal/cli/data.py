@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from shoal.cli.options import AsJson, JobFile, Overrides
+from shoal.cli.waiting import starting, waiting
 from shoal.errors import Notice
 from shoal.utils.text import plural, to_json
 
@@ -36,19 +38,22 @@ def data(
     as_json: AsJson = False,
 ) -> None:
     """Show which fields and records a job uses, truncates and drops, and samples with the learned tokens marked."""
-    from rich.console import Console
+    with starting(silent=as_json):
+        from rich.console import Console
 
-    from shoal import job as jobs
-    from shoal.core import loading
-    from shoal.core.epochs import with_steps
-    from shoal.data.accounting import accounting_of
-    from shoal.runtime.launch.prepare import located
+        from shoal import job as jobs
+        from shoal.core import loading
+        from shoal.core.epochs import with_steps
+        from shoal.data.accounting import accounting_of
+        from shoal.job import published
+        from shoal.runtime.launch.prepare import located
 
     loaded = jobs.load(job, overrides or ())
-    with warnings.catch_warnings():
+    loaded = located(loaded, partial(published.pinned, loaded, weights=False))
+    with waiting("reading the data", silent=as_json), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "data: ", Notice)  # the report has them all
-        corpus = located(loaded, lambda: loading.load_corpus(loaded))
-        steps = located(loaded, lambda: with_steps(loaded)).run.steps
+        corpus = located(loaded, partial(loading.load_corpus, loaded))
+        steps = located(loaded, partial(with_steps, loaded)).run.steps
     accounting, examples = accounting_of(corpus), _examples(corpus, count, held_out=held_out)
     endless = getattr(corpus.train, "in_order", False)
     sizes = {"training": None if endless else len(corpus.train), "held_out": len(corpus.held_out)}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +16,7 @@ import torch
 import shoal
 from lobbies import Run
 from shoal.core import loading
+from shoal.core.tokenizing import template_of
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import BadMessage, UserError
 from shoal.models.gpt import GPT
@@ -91,6 +93,26 @@ def test_a_newcomer_has_the_same_job_data_and_plan(
     assert taken.job.base == tmp_path / "guest"
     assert [what for what, whole in seen if whole] == ["job", "plan", "tokens"]
     assert "host" not in taken.held["job"].read_text() and b"secret-name" not in taken.manifest
+
+
+def test_validation_data_and_a_template_file_travel_without_their_names(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("transformers", reason="needs shoal[hf]")
+    template = "{% for m in messages %}{{ m.content }}|{% endfor %}"
+    files = {"a.csv": "prompt,completion\nup,down\n", "b.csv": "prompt,completion\nin,out\n", "c.jinja": template}
+    for name, text in files.items():
+        (tmp_path / "host" / f"secret-{name}").write_text(text)
+    data = 'source="records", files=["secret-a.csv"], validation=["secret-b.csv"], template="secret-c.jinja"'
+    made = prepared(f"data={{{data}}}")
+    digest = loading.load_corpus(made.job).digest()
+    taken = hand_over(made, tmp_path, monkeypatch)
+    shutil.rmtree(tmp_path / "host")
+    corpus: Any = loading.load_corpus(taken.job)
+    assert corpus.digest() == digest and template_of(taken.job).source == template
+    (example,) = corpus.examples(5, held_out=True)
+    assert (example.title, example.texts) == ("file 2, record 1", {"": [("in|", False), ("out|", True)]})
+    assert not any(b"secret" in path.read_bytes() for path in taken.held.values())
 
 
 def test_a_tokenizer_travels_since_it_is_no_code(
