@@ -63,6 +63,8 @@ def _settings(asked: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
     targets = saved.get("target_modules")
     shape = {"rank": saved.get("r"), "alpha": saved.get("lora_alpha")}
     shape["targets"] = sorted(map(str, targets)) if isinstance(targets, list) and targets else None
+    if isinstance(asked.get("targets"), list):
+        asked = {**asked, "targets": sorted(map(str, asked["targets"]))}
     if ignored := [key for key, value in shape.items() if asked.get(key, value) != value]:
         kept = ", ".join(f"{key} = {shape[key]}" for key in ignored)
         warnings.warn(f"the adapter that is continued keeps its own settings: {kept}", Notice, stacklevel=2)

@@ -170,7 +170,7 @@ def test_a_continued_adapter_and_added_tokens_travel(
     config = peft.LoraConfig(r=3, target_modules=["c_attn"], init_lora_weights=False, fan_in_fan_out=True)
     saved = peft.get_peft_model(transformers.GPT2LMHeadModel.from_pretrained(host / "net"), config)
     saved.save_pretrained(host / "adapter", safe_serialization=False)
-    made = prepared("model={pretrained='adapter', add_tokens=['fox']}")
+    made = prepared("model={pretrained='adapter', add_tokens=['fox', '</tool>']}")
     here = loading.load(made.job)
     taken = hand_over(made, tmp_path, monkeypatch)
     host.rename(tmp_path / "elsewhere")

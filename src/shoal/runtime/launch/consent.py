@@ -87,14 +87,14 @@ def _refuse(named: Mapping[str, str], allowed: Collection[str], folder: Path) ->
 
 
 def _names(table: Any, key: str = "") -> Iterator[tuple[str, str]]:
-    """Yield (name, key) for each callable or path outside Shoal."""
+    """Yield (name, key) for each callable or path outside Shoal. Added tokens, such as ``</tool>``, are only text."""
     if isinstance(table, Mapping):
         for name, value in table.items():
             yield from _names(value, f"{key}.{name}" if key else str(name))
     elif isinstance(table, Sequence) and not isinstance(table, str):
         for value in table:
             yield from _names(value, key)
-    elif isinstance(table, str) and re.search(r"[:/\\]", table):
+    elif isinstance(table, str) and key != "model.add_tokens" and re.search(r"[:/\\]", table):
         yield from () if table in HARMLESS or _OPTIMIZER.fullmatch(table) else [(table, key)]
 
 
