@@ -1,0 +1,123 @@
+"""The Gaussian mechanism for one client's update, and the privacy budget that its releases spend.
+
+The guarantee is per client: what it releases is (ε, δ)-indistinguishable from an update of zero, whatever its data.
+Who takes part in a round is known to the members, so no amplification by sampling is claimed; a client's ε counts
+exactly the rounds in which it took part.
+
+Source: McMahan et al., Learning Differentially Private Recurrent Language Models (ICLR 2018).
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import secrets
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from shoal.errors import UserError
+from shoal.utils.files import write_whole
+
+FORMAT = 1
+_PIECE = 1 << 18
+_TERMS = 4
+"""Samples that are added for one value. A single one takes few of the possible floats, which can reveal the value under
+the noise (Holohan and Braghin, Secure Random Sampling in Differential Privacy, 2021)."""
+
+
+def clipped(update: Tensor, norm: float) -> Tensor:
+    """`update` in float64, scaled down to an L2 norm of at most `norm`. One that is not finite becomes zero."""
+    update = update.detach().double()
+    length = float(update.norm())
+    return update * min(1.0, norm / max(length, 1e-300)) if math.isfinite(length) else torch.zeros_like(update)
+
+
+def gaussian(numel: int, deviation: float) -> Tensor:
+    """Float64 Gaussian noise from the operating system's secure generator."""
+    noise = torch.empty(numel, dtype=torch.float64)
+    for piece in noise.split(_PIECE):
+        bits = np.frombuffer(secrets.token_bytes(8 * _TERMS * piece.numel()), np.uint64) >> np.uint64(12)
+        uniform = torch.from_numpy((bits + 0.5) / 2.0**52)  # never 0 or 1
+        torch.sum(torch.special.ndtri(uniform).view(_TERMS, piece.numel()), 0, out=piece)
+    return noise.mul_(deviation / math.sqrt(_TERMS))
+
+
+def epsilon(releases: Counter[float], delta: float) -> float:
+    """ε at `delta` after these numbers of releases, by noise multiplier; from Rényi differential privacy.
+
+    Raises:
+        UserError: ``dp-accounting`` is not installed.
+    """
+    try:
+        from dp_accounting import GaussianDpEvent
+        from dp_accounting.rdp import RdpAccountant
+    except ImportError as error:
+        hint = "pip install 'shoal[privacy]'"
+        raise UserError("differential privacy needs dp-accounting", key="mixing.privacy", hint=hint) from error
+    accountant = RdpAccountant()
+    for multiplier, count in releases.items():
+        accountant.compose(GaussianDpEvent(multiplier), count)
+    return float(accountant.get_epsilon(delta)) if releases else 0.0
+
+
+class Budget:
+    """One client's privacy budget.
+
+    A release is written to `ledger` before it leaves the client, and independently of checkpoints: a run that resumes
+    from an earlier step has still spent it.
+
+    Args:
+        limit, delta: the ε that is never exceeded, and its δ.
+        ledger: None keeps the count in memory, for simulations without a folder.
+
+    Raises:
+        UserError: the ledger exists but cannot be read.
+    """
+
+    def __init__(self, limit: float, delta: float, ledger: Path | None) -> None:
+        self.limit, self.delta, self._ledger = limit, delta, ledger
+        self._releases = Counter[float]() if ledger is None else _read(ledger)
+
+    @property
+    def spent(self) -> float:
+        return epsilon(self._releases, self.delta)
+
+    def allows(self, multiplier: float) -> bool:
+        """Whether another release, with noise of `multiplier` times the clipping norm, stays within the limit."""
+        return epsilon(self._releases + Counter([multiplier]), self.delta) <= self.limit
+
+    def spend(self, multiplier: float) -> bool:
+        """Record a release if the budget allows it, and return whether it does.
+
+        Raises:
+            UserError: the ledger cannot be written; nothing may be released then.
+        """
+        if not self.allows(multiplier):
+            return False
+        self._releases[multiplier] += 1
+        if self._ledger is not None:
+            try:
+                self._ledger.parent.mkdir(parents=True, exist_ok=True)
+                text = json.dumps({"format": FORMAT, "releases": sorted(self._releases.items())})
+                write_whole(self._ledger, text + "\n", durable=True)
+            except OSError as error:
+                problem = f"the privacy budget cannot be recorded: {error.strerror}"
+                raise UserError(problem, file=str(self._ledger), hint="free disk space, and resume") from error
+        return True
+
+
+def _read(ledger: Path) -> Counter[float]:
+    try:
+        stored = json.loads(ledger.read_bytes())
+        if stored["format"] != FORMAT or any(count < 1 or multiplier <= 0 for multiplier, count in stored["releases"]):
+            raise ValueError("another format")
+        return Counter({float(multiplier): int(count) for multiplier, count in stored["releases"]})
+    except FileNotFoundError:
+        return Counter()
+    except (OSError, ValueError, TypeError, LookupError) as error:
+        hint = "restore it; without it, the budget that was spent is unknown"
+        raise UserError("the record of the privacy budget cannot be read", file=str(ledger), hint=hint) from error
