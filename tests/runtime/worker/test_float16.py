@@ -205,9 +205,9 @@ OTHERS = [
     'mixing={name="parameter-server"}',
     'mixing={name="delayed-gradient-averaging"}',
     'mixing={name="sparse-loco", period=3}',
-    'mixing={name="hierarchical"}',
+    'mixing={name="hierarchical", topology="complete"}',
     'mixing={name="one-bit-adam"}|optimizer={name="adamw", lr=3e-3}',
-    'mixing={name="zero-one-adam"}|optimizer={name="adamw", lr=3e-3}',
+    'mixing={name="zero-one-adam"}|optimizer={name="adamw", lr=3e-3, eps=1e-4}',
     'memory={name="window"}',
 ]
 
