@@ -31,7 +31,8 @@ FEATURES = {
     "experts with offloading": ("plan.name=experts", "memory.name=window"),
     "`far-all-reduce`": ("mixing.name=far-all-reduce",),
     "`hierarchical`": ("mixing.name=hierarchical", "mixing.topology=complete"),
-    "Gloo or NCCL collectives": ("run.collective=engine",),
+    "[fast links](reference/runs.md#fast-links)": ("run.fast_links=always",),
+    "Gloo or NCCL between all workers": ("run.collective=engine",),
 }
 MIXTURE = ["model.factory=shoal.models.mixture_gpt:MixtureGPT", "model.args.grid=[2, 2]"]
 Refusal = Callable[[str, Sequence[str]], str | None]
