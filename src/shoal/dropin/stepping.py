@@ -225,6 +225,8 @@ class Stepping:
             UserError: a parameter was moved or cast, or written while peers may average with it.
         """
         written = self._writes.take()
+        if self._traits.gradients:  # nothing reads the parameters in the background
+            return
         for block in self.blocks if self._unsent else written:
             block.fetch()
         if written and not self._unsent:
@@ -394,7 +396,8 @@ class Stepping:
 
     def after_step(self) -> None:
         """Finish the buckets' updates, or leave them parked if they only send the parameters, as in gossip."""
-        self._writes.take()
+        if not self._traits.gradients:
+            self._writes.take()  # the optimizer's own
         self.in_flight = False
         if self._traits.gradients and self._traits.hides:
             if self.direct is None:

@@ -108,13 +108,14 @@ class Steps:
     def _enter(self, layer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         """A closure is evaluated first, at the parameters before averaging, and the optimizer gets its loss."""
         if not self._depth:
+            has_closure = any(map(callable, (*args, kwargs.get("closure"))))
             if kwargs.get("closure") is not None:
                 kwargs = {**kwargs, "closure": self._evaluated(kwargs["closure"])}
             args = tuple(self._evaluated(each) if callable(each) else each for each in args)
             for listener in self._listeners:
                 listener.before_step()
             self._apply_scaler()
-            self._version = self._writes()
+            self._version = self._writes() if has_closure else 0
         self._depth += 1
         return args, kwargs
 

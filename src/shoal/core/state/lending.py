@@ -7,6 +7,7 @@ plain loop. A synchronisation algorithm that exchanges gradients gets a copy.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +23,15 @@ from shoal.utils.tensors import held
 lent = WeakTensorKeyDictionary()
 """The parameters of all open wrappers; no other wrapper may train them."""
 
+_views: WeakKeyDictionary[Block, tuple[Tensor, list[Tensor]]] = WeakKeyDictionary()
+
+
+def _gradient_views(block: Block) -> list[Tensor]:
+    """Each parameter's part of ``block.g``. Making them in every step would cost a small model 1 % of its time."""
+    if block not in _views or _views[block][0] is not block.g:
+        _views[block] = block.g, [piece for _, piece in block.pieces(block.g)]
+    return _views[block][1]
+
 
 @torch.no_grad()
 def gather(block: Block, weight: float) -> None:
@@ -33,7 +43,7 @@ def gather(block: Block, weight: float) -> None:
     used = [p.grad is not None and weight > 0.0 for p in block.params]
     if not all(used):
         block.g.zero_()
-    for p, (_, piece), is_used in zip(block.params, block.pieces(block.g), used, strict=True):
+    for p, piece, is_used in zip(block.params, _gradient_views(block), used, strict=True):
         if p.grad is not None and is_used:
             found = p.grad.detach()
             piece.copy_(found.to_dense() if found.is_sparse else found)
@@ -53,7 +63,7 @@ def scatter(block: Block, *, sparse: bool) -> None:
     """
     weight, *uses = block.wire[block.numel :].tolist()
     factor = 1.0 / (weight or 1.0)
-    for p, (_, total), use in zip(block.params, block.pieces(block.g), uses, strict=True):
+    for p, total, use in zip(block.params, _gradient_views(block), uses, strict=True):
         if not use:
             p.grad = None
         elif sparse or (p.grad is not None and p.grad.is_sparse):
