@@ -31,9 +31,13 @@ def quietly(rank: int, framework: str, *args: Any) -> Record:
 
 
 def as_released(folder: Path) -> None:
-    """Rewrite the per-process files with only the keys that earlier releases wrote."""
+    """Rewrite the per-process files as earlier releases wrote them: fewer keys, and rank 0's optimizer included."""
     for file in folder.rglob("*shoal-rank-*.pt"):
         found = torch.load(file, weights_only=True)
+        if not found["optimizers"]:
+            (shared,) = list(file.parent.glob("optimizer.*")) or [file.with_name(file.name.partition(".shoal")[0])]
+            state = torch.load(shared, weights_only=True)
+            found["optimizers"] = state.get("optimizer_states", [state])
         training = {key: found["training"][key] for key in ("peers", "mixing", "steps", "memory")}
         torch.save({"model": found["model"], "optimizers": found["optimizers"], "training": training}, file)
 

@@ -58,6 +58,11 @@ def find(
     return f"rank-{rank:0{width}d}", tuple(sorted(peers)), coordinator
 
 
+def is_rank_zero() -> bool:
+    """Whether this is the first of all processes, whichever group it trains with."""
+    return _here()[0] == 0
+
+
 def _initialised() -> bool:
     return distributed.is_available() and distributed.is_initialized()
 

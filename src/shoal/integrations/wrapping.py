@@ -17,6 +17,7 @@ import torch
 
 from shoal.dropin import DecentralizedDataParallel
 from shoal.dropin.ddp_interface import split_keywords
+from shoal.dropin.places import is_rank_zero
 from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
 from shoal.mixing import traits_of
@@ -83,8 +84,9 @@ def save(checkpoint: str, wrapped: DecentralizedDataParallel | None, *, scaler: 
     if not wrapped.own_checkpoint:
         path.touch()
         return
+    in_framework = is_rank_zero()  # the framework has saved that process's optimizers
     parts = {
-        "optimizers": [optimizer.state_dict() for optimizer in replica.optimizers],
+        "optimizers": [] if in_framework else [optimizer.state_dict() for optimizer in replica.optimizers],
         "training": wrapped.training_state(),
         "scaler": {} if scaler is None else scaler.state_dict(),
     }
@@ -109,7 +111,7 @@ def resume(checkpoint: str, wrapped: DecentralizedDataParallel, *, step: int, sc
         return
     found: dict[str, Any] = torch.load(path, weights_only=True, map_location="cpu")
     wrapped.load_state_dict(found["model"], strict=False)  # the rest came from the framework's checkpoint
-    for optimizer, state in zip(replica.optimizers, found["optimizers"], strict=True):
+    for optimizer, state in zip(replica.optimizers, found["optimizers"], strict=bool(found["optimizers"])):
         optimizer.load_state_dict(state)
     if scaler is not None and found.get("scaler"):
         scaler.load_state_dict(found["scaler"])
