@@ -75,7 +75,7 @@ def corpus_of(job: Job) -> Corpus | None:
     how: dict[str, Any] = {"base": job.base, "held_out": data.held_out, "saved_labels": _saved_labels(job)}
     if task in TEXT_TASKS:
         how |= data.model_dump(include={"source", "files", "validation", "sequence", "encoding", "fields", "template"})
-        return load_sequences(task, **how, tokenizer=published.tokenizer(job), add_tokens=job.model.add_tokens or ())
+        return load_sequences(task, **how, tokenizer=published.tokenizer(job))
     if data.source != "images":
         hint = 'write source = "images", and name a folder with one subfolder per class in data.files'
         raise UserError("an image classifier needs images", key="data.source", value=data.source, hint=hint)

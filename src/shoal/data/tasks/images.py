@@ -114,7 +114,9 @@ class ImageCorpus(Corpus):
                     yield [content]
 
             settings = {"identity": self._identity, "labels": self.labels}
-            about = {"settings": settings, "images": index, "accounting": self.accounting.to_json()}
+            anonymous = Accounting.from_json(self.accounting.to_json())
+            anonymous.rename(lambda name: "a file of the host")
+            about = {"settings": settings, "images": index, "accounting": anonymous.to_json()}
             tokens.write(path, contents(0), contents(1), store.Verbatim(256), lambda: about)
         found = tokens.read(path)
         assert found is not None, f"{path} was just written"

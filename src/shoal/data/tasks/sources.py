@@ -16,7 +16,7 @@ from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.errors import UserError
 
-FORMAT = 1
+FORMAT = 2
 """Cache version. Increase it when the same files would give other rows, another split or another accounting."""
 TEXT_TASKS: Mapping[str, tuple[Callable[[Request], Iterator[Entry]], type[Layout]]] = {
     "classification": (labelled.entries, labelled.Labelled),
@@ -41,7 +41,6 @@ def load_sequences(
     encoding: str | None,
     fields: Sequence[str] | None,
     template: str | None,
-    add_tokens: Sequence[str] = (),
     saved_labels: Sequence[str] = (),
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
@@ -53,7 +52,7 @@ def load_sequences(
         UserError: the source does not suit the task, or the files or the tokenizer cannot be used.
     """
     entries, layout = TEXT_TASKS[task]
-    load = partial(load_tokenizer, tokenizer, base, add_tokens)
+    load = partial(load_tokenizer, tokenizer, base)
     if source == "tokens":
         return _received(base / files[0], task, load)
     _check(task, source, tokenizer, sequence, fields, template)
@@ -79,10 +78,18 @@ def load_sequences(
             accounting=accounting,
         )
         share = 0.0 if splits.validation else held_out
-        store.write(path, entries(request), accounting, settings=settings, held_out=share, saved_labels=saved_labels)
+        store.write(
+            path,
+            entries(request),
+            accounting,
+            settings=settings,
+            held_out=share,
+            saved_labels=saved_labels,
+            alias=splits.alias,
+        )
 
     key = (FORMAT, task, source, words.digest, renderer and renderer.digest, limit, float(held_out), encoding, fields)
-    corpus = SequenceCorpus(text.cached(splits, (*key, [*saved_labels]), write), layout, lambda: words)
+    corpus = SequenceCorpus(text.cached(splits, (*key, [*saved_labels]), write), layout, lambda: words, splits.unalias)
     corpus.accounting.warn()
     return corpus
 

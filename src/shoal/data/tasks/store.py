@@ -122,12 +122,19 @@ class SequenceCorpus(Corpus):
 
     Args:
         tokenizer: loads it, which only showing text needs.
+        name_of: the name of a file from its alias, where the files are known.
 
     Raises:
         LookupError, TypeError, ValueError, AttributeError: the file is malformed.
     """
 
-    def __init__(self, found: tokens.Tokens, layout: type[Layout], tokenizer: Callable[[], Tokenizer]) -> None:
+    def __init__(
+        self,
+        found: tokens.Tokens,
+        layout: type[Layout],
+        tokenizer: Callable[[], Tokenizer],
+        name_of: Callable[[str], str] = str,
+    ) -> None:
         self.rows, self._load_tokenizer, settings = found, tokenizer, found.about["settings"]
         self._layout = layout(settings)
         splits = [Sequences(ids, int(settings["separator"]), self._layout) for ids in (found.train, found.held_out)]
@@ -139,6 +146,8 @@ class SequenceCorpus(Corpus):
         self.labels = [str(name) for name in settings["labels"]] or None
         self.tokens_per_sample = sum(widths) if layout.counts_tokens else 1
         self.accounting = Accounting.from_json(found.about["accounting"])
+        self.accounting.rename(name_of)
+        self._name_of = name_of
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -152,9 +161,10 @@ class SequenceCorpus(Corpus):
 
     def examples(self, count: int, *, held_out: bool = False) -> list[Example]:
         split, origins = self._splits[held_out], self.rows.about["origins"][held_out]
+        places = [Place(self._name_of(file), number) for file, number in origins]
         return [
             Example(
-                title=str(Place(*origins[index])) if index < len(origins) else f"sample {index + 1}",
+                title=str(places[index]) if index < len(places) else f"sample {index + 1}",
                 texts=self._layout.texts(split[index], self.tokenizer),
             )
             for index in range(min(count, len(split)))
@@ -173,6 +183,7 @@ def write(
     settings: Mapping[str, Any],
     held_out: float,
     saved_labels: Sequence[str],
+    alias: Callable[[str], str],
 ) -> None:
     """Write a token file. Held-out samples are shuffled, because an evaluation may read only the first ones.
 
@@ -181,6 +192,7 @@ def write(
         settings: for the `Layout`, with at least the task, the size of the vocabulary and the padding's id.
         held_out: the share of the entries to hold out; 0 with validation files.
         saved_labels: see `classes_of`.
+        alias: stands in for the name of a file; see `shoal.data.splits.Splits.alias`.
 
     Raises:
         UserError: no entry is left for training, or the classes are unusable.
@@ -198,12 +210,12 @@ def write(
     classes = classes_of(spool.first_of_class, saved_labels, accounting) if spool.first_of_class else {}
     orders = split(spool.digests, spool.training, held_out, spool.places, accounting, spool.lengths)
     separator = max(settings["vocab"], len(classes))
+    accounting.rename(alias)
+    places = ([spool.places[k] for k in order[:NAMED] for _ in range(spool.counts[k])][:NAMED] for order in orders)
     about = {
         "settings": {**settings, "separator": separator, "labels": [*classes.values()]},
         "accounting": accounting.to_json(),
-        "origins": [
-            [spool.places[k] for k in order[:NAMED] for _ in range(spool.counts[k])][:NAMED] for order in orders
-        ],
+        "origins": [[(alias(file), number) for file, number in split] for split in places],
     }
     numbers = {label: number for number, label in enumerate(classes)}
     train, held = (([spool.ids_of(k, numbers, separator)] for k in order) for order in orders)

@@ -275,7 +275,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     for table in sorted({*saved, *now}):
         before, after = ({**defaults.get(table, {}), **told.get(table, {})} for told in (saved, now))
         for key in sorted({*before, *after} - free.get(table, set())):
-            if before.get(key) != after.get(key):
+            if _given(before.get(key)) != _given(after.get(key)):
                 raise UserError(
                     f"the checkpoint was trained with {before.get(key)!r}",
                     file=where,
@@ -284,6 +284,11 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
                     hint="restore that value, or start a new run without --resume",
                 )
     return alike
+
+
+def _given(value: Any) -> Any:
+    """A table without its unset keys, which an older checkpoint may not know."""
+    return {key: each for key, each in value.items() if each is not None} if isinstance(value, dict) else value
 
 
 def refuse_to_resume(folder: Path, job: Job) -> None:
