@@ -169,7 +169,8 @@ def plain_loss(model: nn.Module, step: Step) -> Tensor:
 def plain_model(step: Step) -> nn.Module:
     """The model before the step, as transformers loads it."""
     job = step.job
-    model = transformers.AutoModelForCausalLM.from_pretrained(job.base / "model", dtype=torch.float32)
+    (name,) = json.loads((job.base / "model" / "config.json").read_text())["architectures"]
+    model = getattr(transformers, name).from_pretrained(job.base / "model", dtype=torch.float32)
     if (adapt := job.model.adapt).name == "lora":
         model = lora.adapt(model, rank=adapt.rank, alpha=adapt.alpha, dropout=0.0, targets=adapt.targets, freeze_a=True)
         trained, factors = step.trained, {*lora.factors(model)["A"]}

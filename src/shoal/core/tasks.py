@@ -160,7 +160,8 @@ def _saved_task(config: Mapping[str, Any]) -> Task:
     except ImportError:
         return "causal-lm"
     kind = str(config.get("model_type"))
-    if config.get("is_encoder_decoder", kind in known.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES):
+    decoder = known.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(kind) == saved  # some speech models are listed as both
+    if config.get("is_encoder_decoder", not decoder and kind in known.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES):
         return "seq2seq"
     if kind in known.MODEL_FOR_MASKED_LM_MAPPING_NAMES and not config.get("causal"):
         return "masked-lm"
