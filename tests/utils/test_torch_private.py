@@ -251,6 +251,21 @@ def test_the_scaler_steps_an_optimizer_that_handles_scaling_despite_an_overflow(
     assert found == [1]
 
 
+def test_step_hooks_run_only_for_an_initialised_optimizer() -> None:
+    class Bare(torch.optim.Optimizer):
+        def __init__(self) -> None: ...
+        def step(self, closure: Any = None) -> Any: ...
+
+    assert private.runs_step_hooks(torch.optim.SGD([torch.ones(1)])) and not private.runs_step_hooks(Bare())
+
+
+def test_a_module_may_ask_ddp_to_ignore_parameters() -> None:
+    module = nn.Linear(1, 1)
+    assert private.ignored_by_ddp(module) == []
+    nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ["bias"])
+    assert private.ignored_by_ddp(module) == ["bias"]
+
+
 @pytest.mark.system
 def test_a_gloo_group_takes_the_options() -> None:
     options = private.gloo_options("127.0.0.1", timedelta(seconds=30))

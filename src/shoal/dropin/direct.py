@@ -20,6 +20,7 @@ import torch
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
+from shoal.core.state.lending import lent
 from shoal.core.world import Peer, Tag, World
 from shoal.dropin.background import CALL_ORDER_HINT, Background
 from shoal.errors import Late, PeerLost, ShoalError, UserError
@@ -53,33 +54,38 @@ def choose_route(background: Background, machines: Mapping[Peer, int], optimizer
     count, gpu = len(world.peers), world.gpu
 
     def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-        kinds, gpus = ({report[key] for report in reports} for key in ("kind", "gpu"))
+        backends, gpus = ({report[key] for report in reports} for key in ("backend", "gpu"))
         if len(set(machines.values())) > 1:
             return {"backend": None, "reason": f"the {count} processes are on several machines"}
         if any(report["port_range"] for report in reports):
             return {"backend": None, "reason": f"torch.distributed would not respect {PORT_RANGE}"}
-        if kinds == {"cpu"}:  # two processes swap their gradients in one message, which is faster than Gloo
+        if backends == {"gloo"}:  # two processes swap their gradients in one message, which is faster than Gloo
             return {"backend": "Gloo" if count > 2 else None, "reason": f"{count} processes on one machine"}
-        if kinds != {"cuda"} or len(gpus) < count or not torch.distributed.is_nccl_available():
+        if backends != {"nccl"} or len(gpus) < count:
             return {"backend": None, "reason": "NCCL needs a GPU of its own for each process"}
-        if optimizer_count > 1:
-            return {"backend": None, "reason": "NCCL cannot overlap the buckets of several optimizers safely"}
+        if optimizer_count > 1 or any(report["other_wrappers"] for report in reports):  # their groups could deadlock
+            return {"backend": None, "reason": "NCCL serves only one optimizer of one wrapper"}
         return {"backend": "NCCL", "reason": f"{count} GPUs in one machine"}
 
-    mine = {"kind": world.device.type, "gpu": gpu and gpu.card, "port_range": bool(os.environ.get(PORT_RANGE))}
+    mine = {
+        "backend": engines.backend_for(world.device),
+        "gpu": gpu and gpu.card,
+        "port_range": bool(os.environ.get(PORT_RANGE)),
+        "other_wrappers": len(lent) > 0,
+    }
     return Route(**background.call(decide_at_leader(world, world.peers, Tag("route"), mine, decide)))
 
 
-def connect(
-    world: World, backend: str, coordinator: Coordinator, settings: WorldSettings, number: int
-) -> engines.Group:
-    """A private process group for optimizer `number`. Collective."""
+def connect(background: Background, coordinator: Coordinator, settings: WorldSettings, number: int) -> engines.Group:
+    """A private process group for optimizer `number`: NCCL on a GPU, otherwise Gloo. Collective."""
+    world = background.world
     timeout = timedelta(seconds=settings.start_deadline)
     client = engines.TCPStore(coordinator.host, coordinator.port, is_master=False, timeout=timeout)
     store = engines.PrefixStore(f"shoal/{coordinator.attempt}/direct/{number}", client)
     rank, size = world.peers.index(world.me), len(world.peers)
     deadline = 2 * settings.wait_deadline  # `DirectSum` gives up first, with a better message
-    if backend == "NCCL":
+    if world.gpu is not None:
+        world.gpu.select()  # NCCL connects the calling thread's current device
         return engines.nccl_group(store, rank=rank, size=size, deadline=deadline)
     return engines.gloo_group(store, rank=rank, size=size, host="127.0.0.1", deadline=deadline)
 

@@ -104,14 +104,14 @@ class Replica:
 
     def _direct_sums(self, coordinator: Coordinator | None) -> list[direct.DirectSum | None]:
         """Choose and print the route of gradients; for each optimizer, what sums them if the algorithm does not."""
-        world, count = self.background.world, len(self.optimizers)
+        count = len(self.optimizers)
         if coordinator is None or not self._choice.is_plain_all_reduce:
             return [None] * count
         route = direct.choose_route(self.background, self._owners.island, count)
         self._print(route)
         if route.backend is None:
             return [None] * count
-        groups = [direct.connect(world, route.backend, coordinator, self._settings, n) for n in range(count)]
+        groups = [direct.connect(self.background, coordinator, self._settings, n) for n in range(count)]
         return [direct.DirectSum(self.background, group, self._settings) for group in groups]
 
     @property

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from shoal.dropin.optimizers import layers_of, parameters_of
 from shoal.errors import UserError
-from shoal.utils.torch_private import HANDLES_LOSS_SCALING, tensor_version
+from shoal.utils.torch_private import HANDLES_LOSS_SCALING, runs_step_hooks, tensor_version
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -81,7 +81,7 @@ class Steps:
                 p.grad = None
 
     def _watch(self, layer: Any) -> None:
-        if getattr(type(layer).step, "hooked", False):  # torch runs the hooks of this class
+        if runs_step_hooks(layer):
             self._undo.append(layer.register_step_pre_hook(self._enter).remove)
             self._undo.append(layer.register_step_post_hook(self._exit).remove)
             return

@@ -36,6 +36,7 @@ from shoal.topology import Topology
 from shoal.utils.gpu import has_float64, has_streams, is_gpu
 from shoal.utils.registry import Chosen
 from shoal.utils.schema import nearest
+from shoal.utils.torch_private import ignored_by_ddp
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -120,6 +121,7 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
         if self._ddp_arguments["bucket_cap_mb"] is not None:
             bucket_bytes = int(self._ddp_arguments["bucket_cap_mb"] * 1024 * 1024)
         self.module = module
+        self.register_load_state_dict_pre_hook(DecentralizedDataParallel._add_missing_prefix)
         self._island = island = island_of(module, process_group)
         model = island.model
         start.refuse_graphs(model)
@@ -127,7 +129,7 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
         if not places:
             hint = "unfreeze some first"
             raise UserError("no parameter to train: all the optimizer's parameters are frozen", hint=hint)
-        if getattr(model, "_ddp_params_and_buffers_to_ignore", None):
+        if ignored_by_ddp(model):
             warnings.warn(_NOT_IGNORED, stacklevel=2)
         device = _device_of(model)
         ddp_interface.check_device_ids(self._ddp_arguments["device_ids"], device)
@@ -212,13 +214,12 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
             state_dict = {key.removeprefix("module."): value for key, value in state_dict.items()}
         return self._island.model.load_state_dict(state_dict, strict)
 
-    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:
+    def _add_missing_prefix(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:
         """Called when an enclosing module loads. Earlier releases saved its keys without ``module.``."""
         keys = [key.removeprefix(prefix) for key in state_dict if key.startswith(prefix)]
         if not self._has_prefix(keys):
             path = "module." if self.module is self._island.model else "module.module."
             state_dict.update({f"{prefix}{path}{key}": state_dict.pop(prefix + key) for key in keys})
-        super()._load_from_state_dict(state_dict, prefix, *args)
 
     def _has_prefix(self, keys: Sequence[str]) -> bool:
         """Whether `keys` are DDP's. A model may itself have a child named ``module``."""

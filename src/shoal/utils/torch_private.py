@@ -259,7 +259,18 @@ def custom_function_of(node: Any) -> type | None:
 HANDLES_LOSS_SCALING = "_step_supports_amp_scaling"
 """If this attribute of an optimizer is true, `GradScaler` always calls its `step`, and leaves unscaling to it."""
 
+
+def runs_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether its `step` calls the registered hooks. It does not if its class skips ``Optimizer.__init__``."""
+    return getattr(type(optimizer).step, "hooked", False)
+
+
 # ------------------------------------------------------------------------------------------------------ distributed
+
+
+def ignored_by_ddp(module: nn.Module) -> list[str]:
+    """The names of the parameters and buffers that the module asks DDP not to synchronise."""
+    return list(getattr(module, "_ddp_params_and_buffers_to_ignore", None) or ())
 
 
 def default_store() -> Any:
