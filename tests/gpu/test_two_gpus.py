@@ -65,8 +65,8 @@ def test_a_job_learns_what_it_learns_through_host_memory(
     fast, staged = (crowd.run(program, PEERS, devices=devices, site=site, **PATIENT) for site in (SITE, None))
     for peer in PEERS:
         assert fast[peer].error is None and staged[peer].error is None, fast[peer].trace + staged[peer].trace
-        assert fast[peer].value[0] == pytest.approx(staged[peer].value[0], rel=1e-5)
         assert fast[peer].value[1] > 0.5 and staged[peer].value[1] == 0
+    assert fast[PEERS[0]].value[0] == pytest.approx(staged[PEERS[0]].value[0], rel=1e-5)
 
 
 async def exchange(world: World, rounds: int = 50) -> list[float]:

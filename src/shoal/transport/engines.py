@@ -48,7 +48,7 @@ _NCCL_SETTINGS = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "2",  # abort the communicator, but not the process
     "TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING": "false",  # they are issued one at a time anyway
 }
-"""Environment variables that torch reads when it creates a group."""
+"""Environment variables that torch reads when it creates a group. torchrun sets the first to kill the process."""
 
 
 class Work(Protocol):
@@ -108,7 +108,7 @@ def nccl_group(store: Store, *, rank: int, size: int, deadline: float) -> Group:
     nccl = cast(Any, torch.distributed).ProcessGroupNCCL
     options = with_timeout(nccl.Options(), timedelta(seconds=deadline))
     try:
-        with _environment_defaults(_NCCL_SETTINGS):
+        with _environment(_NCCL_SETTINGS):
             group = nccl(store, rank, size, options)
         group.eager_connect_single_device(torch.device("cuda", torch.cuda.current_device()))
     except RuntimeError as error:
@@ -118,15 +118,16 @@ def nccl_group(store: Store, *, rank: int, size: int, deadline: float) -> Group:
 
 
 @contextmanager
-def _environment_defaults(defaults: dict[str, str]) -> Iterator[None]:
-    """Set the variables that the user has not, and remove them afterwards: other groups must not inherit them."""
-    added = {name: value for name, value in defaults.items() if name not in os.environ}
-    os.environ.update(added)
+def _environment(variables: dict[str, str]) -> Iterator[None]:
+    """Set `variables` only while entered, so that a program's own groups keep their settings."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
     try:
         yield
     finally:
-        for name in added:
+        for name in variables:
             del os.environ[name]
+        os.environ.update(before)
 
 
 def abandon(groups: Iterable[Group]) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import torch
 
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
@@ -13,6 +16,7 @@ from shoal.job import Job
 from shoal.job.stored import with_implied
 from shoal.runtime.worlds.fast_links import STAGED, Facts, describe, fast_groups, priced, site_of
 from shoal.runtime.worlds.process_addresses import lead_engines
+from shoal.transport.engines import HashStore, nccl_group
 
 TWO_HOSTS = """
 defaults.within_host = {{ latency = "5 us", bandwidth = "{within_host}" }}
@@ -105,3 +109,14 @@ def test_within_a_host_nccl_listens_on_loopback_whatever_the_user_has_set() -> N
     environment = {"NCCL_SOCKET_IFNAME": "eth0"}
     lead_engines("127.0.0.1", environment, insist=True)
     assert environment["NCCL_SOCKET_IFNAME"] == "=lo"
+
+
+def test_an_nccl_group_connects_at_once_and_does_not_kill_its_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    name, seen, group = "TORCH_NCCL_ASYNC_ERROR_HANDLING", list[str](), Mock()
+    monkeypatch.setenv(name, "1")  # as torchrun does
+    nccl = Mock(side_effect=lambda *_: seen.append(os.environ[name]) or group)
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", nccl, raising=False)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 1)
+    assert nccl_group(HashStore(), rank=0, size=2, deadline=1.0) is group
+    group.eager_connect_single_device.assert_called_once_with(torch.device("cuda", 1))
+    assert (seen, os.environ[name]) == (["2"], "1")

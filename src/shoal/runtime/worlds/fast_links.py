@@ -91,7 +91,7 @@ def describe(facts: Mapping[Peer, Facts], transport: str) -> str:
     parts = []
     for group in groups:
         members = ", ".join(group) if len(group) < 5 else plural(len(group), "worker")
-        parts.append(f"{names[facts[group[0]].backend]} between {members}")
+        parts.append(f"{names[facts[min(group)].backend]} between {members}")
     if not groups or len(groups[0]) < len(facts):
         rest = ordinary_path(transport, gpus=any(one.gpu for one in facts.values()))
         parts.append(f"otherwise {rest}" if groups else rest)

@@ -1,0 +1,31 @@
+"""A pooled run never spreads a tensor-parallel group over machines to fill a gap."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from runtime.worker.pipelines import BASE
+from shoal.core.world import Link
+from shoal.job import load
+from shoal.runtime.worker.placement import Chooser, Machine, Placement, assumed, cluster_of, planned
+
+pytestmark = pytest.mark.system
+
+
+def machines(*hosts: tuple[str, ...]) -> dict[str, Machine]:
+    def links(me: str, own: tuple[str, ...]) -> dict[str, Link]:
+        others = (peer for host in hosts for peer in host if peer != me)
+        return {peer: Link(1e-4, 1e9) if peer in own else Link(0.02, 1e7) for peer in others}
+
+    return {me: Machine.of(assumed(own), me, links(me, own)) for own in hosts for me in own}
+
+
+def test_a_lost_group_moves_to_one_machine(job_file: Path) -> None:
+    job = load(job_file, (*BASE, 'plan={name="megatron", tensor=2, pipeline=1}'))
+    first = cluster_of(machines(("a-0", "a-1")))
+    survivors = machines(("b-0",), ("c-0", "c-1"))
+    current = Placement(planned(job, first), first)
+    choice = Chooser(job).choose(survivors, current, steps=1, move_s=0.0, missing=lambda peer, _: 1e9 * (peer != "b-0"))
+    assert choice.plan is not None and choice.plan.peers == ("c-0", "c-1")
