@@ -30,7 +30,7 @@ def peer_lines(views: Sequence[View]) -> list[str]:
     seen = {other.peer: other for view in views for other in view.others} | mine
     machines = machines_of({peer: one.doing for peer, one in seen.items()})
     machines.sort(key=lambda workers: (workers[0] not in mine, seen[workers[0]].part != "member"))
-    rows = [("peer", "state", "throughput", "round trip", "sent", "received", "layers")]
+    rows: list[tuple[str, ...]] = [("peer", "state", "throughput", "round trip", "sent", "received", "layers")]
     for workers in machines:
         links = ("here", "", "") if workers[0] in mine else _links(workers, views)
         held = (re.sub(r"[^\w.,* -]", "", str(seen[peer].doing.get("holds", ""))) for peer in workers)

@@ -34,13 +34,16 @@ from typing import Any, Literal, Protocol, cast
 
 import torch
 from torch import Tensor
-from torch.distributed import HashStore as HashStore  # pyright: ignore[reportPrivateImportUsage]
-from torch.distributed import PrefixStore as PrefixStore  # pyright: ignore[reportPrivateImportUsage]
-from torch.distributed import ProcessGroupGloo, Store  # pyright: ignore[reportPrivateImportUsage]
-from torch.distributed import TCPStore as TCPStore  # pyright: ignore[reportPrivateImportUsage]
+from torch.distributed import ProcessGroupGloo  # pyright: ignore[reportPrivateImportUsage]
 
 from shoal.errors import ShoalError
 from shoal.utils.torch_private import gloo_options, with_timeout
+
+# torch documents the stores but does not export them to type checkers.
+Store = torch.distributed.Store  # pyright: ignore[reportPrivateImportUsage]
+HashStore = torch.distributed.HashStore  # pyright: ignore[reportPrivateImportUsage]
+PrefixStore = torch.distributed.PrefixStore  # pyright: ignore[reportPrivateImportUsage]
+TCPStore = torch.distributed.TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 _NEVER_SENT = 0x5A0A  # a tag of Gloo's messages
 _ABORT_SECONDS = 5.0
