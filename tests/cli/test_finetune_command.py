@@ -25,10 +25,11 @@ pytestmark = pytest.mark.system
 
 
 @pytest.fixture
-def home(tmp_path, monkeypatch):
+def home(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     save_model(tmp_path / "model", "llama")
     write_records(tmp_path / "fish.jsonl", QUESTIONS)
+    capsys.readouterr()
     return tmp_path
 
 
@@ -119,11 +120,12 @@ def test_the_command_trains_resumes_and_its_job_file_gives_the_same_run(shoal, h
         assert ran.status == 0, ran.err
         return json.loads(ran.out.splitlines()[-1])
 
-    command = ("finetune", "model", "fish.jsonl", "--validation", "held.jsonl", "--epochs", "20")
+    command = ("finetune", "model", "fish.jsonl", "--validation", "held.jsonl")
     write_records(home / "held.jsonl", QUESTIONS[:2])
-    first = summary(*command)
+    first = summary(*command, "--epochs", "20")
     assert first["held_out_loss"] < first["held_out_before"] / 2 and first["workers"] == 1
-    assert summary(*command, "--resume")["folder"] == first["folder"]
+    resumed = summary(*command, "--epochs", "25", "--resume")
+    assert resumed["folder"] == first["folder"] and resumed["step"] > first["step"]
     assert summary("train", "fish.toml", "--workers", 1)["digests"] == first["digests"]
 
 

@@ -54,13 +54,14 @@ class Finetuned:
     accuracy: float | None
 
     def answer(self, prompt: str, *, max_tokens: int = 256) -> str:
-        """The trained model's most likely answer to `prompt`. Each call loads the model anew.
+        """The trained model's most likely answer to `prompt`, or a classifier's label. Each call loads the model anew.
 
         Raises:
-            ShoalError: the model does not generate text, or its checkpoint cannot be read.
+            ShoalError: the checkpoint cannot be read.
         """
         arguments = ["chat", str(self.folder), "--max-tokens", str(max_tokens), "--temperature", "0", "--json"]
-        return str(_last_object([*arguments, "--", prompt])["text"])
+        reply = _last_object([*arguments, "--", prompt])
+        return str(reply["labels"][0]["label"] if "labels" in reply else reply["text"])
 
     def export(self, out: PathLike | None = None, *, merge: bool = False) -> Path:
         """Write the adapter or the model for ``from_pretrained``, by default into the run's folder; return the folder.

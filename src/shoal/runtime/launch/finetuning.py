@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.core import loading
+from shoal.core.checks import with_checked_model
 from shoal.core.tasks import task_of
 from shoal.data import Corpus, formats
 from shoal.data.accounting import TRAINING, accounting_of
@@ -108,7 +109,8 @@ def choose(model: str, data: Sequence[str], overrides: Sequence[str] = (), *, po
         task = task_of(draft.job())
         draft.default("model.task", task, _TASKS.get(task, "use the loss that is named"))
         _choose_sequence(draft, task)
-        loaded = loading.skeleton(draft.job(model__adapt__name="lora") if task == "dpo" else draft.job(), weights=False)
+        job = draft.job(model__adapt__name="lora") if task == "dpo" else draft.job()
+        loaded = loading.skeleton(with_checked_model(job), weights=False)  # the check may turn packing off
     parameters = sum(parameter.numel() for parameter in loaded.model.parameters())
     _choose_adapter(draft, task, parameters, pooled=pooled)
     _choose_learning_rate(draft, task, loaded.model)
