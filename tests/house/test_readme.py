@@ -31,6 +31,12 @@ POOL = f"{POOLING}::test_friends_wait_for_memory_and_finish_without_the_first_ho
 DOCTOR = "cli/test_doctor.py::test_a_machine_with_its_job"
 LISTEN = "cli/test_doctor.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
 ELSEWHERE = {
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": (
+        "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its_job_file_gives_the_same_run"
+    ),
+    'shoal chat runs/bookings "A table for two at eight"': (
+        "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
+    ),
     "shoal train examples/finetune/job.toml": FINETUNE,
     "shoal export runs/finetune": FINETUNE,
     "shoal export runs/finetune --merge --out merged": "released/test_projects.py::test_a_stored_run_opens_and_goes_on",
