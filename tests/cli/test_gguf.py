@@ -20,6 +20,7 @@ MODEL, RUN = "HuggingFaceTB/SmolLM2-135M-Instruct", "runs/job-virtual/1"
 QUESTION, ANSWER = "Where is shoal 12?", "Behind the reef."
 
 
+@pytest.mark.timeout(900)
 def test_llama_cpp_gives_the_learned_answer_and_stops(
     shoal: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -27,7 +28,8 @@ def test_llama_cpp_gives_the_learned_answer_and_stops(
     monkeypatch.chdir(tmp_path)
     write_records(tmp_path / "data.jsonl", [{"question": QUESTION, "answer": ANSWER}])
     data = {"data.source": "records", "data.files": ["data.jsonl"], "data.held_out": 0, "data.sequence": 56}
-    steps = {"batch.size": 1, "batch.micro": 1, "optimizer.lr": 2e-3, "schedule.name": "constant", "run.steps": 6}
+    steps = {"batch.size": 1, "batch.micro": 1, "optimizer.lr": 2e-3, "schedule.name": "constant", "run.steps": 5}
+    steps |= {"run.threads": 1, "run.log_every": 1, "schedule.warmup": 0}
     job = write_job(tmp_path, {"model.pretrained": MODEL, "model.adapt.name": "lora", **data, **steps})
     succeeds(shoal, "simulate", job, "--workers", 1)
     assert succeeds(shoal, "chat", RUN, QUESTION, "--max-tokens", 20) == f"{ANSWER}\n"
