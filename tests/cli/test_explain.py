@@ -164,3 +164,11 @@ def test_no_advice_contradicts_the_planner(
     monkeypatch.setattr("shoal.analysis.explain.Replayer.left", lambda self, case: 0.5)
     advised = [advice["what"] for advice in json.loads(shoal("explain", run, "--json").out)["advice"]]
     assert "stages planned by op-fence" in advised and "schedule 1f1b" not in advised
+
+
+def test_the_log_shows_each_share_of_a_tensor_parallel_stage(shoal: Shoal, tiny_job: Path) -> None:
+    plan = ("--set", 'plan={name="megatron", tensor=2}', "--set", "model.args={width=16, layers=2, heads=2}")
+    ran = shoal("simulate", "job.toml", "--workers", "2", "--timing", "--steps", "1", *plan)
+    assert "plan: a pipeline of 1 stage with tensor parallelism" in ran.out, ran.err
+    shares = [int(share) for share in re.findall(r"worker-\d +(\d+)% of embed", ran.out)]
+    assert len(shares) == 2 and sum(shares) == pytest.approx(100, abs=1)
