@@ -128,6 +128,16 @@ def test_texts_and_plain_completions(tmp_path: Path) -> None:
     assert_equal(tmp_path, [*pairs, {"prompt": "A fi", "completion": "sh"}], "none")
 
 
+def test_the_first_word_after_the_beginning_token_as_sentencepiece_has_it(tmp_path: Path) -> None:
+    pieces = ["<unk>", "<s>", "</s>", "▁", "a", "b", "▁a"]
+    vocabulary = {piece: number for number, piece in enumerate(pieces)}
+    tokenizer = transformers.LlamaTokenizer(vocab=vocabulary, merges=[("▁", "a")], add_bos_token=True)
+    tokenizer.save_pretrained(tmp_path / "tokenizer")
+    assert by_shoal(tmp_path, [{"text": "ab"}])[0][0] == [1, 6, 5, 2]
+    assert_equal(tmp_path, [{"text": "ab a"}])
+    assert_equal(tmp_path, [{"prompt": "ab", "completion": " a"}], "none")
+
+
 @pytest.mark.parametrize("name", ENDS)
 def test_conversational_completions(tmp_path: Path, name: str) -> None:
     save_tokenizer(tmp_path, name, ENDS[name])

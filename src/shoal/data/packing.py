@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from shoal.data.accounting import Accounting, Place
-from shoal.data.tokenizer import Part, Tokenizer
+from shoal.data.tokenizer import Part, Tokenizer, encoded, with_opening
 
 LEARNED, READ, BEGINS, BEGINS_TEXT = range(4)
 """Token marks, stored as id + mark · vocab. The last two mark a sample's first token, which is never a target. Plain
@@ -35,25 +35,30 @@ CHUNK = 1 << 24
 
 
 class Marking:
-    """Writes samples, each a list of parts, as marked ids; see `shoal.data.tokens.write`."""
+    """Writes samples, each a list of parts, as marked ids; see `shoal.data.tokens.write`.
+
+    A text, all of whose parts are learned, gets the tokenizer's beginning-of-text ids, and a conversation `opening`.
+    Written as text instead, they would change how SentencePiece tokenises the first word.
+    """
 
     begin: tuple[int, ...] = ()
     end: tuple[int, ...] = ()
 
-    def __init__(self, tokenizer: Tokenizer) -> None:
-        self._tokenizer, self.vocab = tokenizer, tokenizer.vocab
+    def __init__(self, tokenizer: Tokenizer, opening: tuple[int, ...] = ()) -> None:
+        self._tokenizer, self.vocab, self._opening = tokenizer, tokenizer.vocab, opening
 
     def pieces(self, document: Sequence[Part]) -> Iterator[NDArray[Any]]:
         if all(learned for _, learned in document):  # plain text may be very long
             text = "".join(text for text, _ in document).encode(errors="replace")
             first = BEGINS_TEXT
             for ids in self._tokenizer.pieces(text):
+                ids = with_opening(ids, self._tokenizer.begin) if first == BEGINS_TEXT else ids
                 ids = ids.astype(np.int64)
                 ids[:1] += first * self.vocab
                 first = LEARNED if len(ids) else first
                 yield ids
             return
-        ids, learned = self._tokenizer.marked(document)
+        ids, learned = encoded(self._tokenizer, document, self._opening)
         marks = np.where(learned, LEARNED, READ)
         marks[:1] = BEGINS
         yield ids + marks * self.vocab

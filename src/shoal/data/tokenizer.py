@@ -140,7 +140,7 @@ class HuggingFace:
             made.chat_template = file.read_text(encoding="utf-8")
         return made
 
-    @cached_property
+    @property
     def special(self) -> Mapping[str, str]:
         return {name: token for name, token in self.transformers.special_tokens_map.items() if isinstance(token, str)}
 
@@ -289,6 +289,22 @@ def _needs_extra(problem: str, path: Path) -> UserError:
 def _encodable(text: str) -> str:
     """`text` with "?" for each lone surrogate, which JSON can hold and UTF-8 cannot."""
     return text if text.isascii() else text.encode(errors="replace").decode()
+
+
+def with_opening(ids: NDArray[Any], opening: tuple[int, ...]) -> NDArray[Any]:
+    """`ids` after the ids `opening`, unless they begin with these already."""
+    return (
+        ids if tuple(ids[: len(opening)].tolist()) == opening else np.concatenate([np.array(opening, ids.dtype), ids])
+    )
+
+
+def encoded(
+    tokenizer: Tokenizer, parts: Sequence[Part], opening: tuple[int, ...]
+) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+    """The ids of `parts` with their `opening`, and the loss mask."""
+    ids, learned = tokenizer.marked(parts)
+    ids = with_opening(ids, opening)
+    return ids, np.concatenate([np.zeros(len(ids) - len(learned), np.bool_), learned])
 
 
 def common_prefix(one: Sequence[object], other: Sequence[object]) -> int:

@@ -48,7 +48,8 @@ class Jinja(Template):
         self.tokenizer, self.source = tokenizer, sources.get("default") or next(iter(sources.values()))
         both = (self.source, sources.get("tool_use", self.source))
         self._sources = [FIXED_DATE * ("strftime_now" in source) + source for source in both]
-        self.digest = hashlib.sha256(repr((self._sources, sorted(tokenizer.special.items()))).encode()).hexdigest()[:16]
+        self._special = dict(tokenizer.special)
+        self.digest = hashlib.sha256(repr((self._sources, sorted(self._special.items()))).encode()).hexdigest()[:16]
 
     def prompt(self, conversation: Conversation) -> str:
         return self._render(self._adapted(conversation, []), opening=True)[0]
@@ -117,7 +118,7 @@ class Jinja(Template):
         """The special tokens that the template may write, the longest first."""
         text = "".join(self._sources)
         found = {token for token in self.tokenizer.added if token in text and not token.isspace()}
-        return sorted(found | {self.tokenizer.special.get("eos_token", "")} - {""}, key=lambda t: (-len(t), t))
+        return sorted(found | {self._special.get("eos_token", "")} - {""}, key=lambda t: (-len(t), t))
 
     def _render(
         self, conversation: Conversation, *, opening: bool = False, dialect: _Dialect | None = None
@@ -132,7 +133,7 @@ class Jinja(Template):
                 chat_template=source,
                 return_assistant_tokens_mask=_GENERATION.search(source) is not None,
                 add_generation_prompt=opening,
-                **{**self.tokenizer.special, **conversation.variables},
+                **{**self._special, **conversation.variables},
             )
         except Exception as error:  # a template may raise anything
             raise ValueError(f"does not fit the chat template ({' '.join(str(error).split())[:200]})") from error

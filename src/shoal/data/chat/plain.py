@@ -17,19 +17,23 @@ from shoal.data.turns import ASSISTANT, Conversation
 
 
 class Plain(Template):
-    """Writes each turn below its role; with `joined`, concatenates the texts without roles."""
+    """Writes each turn below its role; with `joined`, concatenates the texts without roles.
+
+    Joined texts are tokenised as the tokenizer does a single text, with its beginning-of-text ids before them.
+    """
 
     def __init__(self, tokenizer: Tokenizer, *, joined: bool = False) -> None:
         self.tokenizer, self._joined, self.digest = tokenizer, joined, "joined" if joined else "plain"
         self._begin, self._end = tokenizer.decode(tokenizer.begin), tokenizer.decode(tokenizer.end) or "\n\n"
         self._between = "" if joined else "\n\n"
+        self.opening = tokenizer.begin if joined else ()
         self.source = self._as_jinja()
 
     def prompt(self, conversation: Conversation) -> str:
         return "".join(text for text, _ in self._parts(conversation, [])) + self._heading(ASSISTANT)
 
     def _parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
-        parts: list[Part] = [(self._begin, False)] if self._begin else []
+        parts: list[Part] = [(self._begin, False)] if self._begin and not self._joined else []
         for turn in inlined(conversation, {TOOLS, CALLS, REASONING} & {*features_of(conversation)}).turns:
             answer = turn["role"] == ASSISTANT
             if not self._joined:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.data.tokenizer import Part, Tokenizer
+from shoal.data.tokenizer import Part, Tokenizer, encoded
 from shoal.data.turns import SYSTEM, TOOL, USER, Conversation, Turn
 
 TOOLS, CALLS, RESULTS, REASONING = "tools", "tool calls", "tool results", "reasoning"
@@ -23,13 +23,15 @@ MOST_CHARACTERS = 1 << 22
 class Template(ABC):
     """A chat template for `tokenizer`.
 
-    `digest` identifies it. `source` is its Jinja source, as a tokenizer stores it. Methods raise `ValueError` if the
-    template does not accept a conversation; the text continues a sentence that begins with the record.
+    `digest` identifies it. `source` is its Jinja source, as a tokenizer stores it. `opening` are ids that precede its
+    text. Methods raise `ValueError` if the template does not accept a conversation; the text continues a sentence that
+    begins with the record.
     """
 
     tokenizer: Tokenizer
     digest: str
     source: str
+    opening: tuple[int, ...] = ()
 
     def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]:
         """The text of `conversation`. The answers and their terminators are learned.
@@ -51,7 +53,7 @@ class Template(ABC):
             generation_prompt: end with the opening of the assistant's next turn. Nothing is then learned.
         """
         parts = [(self.prompt(conversation), False)] if generation_prompt else self.parts(conversation)
-        return self.tokenizer.marked(parts)
+        return encoded(self.tokenizer, parts, self.opening)
 
     @abstractmethod
     def prompt(self, conversation: Conversation) -> str:

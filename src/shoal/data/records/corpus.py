@@ -20,7 +20,7 @@ from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation
 
-FORMAT = 5
+FORMAT = 6
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
 
 
@@ -28,6 +28,7 @@ class Renderer(Protocol):
     """The part of a `shoal.data.chat.Template` that this corpus needs."""
 
     digest: str
+    opening: tuple[int, ...]
 
     def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]: ...
 
@@ -64,8 +65,8 @@ def load_records(
         reader = legacy.Forms if rendering == 1 else forms.Forms
         samples = _Samples([(file, reader(file.first, file.name, fields)) for file in files], accounting)
         held = samples.survey(0.0 if splits.validation else held_out)
-        marking, origins = Marking(tokenizer), (Origins(), Origins())
-        rows = (
+        marking, origins = Marking(tokenizer, template.opening), (Origins(), Origins())
+        train, apart = (
             samples.rendered(mask, _Writer(tokenizer, template, rendering), origin)
             for mask, origin in zip((~held, held), origins, strict=True)
         )
@@ -76,7 +77,7 @@ def load_records(
             counted = {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
             return {"vocab": tokenizer.vocab, "begin": tokenizer.begin, **counted}
 
-        tokens.write(path, *rows, marking, about, marks=MARKS)
+        tokens.write(path, train, apart, marking, about, marks=MARKS)
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields)
     found = text.cached(splits, key, write)
@@ -89,14 +90,13 @@ class _Writer:
 
     def __init__(self, tokenizer: Tokenizer, template: Renderer, rendering: int) -> None:
         self._template, self._always_ends = template, rendering == 1
-        self._begin, self._end = tokenizer.decode(tokenizer.begin), tokenizer.decode(tokenizer.end)
+        self._end = tokenizer.decode(tokenizer.end)
 
     def __call__(self, sample: str | Conversation, notes: list[str]) -> list[Part]:
         if isinstance(sample, Conversation):
             return self._template.parts(sample, notes)
-        begin = "" if sample.startswith(self._begin) else self._begin
         end = "" if sample.endswith(self._end) and not self._always_ends else self._end
-        return [(begin + sample + end, True)]
+        return [(sample + end, True)]
 
 
 class _Samples:

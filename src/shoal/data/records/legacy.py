@@ -89,6 +89,8 @@ def _turns(given: list[Any]) -> list[Turn]:
 class SearchedTemplate:
     """The chat template of the tokenizer in `folder`. Answers are found by searching for their text."""
 
+    opening: tuple[int, ...] = ()
+
     def __init__(self, folder: Path, files: bytes) -> None:
         self._folder, self._prefix = folder, FIXED_DATE * (b"strftime_now" in files)
         self.digest = hashlib.sha256(self._prefix.encode() + files).hexdigest()[:16]
