@@ -99,7 +99,7 @@ def _of_conversations(chosen: Conversation, rejected: Conversation, request: Req
     texts += ["".join(text for text, _ in template.parts(each, notes)) for each in (chosen, rejected)]
     for note in dict.fromkeys(notes):
         request.accounting.note(place, note)
-    prompt, better, worse = map(request.tokenizer.encode, texts)
+    prompt, better, worse = ([*template.opening, *request.tokenizer.encode(text)] for text in texts)
     return prompt, better, worse
 
 
