@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import forks
 import miniature
 
 pytestmark = pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
@@ -92,6 +94,13 @@ def test_a_run_takes_its_epochs_and_reports_its_data(shoal: Shoal, job: Path, co
     summary = json.loads(resumed.out.splitlines()[-1])
     assert summary["step"] == 5
     assert summary["data"] == json.loads(shoal("data", job, "--json").out)["data"]
+
+
+@pytest.mark.system
+def test_a_notice_is_printed_once_however_often_the_data_is_loaded(job: Path) -> None:
+    model = f'--set=model={{pretrained="{miniature.write_job(job.resolve().parent / "small").parent / "model"}"}}'
+    done = forks.run([sys.executable, "-m", "shoal", "simulate", str(job), model], cwd=Path.cwd(), timeout=240)
+    assert done.returncode == 0 and done.stderr.count('shoal: data: ignored field "id"') == 1, done.stderr
 
 
 @pytest.mark.system

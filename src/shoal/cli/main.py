@@ -16,6 +16,7 @@ import traceback
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -98,7 +99,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         SystemExit: always, with the exit status.
     """
     reserve_less()
-    warnings.formatwarning = _warning
+    warnings.formatwarning = partial(_warning, set())
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):  # another program may have set up the stream
             if isinstance(stream, io.TextIOWrapper):
@@ -145,9 +146,16 @@ def _run_quietly(arguments: Sequence[str]) -> int:
         return status  # one of typer's usage errors
 
 
-def _warning(message: Warning | str, kind: type[Warning], *where: Any, as_usual: Any = warnings.formatwarning) -> str:
-    """Format a `Notice` as one line, like an error."""
-    return f"shoal: {message}\n" if issubclass(kind, Notice) else as_usual(message, kind, *where)
+def _warning(
+    shown: set[str], message: Warning | str, kind: type[Warning], *where: Any, as_usual: Any = warnings.formatwarning
+) -> str:
+    """Format a `Notice` as one line, like an error, and only once: a command may load its data several times."""
+    if not issubclass(kind, Notice):
+        return as_usual(message, kind, *where)
+    if (line := f"shoal: {message}\n") in shown:
+        return ""
+    shown.add(line)
+    return line
 
 
 def _debug(arguments: Sequence[str]) -> bool:
