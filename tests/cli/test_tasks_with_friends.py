@@ -20,6 +20,7 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.planners import planning
 from shoal.runtime.launch.prepare import prepare
+from shoal.runtime.launch.resources import MEMBER_BYTES
 from task_jobs import CASES, save_model
 
 __all__ = ["machines", "started"]
@@ -73,7 +74,7 @@ def test_a_friend_trains_along(
         )
         alone = planning.plan(jobs.load(file), clusters.local(1))
         assert alone.prediction is not None
-        options += ["--memory", f"{0.8 * alone.prediction.loads[alone.peers[0]].memory_bytes:.0f} B"]
+        options += ["--memory", f"{MEMBER_BYTES + 0.8 * alone.prediction.loads[alone.peers[0]].memory_bytes:.0f} B"]
     started.append(host := a.start("host", "job.toml", "--name", "a", *options))
     started.append(friend := b.start("join", until(host, "invitation")["invitation"], "--name", "b", *options))
     assert len(plan_of(friend, 2)["layers"] if pooled else until(friend, "start")["peers"]) == 2
