@@ -182,7 +182,7 @@ def _classified(model: Any, labels: Sequence[Any], **inputs: Any) -> tuple[Tenso
     return output.loss, float((output.logits.argmax(1) == wanted).float().mean())
 
 
-def _texts(records: Sequence[dict[str, Any]]) -> Callable[[Any, Path], tuple[Tensor, float]]:
+def labelled_oracle(records: Sequence[dict[str, Any]]) -> Callable[[Any, Path], tuple[Tensor, float]]:
     def oracle(model: Any, folder: Path) -> tuple[Tensor, float]:
         words = transformers.AutoTokenizer.from_pretrained(folder / "model")
         words.pad_token = words.pad_token or words.eos_token
@@ -239,9 +239,9 @@ def _preferred(model: Any, folder: Path) -> tuple[Tensor, float]:
 
 
 CASES = {
-    "texts": Case("bert", "classification", _texts(FILMS), FILMS, "data.csv"),
-    "text pairs": Case("bert", "classification", _texts(PAIRS), PAIRS),
-    "texts for a decoder": Case("llama", "classification", _texts(FILMS), FILMS),
+    "texts": Case("bert", "classification", labelled_oracle(FILMS), FILMS, "data.csv"),
+    "text pairs": Case("bert", "classification", labelled_oracle(PAIRS), PAIRS),
+    "texts for a decoder": Case("llama", "classification", labelled_oracle(FILMS), FILMS),
     "images": Case("vit", "image-classification", _images),
     "convolutions": Case("resnet", "image-classification", _images),
     "masked": Case("bert", "masked-lm", _masked, [{"text": film["text"]} for film in FILMS]),

@@ -29,7 +29,7 @@ def train(shoal: Shoal, folder: Path, model: str, keys: dict[str, Any]) -> tuple
     file, run = write_job(folder, common | {"run.threads": 1} | keys), folder / "runs/job/1"
     trained = shoal("train", file, "--workers", 1, "--runs", folder / "runs")
     assert trained.status == 0, trained.err
-    for options in (("--out", folder / "adapter"), ("--out", folder / "merged", "--merge")):
+    for options in (("--out", folder / "adapter", "--no-merge"), ("--out", folder / "merged", "--merge")):
         exported = shoal("export", run, *options)
         assert exported.status == 0, exported.err
     return trained.out, json.loads((run / "summary.json").read_text())

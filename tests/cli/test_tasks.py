@@ -13,7 +13,7 @@ import torch
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.job.stored import load_stored
-from task_jobs import CASES
+from task_jobs import CASES, PAIRS, labelled_oracle, write_records
 
 pytestmark = pytest.mark.system
 
@@ -65,3 +65,22 @@ def test_two_workers_train_what_transformers_trains(
     exported = type(wanted).from_pretrained(tmp_path / "out")
     torch.testing.assert_close(exported.state_dict(), wanted.state_dict(), atol=1e-5, rtol=0)
     assert (exported.config.id2label, exported.config.label2id) == (wanted.config.id2label, wanted.config.label2id)
+
+
+def test_held_out_accuracy_is_the_same_whole_and_in_either_kind_of_stages(
+    shoal: Callable[..., Any], tmp_path: Path
+) -> None:
+    file = CASES["text pairs"].write(tmp_path, data__validation=["held.jsonl"], **SGD)
+    file.write_text(file.read_text().replace("run.steps = 1", "run.epochs = 2"))
+    write_records(tmp_path / "held.jsonl", PAIRS[:5])
+    model: Any = loading.load(jobs.load(file)).model
+    loss, accuracy = labelled_oracle(PAIRS[:5])(model, tmp_path)
+    for keys in (['plan.name="data-parallel"'], ['plan.name="even"'], ['plan.name="even"', 'plan.execution="graph"']):
+        options = [word for key in keys for word in ("--set", key)]
+        ran = shoal("simulate", file, "--workers", 2, "--runs", tmp_path / "runs", "--json", *options)
+        assert ran.status == 0, ran.err
+        reports = [json.loads(line) for line in ran.out.splitlines()]
+        before, after = (report for report in reports if report["kind"] == "eval")
+        assert (before["loss"], before["accuracy"]) == pytest.approx((loss.item(), accuracy), abs=1e-5)
+        assert 0 < accuracy < 1 and reports[-1]["held_out_accuracy"] == after["accuracy"]
+        assert reports[-1]["step"] == 2
