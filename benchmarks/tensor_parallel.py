@@ -1,6 +1,6 @@
 """A two-way tensor-parallel step in Shoal against torch's own `parallelize_module`, on the same model.
 
-    python benchmarks/tensor_parallel.py              # 60 rounds, about two minutes on two idle cores
+    python benchmarks/tensor_parallel.py              # 50 rounds, about two minutes on two idle cores
     python benchmarks/tensor_parallel.py --rounds 20
 
 A Llama-shaped model in float32 with AdamW, one thread per process. Three pairs of processes train it from the same
@@ -43,6 +43,7 @@ from shoal.runtime.worker.setup import assemble
 from shoal.runtime.worlds.fast_links import Site
 from shoal.runtime.worlds.process import run_process
 from shoal.runtime.worlds.rendezvous import Coordinator, keep_store
+from shoal.transport.engines import TCPStore
 
 WIDTH, HEAD, HIDDEN, LAYERS, VOCAB, SEQUENCE = 384, 48, 1024, 4, 256, 128
 BATCH, RATE, WARMUP = 8, 1e-4, 2
@@ -117,7 +118,7 @@ def be_shoal(me: str, plan: Plan, site: Site | None, coordinator: Coordinator, t
 def be_torch(rank: int, coordinator: Coordinator, turn: Connection) -> None:
     torch.set_num_threads(1)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    dist.init_process_group("gloo", store=dist.TCPStore(coordinator.host, coordinator.port), rank=rank, world_size=2)
+    dist.init_process_group("gloo", store=TCPStore(coordinator.host, coordinator.port), rank=rank, world_size=2)
     job = jobs.load(JOB, SETTINGS)
     loaded = loading.load(job)
     model, samples, mesh = loaded.model, loaded.corpus.train, init_device_mesh("cpu", (2,))
@@ -161,14 +162,17 @@ def measure(plan: Plan, rounds: int) -> dict[str, list[Step]]:
                 process.start()
                 theirs.close()
                 stack.callback(process.kill)
+                stack.callback(process.join, 30)
                 pairs.setdefault(name, []).append(ours)
         steps = [{name: take_turn(pair) for name, pair in pairs.items()} for _ in range(WARMUP + rounds)]
+        for end in (end for pair in pairs.values() for end in pair):
+            end.send(False)
     return {name: [step[name] for step in steps[WARMUP:]] for name in pairs}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Two-way tensor parallelism against parallelize_module.")
-    parser.add_argument("--rounds", type=int, default=60)
+    parser.add_argument("--rounds", type=int, default=50)
     rounds = parser.parse_args().rounds
     plan = planning.plan(jobs.load(JOB, SETTINGS), clusters.local(2))
     steps = measure(plan, rounds)
