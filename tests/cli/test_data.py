@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +14,7 @@ import pytest
 
 import forks
 import miniature
+from offline import offline, unavailable
 
 pytestmark = pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
 Shoal = Callable[..., Any]
@@ -94,6 +97,20 @@ def test_a_run_takes_its_epochs_and_reports_its_data(shoal: Shoal, job: Path, co
     summary = json.loads(resumed.out.splitlines()[-1])
     assert summary["step"] == 5
     assert summary["data"] == json.loads(shoal("data", job, "--json").out)["data"]
+
+
+@pytest.mark.system
+def test_a_host_takes_its_epochs_and_reports_its_data(shoal: Shoal, job: Path) -> None:
+    pytest.importorskip("iroh", reason="needs shoal[open]")
+    homes = {f"XDG_{name}_HOME": str(Path(name.lower()).resolve()) for name in ("CONFIG", "STATE")}
+    with offline() as alone:
+        if not alone:
+            unavailable("needs a network namespace")
+        command = [sys.executable, "-m", "shoal", "host", str(job), "--json"]
+        done = subprocess.run(command, env=os.environ | homes, capture_output=True, text=True, timeout=240, check=False)
+    assert done.returncode == 0 and 'data: dropped 1 record: "question" is missing' in done.stderr, done.stderr
+    summary = json.loads(done.stdout.splitlines()[-1])
+    assert (summary["step"], summary["data"]) == (4, json.loads(shoal("data", job, "--json").out)["data"])
 
 
 @pytest.mark.system
