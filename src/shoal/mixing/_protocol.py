@@ -57,6 +57,7 @@ class Traits:
     forgets: bool = False  # its `Block.mixing_state` is reset at every membership change of an elastic run
     weighs: bool = False  # its mean of parameters weights each worker by its samples
     lags: bool = False  # a step's update is completed during the next step, or by `settle`; see `Lagging`
+    federated: bool = False  # a `Federated`: local parameters, optimizer state and buffers never leave a worker
     common: tuple[str, ...] = ()  # keys of `Block.mixing_state` that are equal on all workers under global averaging;
     # a worker that missed a round restarts its parameters from the first of them
 
@@ -73,6 +74,8 @@ class Context:
         local_step: replaces `Block.step`, if given. A user's optimizer steps all buckets at once, so this returns only
             when every bucket has reached its step.
         idle: the peers that get no samples.
+        samples: the size of this worker's training set.
+        steps: the length of the run, if it is known.
     """
 
     world: World
@@ -82,6 +85,8 @@ class Context:
     options: BaseModel
     local_step: LocalStep | None = None
     idle: tuple[Peer, ...] = ()
+    samples: int = 1
+    steps: int | None = None
 
 
 class Mixing(Protocol):

@@ -40,6 +40,7 @@ class MeanValues:
         average_buffers: false if replicas are not meant to agree.
         replicas: the peers that hold the same buffers, including this one; None: all.
         idle: replicas that never compute and so have no running statistics.
+        known: gives a copy of a bucket's values where every worker already has them. The distance is then zero.
     """
 
     def __init__(
@@ -54,10 +55,11 @@ class MeanValues:
         average_buffers: bool,
         replicas: Sequence[Peer] | None = None,
         idle: Sequence[Peer] = (),
+        known: Callable[[Block], Tensor] | None = None,
     ) -> None:
         self._world, self._model, self._blocks = world, model, blocks
         self._replicas = tuple(world.peers if replicas is None else replicas)
-        self._idle = frozenset(idle)
+        self._idle, self._known = frozenset(idle), known
         self.average_parameters, self._average_buffers = average_parameters, average_buffers
         self.parameters = parameters
         self.buffers: dict[str, Tensor] = {}
@@ -95,7 +97,8 @@ class MeanValues:
 
     async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
         work = Work("mean", touched_bytes=2.0 * block.nbytes, lane="serve")
-        mean = await self._world.run(lambda: block.x.detach().clone(), work, timing=block.x)
+        known = self._known
+        mean = await self._world.run(lambda: known(block) if known else block.x.detach().clone(), work, timing=block.x)
         if self.average_parameters:
             await mean_of(self._world, mean, block.owners.peers, Tag("mean", step, block.key), nbytes=block.nbytes)
 
@@ -103,6 +106,8 @@ class MeanValues:
             for name, piece in block.pieces(mean):
                 self.parameters[name].data.copy_(piece)
             distance = norm = 0.0
+            if known:  # the distance would be the size of a private update
+                return distance, norm
             for mine, part in zip(block.x.detach().split(CHUNK), mean.split(CHUNK), strict=True):
                 distance, norm = distance + _square(mine - part), norm + _square(part)
             return distance, norm

@@ -8,6 +8,7 @@ from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
+from shoal.core.privacy.noise import Budget
 from shoal.core.world import World
 from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.folder import RunFolder
@@ -46,6 +47,7 @@ class History:
         since: losses since the last report.
         reporting: losses of a report that is still under way.
         unsaved: a checkpoint was interrupted.
+        budget: its privacy budget, in a run with differential privacy.
         thawed, named: parameters and peers that have been warned about.
     """
 
@@ -61,6 +63,7 @@ class History:
     train_loss: float | None = None
     eval_loss: float | None = None
     checkpoint: str | None = None
+    budget: Budget | None = None
     thawed: set[str] = field(default_factory=set[str])
     named: set[str] = field(default_factory=set[str])
 

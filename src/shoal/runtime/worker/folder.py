@@ -7,6 +7,7 @@ runs/NAME/1/
   spans/PEER.jsonl                      spans of each peer, merged into timeline.json at the end
   checkpoints/step-00000100/            one safetensors file per peer and a manifest, committed atomically
   timeline.json  summary.json
+  privacy/PEER.json                     differential privacy: the budget that each peer has spent
   epochs/0001/                          pooled runs: each epoch's plan and cluster
   replicas/PEER/                        pooled runs: replicated checkpoints (`shoal.runtime.worker.replication`)
 """
@@ -42,6 +43,9 @@ class RunFolder:
 
     def replicas(self, peer: str) -> Path:
         return self.root / "replicas" / peer
+
+    def ledger(self, peer: str) -> Path:
+        return self.root / "privacy" / f"{peer}.json"
 
     def events(self, peer: str) -> Path:
         return self.root / "events" / f"{peer}.jsonl"

@@ -12,6 +12,7 @@ from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Tag, Work, World
 from shoal.job import Job
+from shoal.mixing.federated import Federated
 from shoal.models.lora import Factor, factors
 from shoal.runtime.worker.consensus import mean_of
 from shoal.runtime.worker.setup import Parts, assemble
@@ -25,14 +26,15 @@ class AlternatingPhases:
 
     Args:
         steps: the length of a phase.
+        meets: false if the synchronisation algorithm itself makes all workers equal at the end of each phase.
     """
 
-    def __init__(self, world: World, steps: int) -> None:
-        self._world, self._steps = world, steps
+    def __init__(self, world: World, steps: int, *, meets: bool = True) -> None:
+        self._world, self._steps, self._meets = world, steps, meets
 
     def ends(self, t: int) -> bool:
-        """Whether a phase ends before step `t`."""
-        return t > 0 and t % self._steps == 0
+        """Whether the workers `meet` before step `t`."""
+        return self._meets and t > 0 and t % self._steps == 0
 
     def next(self, t: int) -> int:
         """The first step from `t` on before which a phase ends."""
@@ -83,4 +85,7 @@ def phases_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPh
     if plan.pipelined:
         hint = 'write "frozen-a", or mixing.name = "all-reduce"'
         raise job.error("model.adapt.average", "alternating factors need the whole model on every device", hint=hint)
+    if isinstance(parts.mixing, Federated):  # whole rounds, so that local models are never averaged in the clear
+        period = parts.mixing.options.period
+        return AlternatingPhases(world, -(-adapt.turn // period) * period, meets=False)
     return AlternatingPhases(world, adapt.turn)

@@ -9,6 +9,7 @@ from shoal.core.state import Block, transfer
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, World, only_bytes
 from shoal.errors import BadMessage, UserError
 from shoal.mixing import Traits, mixing_of, traits_of
+from shoal.mixing.federated import Federated
 from shoal.runtime.worker.census import TRANSFER_S
 from shoal.runtime.worker.member_state import MemberState, RecoveryPlan, Transfer
 from shoal.runtime.worker.setup import Parts
@@ -59,7 +60,7 @@ def _tag(world: World, move: Transfer) -> Tag:
 def _told(parts: Parts, move: Transfer) -> Payload:
     if move.block is None:
         assert parts.loaded is not None
-        return transfer.pack(transfer.buffers(parts.loaded.model))
+        return transfer.pack({} if parts.mixing.traits.federated else transfer.buffers(parts.loaded.model))
     return transfer.pack(_state(parts, move))
 
 
@@ -67,6 +68,8 @@ def _state(parts: Parts, move: Transfer) -> transfer.State:
     assert move.block is not None
     block = parts.blocks[move.block]
     traits = _traits(parts, block, move)
+    if isinstance(parts.mixing, Federated):
+        return parts.mixing.public_state(block)
     return transfer.export_state(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
 
 

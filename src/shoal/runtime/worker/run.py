@@ -17,6 +17,7 @@ from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.runtime.worker.chat import Chat
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
+from shoal.runtime.worker.federation import refuse_unfederated_plan
 from shoal.runtime.worker.log_exchange import receive_logs, send_logs
 from shoal.runtime.worker.membership import Fixed, Replicas
 from shoal.runtime.worker.pooling import Pool, is_pooled
@@ -32,6 +33,7 @@ class Run:
         self._history = History(reported_at=world.now())
         kind = Fixed if not world.open else Pool if is_pooled(job) else Replicas
         self._membership = kind(world, job, plan, run_options, self._history)
+        refuse_unfederated_plan(job, plan, pooled=kind is Pool)
         mailbox = run_options.mailbox
         self._chat = None if mailbox is None else Chat(world, job, mailbox, self._membership.leader)
         self._training: Training | None = None

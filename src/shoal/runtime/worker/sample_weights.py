@@ -27,6 +27,8 @@ def step_length(traits: Traits, shares: Mapping[str, int], me: str, island: Mapp
     """
     if traits.replicas_equal or traits.gradients or traits.owns_optimizer or not traits.agrees:
         return 1.0  # one common step, gradients that are already weighted, or independent models
+    if traits.federated:
+        return 1.0  # updates are weighted by the sizes of the training sets
     of = island if traits.islands and island is not None else {}
     samples = Counter[str | int]()
     for worker, share in shares.items():

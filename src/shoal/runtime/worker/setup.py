@@ -111,7 +111,7 @@ def assemble(
         copies=pooled,
         scaling=job.run.precision == "float16",
     )
-    mixing = _mixing(world, job, plan, blocks, gate)
+    mixing = _mixing(world, job, plan, blocks, gate, samples=1 if loaded is None else len(loaded.corpus.train))
     pipeline = Pipeline(
         world,
         job,
@@ -218,7 +218,7 @@ def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
     )
 
 
-def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate) -> Mixing:
+def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate, *, samples: int) -> Mixing:
     """The synchronisation algorithm for all buckets, or one for each parameter group."""
     parts: list[tuple[str, Mixing, Sequence[Block]]] = []
     for sync in plan.sync:
@@ -235,6 +235,8 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate)
             topology=None if sync.topology is None else topology.make(sync.topology),
             options=options or registry.NoOptions(),
             idle=tuple(peer for peer in plan.peers if not plan.route_of(peer).share),
+            samples=samples,
+            steps=job.run.steps,
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)

@@ -19,6 +19,7 @@ from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.codec_check import check_codecs, lossy_activation_codecs
 from shoal.runtime.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
+from shoal.runtime.worker.federation import federation_of
 from shoal.runtime.worker.gathering import gather, parts_of, small
 from shoal.runtime.worker.lora_phases import phases_of
 from shoal.runtime.worker.membership import Membership
@@ -55,6 +56,7 @@ class Training:
         self._distance = (0.0, 0.0)
         self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
         self._phases = phases_of(self._world, job, self._plan, self.parts)
+        self._federation = federation_of(self.parts.mixing, run_options, history)
         self.saver = membership.saver(epoch, self._on_saved, self._on_save_failed)
         self.stopping = membership.stopping(epoch, before)
 
@@ -73,6 +75,9 @@ class Training:
         epoch, done = self._epoch, self._history.done
         if epoch.note:
             self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
+        if self._federation is not None:
+            await self._federation.mixing.enter(done)
+            self._after_round(done)
         if epoch.baseline and done == 0 and (self._job.model.pretrained or self._job.model.weights):
             await self._evaluate(0)  # the baseline
             await self._show_sample(0)
@@ -90,6 +95,7 @@ class Training:
         self._membership.stepping(t)
         await (self.parts.trainer.leave_out(t) if t < self._epoch.begins else self._step(t))
         self._history.done += 1
+        self._after_round(t + 1)
         await self._after_step(t + 1)
 
     async def pause(self, *, save: bool = False) -> None:
@@ -108,7 +114,7 @@ class Training:
         await self.parts.mixing.leave()
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
-        elif self.parts.loaded is not None:
+        if self.parts.loaded is not None and (not stopped or self._exhausted):
             await self._evaluate(done)
         if done > self._history.first or self._epoch.saves_last:
             await self._save(done)
@@ -162,6 +168,17 @@ class Training:
         tally = await self.parts.trainer.step(t)
         self._world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
         self._history.since.add(tally.loss, tally.weight)
+
+    @property
+    def _exhausted(self) -> bool:
+        return self._federation is not None and self._federation.mixing.exhausted
+
+    def _after_round(self, done: int) -> None:
+        """Show the notices of a federated round, and stop if it was the last that the privacy budgets allow."""
+        for text in () if self._federation is None else self._federation.take_notices():
+            self.tell(Report(kind="note", fields={"step": done, "text": text}))
+        if self._exhausted:
+            self.stopping.last_step = done - 1
 
     async def _after_step(self, done: int) -> None:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
@@ -253,6 +270,7 @@ class Training:
         apart, unlike = self._distance, mean.unlike
         agrees = self.parts.mixing.traits.agrees
         loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=not agrees)
+        agrees = agrees and self._federation is None  # distances from the global model are private
 
         def then(rows: list[list[float]]) -> None:
             losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
@@ -285,6 +303,7 @@ class Training:
             await self.parts.mixing.settle()
         if self._mean is None:
             traits, offload = self.parts.mixing.traits, self.parts.offload
+            averages = traits.agrees and self._federation is None
             self._mean = MeanModel(
                 self._world,
                 self.parts.loaded.model,
@@ -292,8 +311,9 @@ class Training:
                 there=None if offload is None else offload.copies(self.parts.loaded.model),
                 in_place=traits.replicas_equal and not traits.asynchronous,
                 begun=self._initial_sizes,
-                average_parameters=traits.agrees and not traits.replicas_equal,
-                average_buffers=traits.agrees,
+                average_parameters=averages and not traits.replicas_equal,
+                average_buffers=averages,
+                known=None if self._federation is None else self._federation.mixing.global_model,
                 replicas=self.parts.replicas,
                 idle=[peer for peer in self.parts.replicas if self._plan.route_of(peer).share == 0],
             )

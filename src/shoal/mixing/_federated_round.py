@@ -1,0 +1,116 @@
+"""The messages of one federated round, between the members and the aggregator, which is the first of them.
+
+1. Every member offers the weight of its update, or none.
+2. The aggregator invites those with an update, unless they are too few. Nothing has been released up to here.
+3. They send their updates, in the clear or by a secure sum.
+4. The aggregator sends every member the result.
+
+Timing-only simulations send no values, so there all sampled members are taken to have an update.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import torch
+
+from shoal.core.decisions import collect, read, to_payload
+from shoal.core.world import Message, Payload, Peer, Tag, World
+from shoal.errors import BadMessage, PeerLost
+
+KIND = "round"
+OFFER, INVITATION, UPDATE, RESULT, MEAN = "offer", "invitation", "update", "result", "mean"
+"""The second element of each message's `Tag.part`."""
+SPENT = -1.0
+"""The offer of a member whose privacy budget is spent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Invitation:
+    """What a member knows after the offers.
+
+    Args:
+        share: its part of the total weight; 0.0 if it is not to send an update.
+        weights: at the aggregator, the invited members' weights.
+        offers, spent: at the aggregator, how many members have an update, and how many have no budget left.
+    """
+
+    share: float
+    weights: Mapping[Peer, float]
+    offers: int = 0
+    spent: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """How a round has ended: with the `mean` of so many `updates`, or without one because they were too few."""
+
+    updates: int
+    spent: int
+    mean: Message | None
+
+
+class Round:
+    """One member's side of the round that ends with step `t`."""
+
+    def __init__(self, world: World, peers: Sequence[Peer], t: int) -> None:
+        self._world, self.peers, self.t = world, peers, t
+        self.aggregator = peers[0]
+        self.aggregates = world.me == self.aggregator
+
+    def tag(self, what: str) -> Tag:
+        return Tag(KIND, self.t, (self._world.members.epoch, what))
+
+    async def offer(self, weight: float, *, fewest: int, sampled: Sequence[Peer]) -> Invitation:
+        """Offer an update of this `weight`; 0.0 for none, or `SPENT`."""
+        world, mine = self._world, torch.tensor([weight], dtype=torch.float64)
+        found = await collect(world, self.peers, self.tag(OFFER), mine)
+        if found is None:
+            if weight <= 0:
+                return Invitation(0.0, {})
+            message = await world.recv(self.tag(INVITATION), source=self.aggregator)
+            share = float(message.one(mine)) if world.numeric else float(len(sampled) >= fewest)
+            if not 0 <= share <= 1:
+                raise BadMessage(self.aggregator, self.t, f"{KIND}: a share of {share:g}")
+            return Invitation(share, {})
+        offered = {peer: float(each) for peer, each in zip(self.peers, found, strict=True)}
+        offered = offered if world.numeric else dict.fromkeys(sampled, 1.0)
+        for peer, each in offered.items():
+            if not math.isfinite(each):
+                raise BadMessage(peer, self.t, f"{KIND}: a weight of {each:g}")
+        weights = {peer: each for peer, each in offered.items() if each > 0}
+        invited, total = weights if len(weights) >= fewest else {}, sum(weights.values())
+        shares = {peer: invited.get(peer, 0.0) / total for peer in weights}
+        for peer in shares:
+            await self._send(peer, INVITATION, to_payload(torch.tensor([shares[peer]], dtype=torch.float64)))
+        return Invitation(shares.get(world.me, 0.0), invited, len(weights), [*offered.values()].count(SPENT))
+
+    async def announce(self, updates: int, spent: int, mean: Payload | None) -> Result:
+        """As the aggregator, send the result to all members."""
+        numbers = to_payload(torch.tensor([updates, spent, mean is not None]))
+
+        async def send(peer: Peer) -> None:
+            await self._send(peer, RESULT, numbers)
+            if mean is not None:
+                await self._send(peer, MEAN, mean)
+
+        for task in [self._world.spawn(send(peer), KIND) for peer in self.peers[1:]]:
+            await task
+        return Result(updates, spent, None if mean is None else Message(self.aggregator, self.tag(MEAN), mean))
+
+    async def result(self, *, fewest: int, sampled: Sequence[Peer]) -> Result:
+        """As any other member, wait for the result."""
+        world = self._world
+        message = await world.recv(self.tag(RESULT), source=self.aggregator)
+        assumed = torch.tensor([len(sampled), 0, len(sampled) >= fewest])
+        updates, spent, follows = (read(message, assumed) if world.numeric else assumed).tolist()
+        return Result(updates, spent, await world.recv(self.tag(MEAN), source=self.aggregator) if follows else None)
+
+    async def _send(self, to: Peer, what: str, body: Payload) -> None:
+        """A member's failure must not keep the message from the others."""
+        if to != self._world.me:
+            with suppress(PeerLost):
+                await self._world.send(to, self.tag(what), body)

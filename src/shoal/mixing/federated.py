@@ -1,0 +1,347 @@
+"""Federated learning: sampled members take local steps, and a server optimizer applies their weighted mean update.
+
+    each round, for i in a sample S    x_i <- theta;  H steps on  loss_i(x) + mu / 2 |x - theta|^2
+                                       delta = sum_S n_i (x_i - theta) / sum_S n_i
+    FedAvg, FedProx (mu > 0)           theta <- theta + eta delta
+    FedAdam                            m <- b1 m + (1 - b1) delta;  v <- b2 v + (1 - b2) delta^2, from tau^2
+                                       theta <- theta + eta m / (sqrt(v) + tau)
+
+theta is the global model and n_i the size of member i's training set. The first member aggregates, and broadcasts
+delta. Every member takes the server's step, so any can take over; a round that a failure interrupts is repeated.
+Evaluation, export and state transfers use theta. Local parameters, optimizer state, buffers and `personal` parameters
+never leave their member. Codecs get error feedback. For `secure` and `privacy`, see docs/reference/privacy.md.
+
+Sources: McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data", AISTATS 2017; Li
+et al., "Federated Optimization in Heterogeneous Networks", MLSys 2020; Reddi et al., "Adaptive Federated Optimization",
+ICLR 2021 (algorithm 2); Arivazhagan et al., "Federated Learning with Personalization Layers", 2019.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal.compress import parse
+from shoal.core.privacy.noise import Budget, clipped, gaussian
+from shoal.core.state import Block, transfer
+from shoal.core.world import Message, Payload, Peer, Work
+from shoal.errors import Diverged
+from shoal.mixing._base import Base, chosen
+from shoal.mixing._encoding import Coded
+from shoal.mixing._federated_options import Options
+from shoal.mixing._federated_round import SPENT, UPDATE, Invitation, Result, Round
+from shoal.mixing._merge import weighted_mean
+from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._shared import Shared
+from shoal.utils.finite import finite
+
+GLOBAL, FIRST_MOMENT, SECOND_MOMENT = "federated.global", "federated.first-moment", "federated.second-moment"
+CLOSED, TRAINED = "federated.closed", "federated.trained"
+"""The number of steps after which the last round ended, and its value when this member last took a local step."""
+RESIDUAL, BROADCAST_RESIDUAL = "federated.residual", "federated.broadcast-residual"
+NOISE_DEVIATIONS = 10
+"""A secure sum of noisy updates has room for this many standard deviations."""
+
+
+class Federated(Base):
+    """Subclasses override `choose_clients`, `weight`, `make_update`, `encode`, `decode`, `aggregate` or `server_step`.
+
+    All but the first two run inside a computation. Their vectors are flat, as `shared` describes. An interrupted round
+    is repeated, so only `server_step` may change stored state directly; the others put it into `pending`.
+    """
+
+    traits = Traits(
+        federated=True,
+        rests=True,
+        vectors=2,
+        reforms=True,
+        common=(GLOBAL, FIRST_MOMENT, SECOND_MOMENT, CLOSED),
+    )
+    kind = Options
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.options = options = chosen(context, self.kind)
+        self.shared = Shared(self.blocks, options.personal)
+        self.peers = self.blocks[0].owners.peers
+        self.pending: dict[str, Tensor] = {}
+        """Vectors that are stored, as by `Shared.write`, when the round has succeeded."""
+        self.budget = options.privacy and Budget(options.privacy.epsilon, options.privacy.delta, None)
+        """This member's privacy budget. The worker replaces it with one that outlasts the epoch."""
+        self.notices: list[str] = []
+        """Messages for this member's user, which the worker removes."""
+        self.exhausted = False
+        """Whether too few members have any privacy budget left, so that the run must end. All members agree."""
+        self._up, self._down = (Coded(self.world, parse(name)) for name in (options.codec, options.broadcast_codec))
+        self._closed: int | None = None
+        self._trained = self._spent = False
+        self._sampled: tuple[int, Sequence[Peer]] = (-1, ())
+
+    # --------------------------------------------------------------------------------------------- overridable steps
+
+    def choose_clients(self, number: int) -> Sequence[Peer]:
+        """The members that train in round `number`, sorted. All members must choose alike."""
+        able = [peer for peer in self.peers if peer not in self.context.idle]
+        if self.options.clients is None:
+            return able
+        order = torch.randperm(len(able), generator=self.world.rng("clients", number))
+        return sorted(able[k] for k in order[: self.options.clients].tolist())
+
+    def weight(self) -> float:
+        """The weight of this member's update. Differential privacy needs equal weights."""
+        return 1.0 if self.options.privacy else float(self.context.samples)
+
+    def make_update(self, t: int) -> Tensor:
+        """This member's update in the round that ends with step `t`, before any clipping and noise."""
+        return self.shared.gather(lambda block: block.x.to(block.g) - block.mixing_state[GLOBAL].to(block.x))
+
+    def encode(self, update: Tensor, t: int) -> Payload:
+        """The message for `update`; not used with secure aggregation."""
+        return self._with_feedback(self._up, RESIDUAL, update, t, 0)
+
+    def decode(self, message: Message) -> Tensor:
+        """The inverse of `encode`, at the aggregator, also for its own update."""
+        return self._up.unpack_from(message, self.shared.like)
+
+    def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
+        """The vector that the aggregator broadcasts; not used with secure aggregation."""
+        return weighted_mean(list(updates.values()), [weights[peer] for peer in updates])
+
+    def server_step(self, model: Tensor, mean: Tensor) -> Tensor:
+        """The next global model. Every member computes it from the broadcast `mean`; `model` may be overwritten."""
+        options, shared = self.options, self.shared
+        if options.server == "sgd":
+            return model.add_(mean, alpha=options.lr)
+        first = shared.read(FIRST_MOMENT).lerp_(mean, 1 - options.server_beta1)
+        second = shared.read(SECOND_MOMENT, options.server_tau**2).lerp_(mean.square(), 1 - options.server_beta2)
+        shared.write(FIRST_MOMENT, first)
+        shared.write(SECOND_MOMENT, second)
+        return model.addcdiv_(first, second.sqrt_().add_(options.server_tau), value=options.lr)
+
+    # ---------------------------------------------------------------------------------------------------- local steps
+
+    async def enter(self, done: int) -> None:
+        """Begin an epoch after `done` steps, and complete a round that a failure has interrupted."""
+        opened = await self.compute("round", partial(self._open, done), 2.0 * self.shared.nbytes, timing=(done, False))
+        self._closed, self._trained = opened
+        await self._check_budget()
+        last_end = done if done == self.context.steps else done - done % self.options.period
+        if self._closed < last_end:
+            await self._close_round(done - 1)
+
+    def _open(self, done: int) -> tuple[int, bool]:
+        closed = self.shared.number(CLOSED)
+        if closed is None:
+            self.shared.write(GLOBAL, self.shared.gather(lambda block: block.x))
+            self.shared.set_number(CLOSED, closed := done)
+        return closed, self.shared.number(TRAINED) == closed
+
+    def clients(self, t: int) -> Sequence[Peer]:
+        """The members that are sampled for step `t`."""
+        if self._sampled[0] != (number := t // self.options.period):
+            self._sampled = number, self.choose_clients(number)
+        return self._sampled[1]
+
+    async def begin(self, t: int) -> int | None:
+        if self._closed is None:
+            await self.enter(t)
+        if self._spent or self.world.me not in self.clients(t):
+            return None
+        if not self._trained:
+            self._trained = True
+            await self.compute("round", partial(self.shared.set_number, TRAINED, self._closed or 0), 0.0)
+        return t
+
+    async def update(self, block: Block, t: int) -> None:
+        if self.options.proximal:
+            await self.compute("proximal", partial(self._add_proximal_gradient, block), 4.0 * block.nbytes)
+        await self.step(block, scale=await self.gate.scale(block, t))
+
+    def _add_proximal_gradient(self, block: Block) -> None:
+        factor = self.options.proximal * block.weight()  # the gradient is yet to be divided by the weight
+        for cut in self.shared.cuts[block]:
+            block.g[cut].add_(block.x[cut] - block.mixing_state[GLOBAL][cut], alpha=factor)
+
+    async def end(self, t: int) -> None:
+        if t == self.awaited(t):
+            await self._close_round(t)
+
+    def merged(self, done: int, peer: Peer) -> int:
+        return done // self.options.period * self.options.period
+
+    def awaited(self, t: int) -> int:
+        last, steps = t + (-t - 1) % self.options.period, self.context.steps
+        return last if steps is None else max(t, min(last, steps - 1))
+
+    def global_model(self, block: Block) -> Tensor:
+        """A copy of `block.x` with the global model's values and this member's personal ones."""
+        return self.shared.with_personal(block, GLOBAL)
+
+    def public_state(self, block: Block) -> transfer.State:
+        """What another member may receive of `block`: the global model and the server optimizer's state."""
+        state = transfer.export_state(block, self.traits.common, equal=False, whole=False)
+        shared, trained = set(self.shared.names), GLOBAL in block.mixing_state
+        return {
+            key: value
+            for key, value in state.items()
+            if key.partition("/")[2] in shared and (key.startswith("mixing") or not trained)
+        }
+
+    # ------------------------------------------------------------------------------------------------ end of a round
+
+    async def _close_round(self, t: int) -> None:
+        options, round_, self.pending = self.options, Round(self.world, self.peers, t), {}
+        weight = SPENT if self._spent else self.weight() if self._trained else 0.0
+        invitation = await round_.offer(weight, fewest=options.fewest, sampled=self.clients(t))
+        secure = options.secure and self.world.numeric
+        # All invited members are now here, so none can be interrupted in its local steps while the others wait for it.
+        with self.world.undisturbed() if secure and (invitation.share or invitation.weights) else nullcontext():
+            update = await self._release(t) if invitation.share else None
+            count, mean = await (self._secure_mean if secure else self._plain_mean)(round_, invitation, update)
+            if round_.aggregates:
+                body = None if mean is None else await self._encode_broadcast(mean, t)
+                result = await round_.announce(count, invitation.spent, body)
+            else:
+                result = await round_.result(fewest=options.fewest, sampled=self.clients(t))
+            await self.compute("round", partial(self._apply, result, t), 8.0 * self.shared.nbytes)
+        self._closed, self._trained = t + 1, False
+        self._report(result, t)
+        if update is not None:
+            await self._check_budget()
+
+    async def _release(self, t: int) -> Tensor:
+        """The update that may leave this member."""
+        work = Work("round", touched_bytes=3.0 * self.shared.nbytes, lane="update", slow=self.budget is not None)
+        return await self.world.run(partial(self._private_update, t), work, timing=self.shared.like)
+
+    def _private_update(self, t: int) -> Tensor:
+        update, privacy = self.make_update(t), self.options.privacy
+        if not finite(update):
+            raise Diverged(f"peer {self.world.me!r} at step {t}: its update is not finite; lower optimizer.lr")
+        if privacy is None or self.budget is None:
+            return update
+        if not self.budget.spend(privacy.noise):
+            raise RuntimeError("an update was offered without any privacy budget")
+        return (clipped(update.cpu(), privacy.clip) + gaussian(update.numel(), self._deviation)).to(update)
+
+    @property
+    def _deviation(self) -> float:
+        """Of this member's noise. In a secure sum, the fewest permitted members together add the full variance."""
+        options, privacy = self.options, self.options.privacy
+        return privacy.noise * privacy.clip / math.sqrt(options.fewest if options.secure else 1) if privacy else 0.0
+
+    async def _plain_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> tuple[int, Any]:
+        """At the aggregator, the number of updates and their mean, which is None if they are too few."""
+        world, shared, tag = self.world, self.shared, round_.tag(UPDATE)
+        messages: dict[Peer, Message] = {}
+        if update is not None:
+            size = self._up.size(shared.numel, shared.dtype)
+            body = await self.compute("round", partial(self.encode, update, tag.step), 3.0 * shared.nbytes, timing=size)
+            messages[world.me] = Message(world.me, tag, body)
+            if not round_.aggregates:
+                await world.send(round_.aggregator, tag, body)
+        if not invitation.weights:
+            return invitation.offers, None
+        messages = {peer: messages.get(peer) or await world.recv(tag, source=peer) for peer in invitation.weights}
+
+        def mean() -> Tensor:
+            return self.aggregate(
+                {peer: self.decode(one) for peer, one in messages.items()}, invitation.weights, tag.step
+            )
+
+        touched = (len(messages) + 1.0) * shared.nbytes
+        return len(messages), await self.compute("round", mean, touched, timing=shared.like)
+
+    async def _secure_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> tuple[int, Any]:
+        """As `_plain_mean`, but no update is ever unmasked."""
+        from shoal.core.privacy.secagg import TooFewClients
+        from shoal.core.privacy.secure_sum import from_integers, secure_sum, to_integers
+
+        options, shared, weights = self.options, self.shared, invitation.weights
+        if update is None and not weights:
+            return invitation.offers, None
+        bound = options.privacy.clip + NOISE_DEVIATIONS * self._deviation if options.privacy else options.secure_bound
+
+        def quantise(update: Tensor) -> Tensor:
+            if (largest := float(update.abs().max())) > bound:
+                self.notices.append(f"an update of {largest:.3g} was clamped to {bound:g}; raise mixing.secure_bound")
+            return to_integers(update, bound, invitation.share)
+
+        vector = None if update is None else await self.compute("round", partial(quantise, update), 4.0 * shared.nbytes)
+        try:
+            found = await secure_sum(
+                self.world,
+                round_.tag(UPDATE),
+                vector,
+                numel=shared.numel,
+                server=round_.aggregator,
+                clients=list(weights),
+                within=options.secure_timeout,
+                fewest=options.fewest,
+            )
+        except TooFewClients:
+            return 0, None
+        if found is None:
+            return 0, None
+        total, contributors = found
+        scale = sum(weights.values()) / sum(weights[peer] for peer in contributors)
+        mean = await self.compute(
+            "round", lambda: from_integers(total, bound).mul_(scale).to(shared.like), 3.0 * shared.nbytes
+        )
+        return len(contributors), mean
+
+    async def _encode_broadcast(self, mean: Tensor, t: int) -> Payload:
+        encode = partial(self._with_feedback, self._down, BROADCAST_RESIDUAL, mean, t, 1)
+        size = self._down.size(self.shared.numel, self.shared.dtype)
+        return await self.compute("round", encode, 3.0 * self.shared.nbytes, timing=size)
+
+    def _with_feedback(self, coded: Coded, key: str, vector: Tensor, t: int, direction: int) -> Payload:
+        block = self.shared.blocks[0]
+        if coded.codec.lossless:
+            return coded.pack_any(block, vector, t, direction)
+        self.pending[key] = torch.empty_like(vector)
+        return coded.pack_with_error(block, vector, self.shared.read(key), self.pending[key], t, direction)
+
+    def _apply(self, result: Result, t: int) -> None:
+        """End the round for all buckets in one computation, which a failure cannot interrupt."""
+        shared = self.shared
+        if result.mean is not None:
+            mean = self._down.unpack_from(result.mean, shared.like)
+            shared.write(GLOBAL, self.server_step(shared.read(GLOBAL), mean))
+            for key, vector in self.pending.items():
+                shared.write(key, vector)
+        self.pending = {}
+        shared.set_number(CLOSED, t + 1)
+        for block in self.blocks:
+            block.step(self.global_model(block), 0.0)
+            block.met += 1
+            if self.options.state == "reset":
+                block.forget()
+
+    def _report(self, result: Result, t: int) -> None:
+        fewest, members = self.options.fewest, len(self.peers)
+        self.world.event("round", step=t, updates=result.updates, skipped=result.mean is None)
+        self.exhausted = result.spent > 0 and members - len(self.context.idle) - result.spent < fewest
+        if self.exhausted:
+            self.notices.append(f"the run ends: {result.spent} of {members} members have spent their privacy budget")
+        elif result.mean is None:
+            number = t // self.options.period + 1
+            self.notices.append(f"round {number} is skipped: it needs the updates of at least {fewest} members")
+
+    async def _check_budget(self) -> None:
+        if self.budget is not None and self.options.privacy is not None:
+            allows = partial(self.budget.allows, self.options.privacy.noise)
+            self._spent = not await self.world.run(allows, Work("budget", lane="update", slow=True), timing=True)
+
+
+def rhythm(options: Options) -> tuple[int, int]:
+    return 0, options.period
+
+
+strategy = Federated
