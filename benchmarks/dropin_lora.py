@@ -18,11 +18,11 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import datasets
+import datasets  # type: ignore[import-not-found]  # comes with trl
 import peft
 import torch
 import transformers
-import trl
+from trl import SFTConfig, SFTTrainer  # type: ignore[import-not-found]  # not a dependency
 
 from shoal.integrations.hugging_face import decentralized
 from shoal.runtime.worlds.rendezvous import keep_store
@@ -40,11 +40,11 @@ def train(rank: int, row: str, steps: int, folder: str, environment: dict[str, s
     transformers.logging.disable_progress_bar()
     datasets.disable_progress_bars()
     texts = [f"The square of {k} is {k * k}, and its cube is {k**3}. " * 3 for k in range(WORKERS * steps)]
-    options = trl.SFTConfig(
+    options = SFTConfig(
         folder, per_device_train_batch_size=1, max_steps=steps, max_length=LENGTH, save_steps=2, use_cpu=True,
         bf16=False, gradient_checkpointing=False, logging_strategy="no", report_to=[], disable_tqdm=True,
     )  # fmt: skip
-    kind: Any = trl.SFTTrainer if row == "ddp" else decentralized(trl.SFTTrainer, mixing=row)
+    kind: Any = SFTTrainer if row == "ddp" else decentralized(SFTTrainer, mixing=row)
     trainer = kind(
         model=transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32),
         args=options,

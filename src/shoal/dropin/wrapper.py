@@ -161,17 +161,10 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
     # ------------------------------------------------------------------------------------------- as a module
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        self._begin_forward(torch.is_grad_enabled())
+        _begin_forward(self._replica, training=self.module.training, with_gradients=torch.is_grad_enabled())
         if self._input_device is not None:
             args, kwargs = ddp_interface.to_device((args, kwargs), self._input_device)
         return self.module(*args, **kwargs)
-
-    @torch.compiler.disable
-    def _begin_forward(self, with_gradients: bool) -> None:
-        if not self.module.training:
-            self._replica.begin_evaluation()
-        elif with_gradients:
-            self._replica.begin_pass()
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -390,6 +383,16 @@ _NOT_IGNORED = (
     "the parameters and buffers that this model tells DDP to ignore are synchronised like all others: to keep them "
     "per process, move them into a module that is not wrapped, with an optimizer of its own"
 )
+
+
+def _notify(replica: Replica, *, training: bool, with_gradients: bool) -> None:
+    if not training:
+        replica.begin_evaluation()
+    elif with_gradients:
+        replica.begin_pass()
+
+
+_begin_forward: Any = torch.compiler.disable(_notify)  # it must run in every call of a compiled wrapper
 
 
 def replica_of(wrapped: DecentralizedDataParallel) -> Replica:
