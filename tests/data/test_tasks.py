@@ -222,6 +222,7 @@ def test_broken_and_stray_files_are_counted(read: Read, tmp_path: Path) -> None:
         (pets / name).write_bytes(first.read_bytes())
     for name in ("across/empty.png", "across/notes.txt"):
         (pets / name).touch()
+    (pets / "upright/0.png").rename(pets / os.fsdecode(b"upright/caf\xe9.png"))
     os.mkfifo(pets / "across/pipe.png")
     (pets / "across/loop").symlink_to(pets)
     found = read("vit").accounting

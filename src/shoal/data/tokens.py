@@ -126,5 +126,5 @@ def key_of(files: Sequence[Path], *parts: object) -> str:
     h = hashlib.sha256(repr(parts).encode())
     for file in files:
         stat = file.stat()
-        h.update(f"\0{file}\0{stat.st_size}\0{stat.st_mtime_ns}".encode())
+        h.update(f"\0{file}\0{stat.st_size}\0{stat.st_mtime_ns}".encode(errors="surrogateescape"))
     return h.hexdigest()[:24]

@@ -53,7 +53,7 @@ def find_images(
         for root in (root for pattern in patterns for root in _matches(pattern, base, key)):
             for path, label, split in _classified(root):
                 name = path.relative_to(root.parent.parent if path == root else root.parent).as_posix()
-                found[path] = name, label, "named" if key == "data.validation" else split
+                found[path] = _as_text(name), _as_text(label), "named" if key == "data.validation" else split
     wanted = ("train", "named", *["validation"] * (validates and not validation))
     made = list[ImageFile]()
     for path, (name, label, split) in found.items():
@@ -64,7 +64,6 @@ def find_images(
         elif split not in wanted:
             accounting.skip(name, f"the {split} split")
         else:
-            label = unicodedata.normalize("NFC", os.fsencode(label).decode(errors="replace"))
             made.append(ImageFile(path=path, name=name, label=label, validation=split != "train"))
     return sorted(made, key=lambda file: file.validation)
 
@@ -101,6 +100,11 @@ def _walk(root: Path) -> Iterator[Path]:
         seen.add(real)
         subfolders.sort()
         yield from (Path(folder, name) for name in sorted(names))
+
+
+def _as_text(name: str) -> str:
+    """A file's name may be invalid UTF-8, and macOS stores accents as separate characters."""
+    return unicodedata.normalize("NFC", os.fsencode(name).decode(errors="replace"))
 
 
 def _split(folder: str) -> str:
