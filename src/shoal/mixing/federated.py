@@ -22,7 +22,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from importlib import import_module
 
 import torch
 from torch import Tensor
@@ -47,6 +47,8 @@ CLOSED, TRAINED = "federated.closed", "federated.trained"
 RESIDUAL, BROADCAST_RESIDUAL = "federated.residual", "federated.broadcast-residual"
 NOISE_DEVIATIONS = 10
 """A secure sum of noisy updates has room for this many standard deviations."""
+Aggregate = tuple[int, Tensor | None]
+"""The number of updates and their mean, which is None if they are too few and at all members but the aggregator."""
 
 
 class Federated(Base):
@@ -75,7 +77,8 @@ class Federated(Base):
         self.budget = options.privacy and Budget(options.privacy.epsilon, options.privacy.delta, None)
         """This member's privacy budget. The worker replaces it with one that outlasts the epoch."""
         self.notices: list[str] = []
-        """Messages for this member's user, which the worker removes."""
+        self.warnings: list[str] = []
+        """Messages for the user, about the run and about this member alone. The worker removes them."""
         self.exhausted = False
         """Whether too few members have any privacy budget left, so that the run must end. All members agree."""
         self._up, self._down = (Coded(self.world, parse(name)) for name in (options.codec, options.broadcast_codec))
@@ -128,14 +131,16 @@ class Federated(Base):
 
     async def enter(self, done: int) -> None:
         """Begin an epoch after `done` steps, and complete a round that a failure has interrupted."""
-        opened = await self.compute("round", partial(self._open, done), 2.0 * self.shared.nbytes, timing=(done, False))
-        self._closed, self._trained = opened
+        work = Work("round", touched_bytes=2.0 * self.shared.nbytes, lane="update", slow=self.options.secure)
+        self._closed, self._trained = await self.world.run(partial(self._open, done), work, timing=(done, False))
         await self._check_budget()
         last_end = done if done == self.context.steps else done - done % self.options.period
         if self._closed < last_end:
             await self._close_round(done - 1)
 
     def _open(self, done: int) -> tuple[int, bool]:
+        if self.options.secure:
+            import_module("shoal.core.privacy.secure_sum")  # reports a missing library before the first round
         closed = self.shared.number(CLOSED)
         if closed is None:
             self.shared.write(GLOBAL, self.shared.gather(lambda block: block.x))
@@ -236,8 +241,8 @@ class Federated(Base):
         options, privacy = self.options, self.options.privacy
         return privacy.noise * privacy.clip / math.sqrt(options.fewest if options.secure else 1) if privacy else 0.0
 
-    async def _plain_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> tuple[int, Any]:
-        """At the aggregator, the number of updates and their mean, which is None if they are too few."""
+    async def _plain_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> Aggregate:
+        """Send `update`, if there is one, and as the aggregator receive and combine all."""
         world, shared, tag = self.world, self.shared, round_.tag(UPDATE)
         messages: dict[Peer, Message] = {}
         if update is not None:
@@ -258,7 +263,7 @@ class Federated(Base):
         touched = (len(messages) + 1.0) * shared.nbytes
         return len(messages), await self.compute("round", mean, touched, timing=shared.like)
 
-    async def _secure_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> tuple[int, Any]:
+    async def _secure_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> Aggregate:
         """As `_plain_mean`, but no update is ever unmasked."""
         from shoal.core.privacy.secagg import TooFewClients
         from shoal.core.privacy.secure_sum import from_integers, secure_sum, to_integers
@@ -269,8 +274,10 @@ class Federated(Base):
         bound = options.privacy.clip + NOISE_DEVIATIONS * self._deviation if options.privacy else options.secure_bound
 
         def quantise(update: Tensor) -> Tensor:
-            if (largest := float(update.abs().max())) > bound:
-                self.notices.append(f"an update of {largest:.3g} was clamped to {bound:g}; raise mixing.secure_bound")
+            if float(update.abs().max()) > bound:
+                self.warnings.append(
+                    f"the update of {self.world.me} is clamped to ±{bound:g}; raise mixing.secure_bound"
+                )
             return to_integers(update, bound, invitation.share)
 
         vector = None if update is None else await self.compute("round", partial(quantise, update), 4.0 * shared.nbytes)

@@ -23,7 +23,7 @@ from shoal.runtime.worker import Report
 from shoal.utils.text import SAMPLE_NAMES, baselines, clock, count, nats, plural, size, to_json
 from shoal.utils.units import show_seconds
 
-UNPRINTED = ("sample", "done", "members", "refused")
+UNPRINTED = ("sample", "done", "members", "refused", "privacy")
 """Reports that may print no line."""
 SERVING = "ready for `shoal chat` until Ctrl-C"
 
@@ -78,6 +78,10 @@ class Progress:
     """Samples that both sides of a network partition trained on."""
     refused: dict[str, str] = field(default_factory=dict)
     """Worker whose contributions were rejected → the first worker that reported it."""
+    privacy: Mapping[str, Any] | None = None
+    """The last report on the privacy budget."""
+    privacy_shown: bool = False
+    """Whether there was one before it. Only the first gets a line of its own."""
     _timed_from: tuple[int, float] | None = field(default=None, init=False)
     """Step and wall-clock time of the first step report since the start or the last membership change."""
 
@@ -123,6 +127,10 @@ class Progress:
                 self.steps, self.waiting = fields["steps"], fields["text"]
             case "refused":
                 self.refused.setdefault(fields["source"], fields["by"])
+            case "privacy":
+                self.privacy_shown = self.privacy is not None
+                most = max(fields["epsilon"], self.privacy["epsilon"] if self.privacy else 0.0)  # members may leave
+                self.privacy = {key: value for key, value in fields.items() if key != "step"} | {"epsilon": most}
             case "serving":
                 self.waiting = SERVING
             case "stopping" | "compression" | "drifting" | "untrained" | "note" | "unsaved":
@@ -245,6 +253,8 @@ class Live(Plain):
             shares = ["–" if share is None else f"{share:.1%}" for share in (p.accuracy, p.held_out_accuracy)]
             figures.add_row(accuracy_name(p.task), Text(shares[0], style="bold"), "held-out", shares[1])
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
+        if p.privacy:
+            figures.add_row("privacy", epsilon_text(p.privacy))
         return Group(head, figures)
 
 
@@ -258,6 +268,11 @@ def display(progress: Progress, *, as_json: bool = False, console: Console | Non
 
 def accuracy_name(task: str) -> str:
     return "reward accuracy" if task == "dpo" else "accuracy"
+
+
+def epsilon_text(privacy: Mapping[str, Any]) -> str:
+    """The largest ε of any member, from a report on the privacy budget."""
+    return f"ε {privacy['epsilon']:.3g} of {privacy['limit']:g}"
 
 
 def _accuracy(share: float | None, task: str) -> str:
@@ -286,7 +301,15 @@ def _line(report: Report, p: Progress) -> str:
             left = f"  {clock(p.time_left)} left" if p.time_left is not None else ""
             moved = f"sent {size(p.sent_bytes)}  received {size(p.received_bytes)}"
             loss = f"loss {nats(p.loss)}{_accuracy(p.accuracy, p.task)}  " if p.loss is not None else ""
+            moved += f"  {epsilon_text(p.privacy)}" if p.privacy else ""
             return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}"
+        case "privacy":
+            allowed = f"this member can take part in {plural(fields['rounds_left'], 'round')}"
+            return (
+                ""
+                if p.privacy_shown
+                else f"privacy budget: {epsilon_text(fields)} spent at δ {fields['delta']:g}; {allowed}"
+            )
         case "eval":
             more = f"  ({p.reference})" if p.reference else ""
             more += _accuracy(p.held_out_accuracy, p.task)

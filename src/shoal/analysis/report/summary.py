@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
-from shoal.analysis.report.progress import Progress
+from shoal.analysis.report.progress import Progress, epsilon_text
 from shoal.data.accounting import Accounting
 from shoal.runtime.launch.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
@@ -38,6 +38,7 @@ class Summary:
         again: samples that were lost with a failed worker and drawn again.
         twice: samples that both sides of a network partition trained on.
         held_out_before, sample_before: from a pretrained model, before the first step. Samples begin with `prompt`.
+        privacy: with differential privacy, the fields of the last report on the budget.
         task: for classifiers and DPO, losses are per sample, and there are accuracies from 0 to 1.
     """
 
@@ -76,6 +77,7 @@ class Summary:
     held_out_accuracy: float | None = None
     samples_per_s: float | None = None
     memory_above_plan: Excess = field(default_factory=dict)
+    privacy: Mapping[str, Any] | None = None
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -128,6 +130,13 @@ class Summary:
         counts = {"drawn again after a failure": self.again, "trained twice during a network partition": self.twice}
         if text := ", ".join(f"{number:,} {what}" for what, number in counts.items() if number):
             rows += [("samples", text)]
+        if self.privacy:
+            rows += [
+                (
+                    "privacy",
+                    f"{epsilon_text(self.privacy)} at δ {self.privacy['delta']:g}, the most that any member spent",
+                )
+            ]
         return rows
 
     def _samples(self) -> list[tuple[str, str]]:
@@ -238,8 +247,13 @@ def summarize(
         data=progress.data,
         digests={e.peer: e.digest for e in ends},
         failures=tuple(failures),
+        privacy=progress.privacy,
         next=(
-            _next_open(status, folder, world, command, progress.steps, kept, alone=len(progress.peers) <= len(ends))
+            (f"shoal export {shlex.quote(str(folder.root))}",)
+            if progress.privacy and progress.privacy["exhausted"]
+            else _next_open(
+                status, folder, world, command, progress.steps, kept, alone=len(progress.peers) <= len(ends)
+            )
             if world in ("open", "joined")
             else _next(status, folder, world, command, progress.steps, kept)
         ),

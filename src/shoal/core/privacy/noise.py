@@ -12,7 +12,9 @@ from __future__ import annotations
 import json
 import math
 import secrets
+from bisect import bisect_left
 from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
@@ -90,6 +92,14 @@ class Budget:
         """Whether another release, with noise of `multiplier` times the clipping norm, stays within the limit."""
         return epsilon(self._releases + Counter([multiplier]), self.delta) <= self.limit
 
+    def releases_left(self, multiplier: float, most: int) -> int:
+        """How many more releases the limit allows, up to `most`."""
+
+        def exceeds(count: int) -> bool:
+            return epsilon(self._releases + Counter({multiplier: count}), self.delta) > self.limit
+
+        return bisect_left(range(1, most + 1), True, key=exceeds)
+
     def spend(self, multiplier: float) -> bool:
         """Record a release if the budget allows it, and return whether it does.
 
@@ -108,6 +118,18 @@ class Budget:
                 problem = f"the privacy budget cannot be recorded: {error.strerror}"
                 raise UserError(problem, file=str(self._ledger), hint="free disk space, and resume") from error
         return True
+
+
+def inherit(ledger: Path, earlier: Iterable[Path]) -> None:
+    """Continue `ledger` from the longest of the `earlier` ledgers of the same client, unless it is longer itself.
+
+    Raises:
+        UserError: one of them cannot be read.
+    """
+    longest = max([ledger, *earlier], key=lambda path: _read(path).total())
+    if longest != ledger:
+        ledger.parent.mkdir(parents=True, exist_ok=True)
+        write_whole(ledger, longest.read_text(), durable=True)
 
 
 def _read(ledger: Path) -> Counter[float]:

@@ -135,7 +135,8 @@ class Saver:
         if same_way and same_devices and mine == merge.names_of(shard.tensors):
             snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
             return
-        tensors, scalars = merge.merged(found, mine)
+        global_model = ("mixing", "mixing-number") if self._mixing.traits.federated else ()
+        tensors, scalars = merge.merged(found, mine, fields=(*merge.KEPT, *global_model))
         snapshot.restore(self._model, self._blocks, tensors, scalars)
         self._world.event("merged", step=step, shards=len(found.shards))
 

@@ -48,6 +48,7 @@ class History:
         reporting: losses of a report that is still under way.
         unsaved: a checkpoint was interrupted.
         budget: its privacy budget, in a run with differential privacy.
+        exhausted: too few members have any budget left, so the run is over.
         thawed, named: parameters and peers that have been warned about.
     """
 
@@ -64,6 +65,7 @@ class History:
     eval_loss: float | None = None
     checkpoint: str | None = None
     budget: Budget | None = None
+    exhausted: bool = False
     thawed: set[str] = field(default_factory=set[str])
     named: set[str] = field(default_factory=set[str])
 

@@ -1,14 +1,15 @@
 """Exports a trained model, with each parameter averaged over the workers that hold it.
 
 Only a checkpoint is read, so export works after the run and for any plan: replicas are averaged and pipeline stages are
-joined. As in evaluation, floating-point buffers are averaged and counters take their maximum.
+joined. As in evaluation, floating-point buffers are averaged and counters take their maximum. A federated
+run exports its global model.
 One tensor is in memory at a time, and an adapter is written without reading the base model.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,8 @@ from shoal.core.world import Peer
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.mixing import traits_of
+from shoal.mixing._shared import is_personal
+from shoal.mixing.federated import GLOBAL, Options
 from shoal.models import hugging_face, local, partial, saving, weight_files
 from shoal.runtime.worker import export_files
 from shoal.runtime.worker.checkpointing import refuse_other_base
@@ -75,6 +78,9 @@ def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
         name = part.mixing.name
         if not traits_of(name, part.options.get("mixing")).agrees:
             problem = f"with mixing {name!r} each worker trains a model of its own, so their mean is meaningless"
+            raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
+        if isinstance(options := part.options.get("mixing"), Options) and options.personal:
+            problem = "each member has personal parameters, so their mean is meaningless"
             raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
     return peers
 
@@ -162,6 +168,8 @@ def trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> LoadedJob:
         loaded, adapt = loading.unloaded(job, weights=False), job.model.adapt
     refuse_other_base(found.meta, loaded.frozen, job)
     model, saved = loaded.model, merge.model_placeholders(found, peers)
+    if isinstance(options := job.options.get("mixing"), Options):
+        saved |= _global_model(checkpoint.shard_file(found, peers[0]), saved, options.personal)
     keys = {p: f"{snapshot.MODEL}/{name}" for name, p in model.named_parameters() if adapt.name == "none"}
     lazy = {p: saved[key] for p, key in keys.items() if key in saved and _alike(p, saved[key])}
     unread = {*lazy.values()}
@@ -172,6 +180,18 @@ def trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> LoadedJob:
     unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
     snapshot.restore(model, (), unused | tensors, {})
     return loaded
+
+
+def _global_model(shard: Path, local: Mapping[str, Tensor], personal: Sequence[str]) -> dict[str, nn.Parameter]:
+    """Placeholders for the shared parameters of a federated run, in place of the `local` ones."""
+    stored, found = weight_files.index(shard), {}
+    for key, like in local.items():
+        name = key.partition("/")[2]
+        if (tensor := stored.get(f"mixing.{GLOBAL}/{name}")) is not None and not is_personal(name, personal):
+            found[key] = placeholders.placeholder(
+                like.shape, like.dtype, lambda t=tensor, to=like.dtype: t.read().to(to)
+            )
+    return found
 
 
 def _is_unread(parameter: Tensor) -> bool:

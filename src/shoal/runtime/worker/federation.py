@@ -1,36 +1,89 @@
-"""What a worker adds to `shoal.mixing.federated`: a privacy budget that outlasts epochs and runs, and notices."""
+"""What a worker adds to `shoal.mixing.federated`: a privacy budget that outlasts epochs and runs, and reports."""
 
 from __future__ import annotations
 
+import glob
+from collections.abc import Callable
+
 from shoal.core.plan import Plan
-from shoal.core.privacy.noise import Budget
+from shoal.core.privacy.noise import Budget, inherit
+from shoal.core.world import Peer, Work
 from shoal.job import Job
 from shoal.mixing import Mixing, traits_of
 from shoal.mixing.federated import Federated
 from shoal.runtime.worker.epoch import History, RunOptions
+from shoal.runtime.worker.folder import RunFolder
+from shoal.runtime.worker.meter import Meter
+from shoal.runtime.worker.reporting import Report
+from shoal.runtime.worker.stopping import Stopping
 
 
 class Federation:
     """The federated algorithm of one epoch.
 
+    Args:
+        tell: shows a report that all members make alike.
+
     Raises:
         UserError: the ledger of the privacy budget cannot be read.
     """
 
-    def __init__(self, mixing: Federated, run_options: RunOptions, history: History) -> None:
-        self.mixing = mixing
-        privacy, folder, world = mixing.options.privacy, run_options.folder, mixing.world
+    def __init__(
+        self, mixing: Federated, run_options: RunOptions, history: History, meter: Meter, tell: Callable[[Report], None]
+    ) -> None:
+        self.mixing, self._history, self._meter = mixing, history, meter
+        self._tell, self._warn = tell, run_options.tell
+        privacy, folder = mixing.options.privacy, run_options.folder
         if privacy is not None and history.budget is None:
-            history.budget = Budget(privacy.epsilon, privacy.delta, folder and folder.ledger(world.me))
+            history.budget = Budget(privacy.epsilon, privacy.delta, folder and folder.ledger(mixing.world.me))
         mixing.budget = history.budget
 
-    def take_notices(self) -> list[str]:
-        notices, self.mixing.notices = self.mixing.notices, []
-        return notices
+    async def enter(self, done: int, stopping: Stopping) -> None:
+        await self.mixing.enter(done)
+        await self._report(done, stopping)
+
+    async def after_step(self, done: int, stopping: Stopping) -> None:
+        if self.mixing.awaited(done - 1) == done - 1:
+            await self._report(done, stopping)
+
+    async def _report(self, done: int, stopping: Stopping) -> None:
+        """Show what the last round has brought, and end the run if the privacy budgets allow no other."""
+        mixing = self.mixing
+        for texts, show in ((mixing.notices, self._tell), (mixing.warnings, self._warn)):
+            while texts:
+                show(Report(kind="note", fields={"step": done, "text": texts.pop(0)}))
+        self._history.exhausted = mixing.exhausted
+        if mixing.exhausted:
+            stopping.last_step = done - 1
+        budget, privacy, period = mixing.budget, mixing.options.privacy, mixing.options.period
+        if budget is None or privacy is None or not mixing.world.numeric:
+            return
+        steps = mixing.context.steps or done
+        rounds = 0 if done == steps else -(-steps // period) - done // period
+        work = Work("budget", lane="update", slow=True)
+        own, left = await mixing.world.run(lambda: (budget.spent, budget.releases_left(privacy.noise, rounds)), work)
+        fields = {"own": own, "limit": budget.limit, "delta": budget.delta, "rounds_left": left}
+        fields["exhausted"] = mixing.exhausted
+
+        def then(rows: list[list[float]]) -> None:
+            self._tell(Report(kind="privacy", fields={"step": done, "epsilon": max(rows)[0], **fields}))
+
+        self._meter.gather("privacy", done, [own], then)
 
 
-def federation_of(mixing: Mixing, run_options: RunOptions, history: History) -> Federation | None:
-    return Federation(mixing, run_options, history) if isinstance(mixing, Federated) else None
+def federation_of(
+    mixing: Mixing, run_options: RunOptions, history: History, meter: Meter, tell: Callable[[Report], None]
+) -> Federation | None:
+    return Federation(mixing, run_options, history, meter, tell) if isinstance(mixing, Federated) else None
+
+
+def inherit_ledger(folder: RunFolder, peer: Peer) -> None:
+    """Keep the spent budget of a member that returns to a hosted run under another name, or in a new run folder.
+
+    Its name ends with a key that depends only on its machine and the run.
+    """
+    ledger, key = folder.ledger(peer), glob.escape(peer.rpartition("-")[2])
+    inherit(ledger, sorted(folder.root.resolve().parents[1].glob(f"*/*/{ledger.parent.name}/*-{key}.json")))
 
 
 def refuse_unfederated_plan(job: Job, plan: Plan, *, pooled: bool) -> None:

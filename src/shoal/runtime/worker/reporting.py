@@ -21,6 +21,7 @@ Kind = Literal[
     "waiting",
     "serving",
     "sample",
+    "privacy",
     "note",
     "done",
 ]
@@ -55,6 +56,8 @@ class Report:
     waiting       step, steps, text (why this member of a pooled run does not train yet)
     serving       step (the workers have finished, and answer prompts until they are stopped)
     sample        step, prompt, text (the prompt and what the model wrote after it)
+    privacy       step, epsilon (the most that any member has spent), own (this member's), limit, delta, rounds_left
+                  (that this member's budget allows, up to the run's end), exhausted (the run ends for lack of budget)
     note          step, text
     done          step, seconds, loss
     ============  ===================================================================================

@@ -211,7 +211,7 @@ class Run:
         outcome = Outcome(
             peer=world.me,
             step=history.done,
-            stopped=history.done < self._job.run.steps,
+            stopped=history.done < self._job.run.steps and not history.exhausted,
             train_loss=history.train_loss,
             eval_loss=history.eval_loss,
             digest=digest,

@@ -56,7 +56,7 @@ class Training:
         self._distance = (0.0, 0.0)
         self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
         self._phases = phases_of(self._world, job, self._plan, self.parts)
-        self._federation = federation_of(self.parts.mixing, run_options, history)
+        self._federation = federation_of(self.parts.mixing, run_options, history, self._meter, self.tell)
         self.saver = membership.saver(epoch, self._on_saved, self._on_save_failed)
         self.stopping = membership.stopping(epoch, before)
 
@@ -76,8 +76,7 @@ class Training:
         if epoch.note:
             self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
         if self._federation is not None:
-            await self._federation.mixing.enter(done)
-            self._after_round(done)
+            await self._federation.enter(done, self.stopping)
         if epoch.baseline and done == 0 and (self._job.model.pretrained or self._job.model.weights):
             await self._evaluate(0)  # the baseline
             await self._show_sample(0)
@@ -95,7 +94,8 @@ class Training:
         self._membership.stepping(t)
         await (self.parts.trainer.leave_out(t) if t < self._epoch.begins else self._step(t))
         self._history.done += 1
-        self._after_round(t + 1)
+        if self._federation is not None:
+            await self._federation.after_step(t + 1, self.stopping)
         await self._after_step(t + 1)
 
     async def pause(self, *, save: bool = False) -> None:
@@ -108,13 +108,13 @@ class Training:
     async def end(self) -> None:
         """The run is over, or stopped: evaluate, save, and leave nothing in flight."""
         done = self._history.done
-        stopped = done < self._job.run.steps
+        stopped = done < self._job.run.steps and not self._history.exhausted
         if not stopped and self._world.open:
             await self.parts.trainer.complete(done)
         await self.parts.mixing.leave()
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
-        if self.parts.loaded is not None and (not stopped or self._exhausted):
+        elif self.parts.loaded is not None:
             await self._evaluate(done)
         if done > self._history.first or self._epoch.saves_last:
             await self._save(done)
@@ -168,17 +168,6 @@ class Training:
         tally = await self.parts.trainer.step(t)
         self._world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
         self._history.since.add(tally.loss, tally.weight)
-
-    @property
-    def _exhausted(self) -> bool:
-        return self._federation is not None and self._federation.mixing.exhausted
-
-    def _after_round(self, done: int) -> None:
-        """Show the notices of a federated round, and stop if it was the last that the privacy budgets allow."""
-        for text in () if self._federation is None else self._federation.take_notices():
-            self.tell(Report(kind="note", fields={"step": done, "text": text}))
-        if self._exhausted:
-            self.stopping.last_step = done - 1
 
     async def _after_step(self, done: int) -> None:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
