@@ -138,10 +138,10 @@ def suggest(prepared: Prepared, *, silent: bool) -> Prepared:
 
 
 def settled(job: Job, cluster: Cluster, *, tell: Tell) -> Job:
-    """Resolve an "auto" algorithm or bucket size with `shoal.analysis.predict.settle`, imported only if needed."""
+    """Resolve a policy and the "auto" settings with `shoal.analysis.predict.settle`, imported only if needed."""
     from shoal.job import AUTO
 
-    if AUTO not in (job.mixing.name, job.mixing.bucket):
+    if AUTO not in (job.mixing.name, job.mixing.bucket) and not job.mixing.undecided:
         return job
     from shoal.analysis.predict import settle
 

@@ -68,6 +68,7 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
 
     A strategy's name is taken together with its options. A value that conflicts with `job` is skipped.
     """
+    job = _with_choices(job, stored)
     for key in (*KEPT, *(KEPT_OPEN if open else ())):
         path, unset = tuple(key.split(".")), (None, AUTO) if key in KEPT_OPEN else (None,)
         if job.source.value(path) not in unset or stored.source.value(path) is None:
@@ -79,6 +80,17 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
         with suppress(UserError):
             job = from_source(replace(_with(job.source, values), flags=origins))
     return job
+
+
+def _with_choices(job: Job, stored: Job) -> Job:
+    """`job` with what the searches that it asks for found for the `stored` job; another search might differ."""
+    values: dict[tuple[str, ...], Any] = {}
+    if job.mixing.undecided and stored.mixing.policy == job.mixing.policy:
+        values = {("mixing", key): value for key, value in stored.source.value(("mixing",)).items()}
+    if job.source.value(("mixing", "bucket")) not in (None, AUTO):
+        values.pop(("mixing", "bucket"), None)
+    origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}
+    return from_source(replace(_with(job.source, values), flags=origins)) if values else job
 
 
 def _with(source: Source, values: Mapping[tuple[str, ...], Any]) -> Source:

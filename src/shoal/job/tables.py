@@ -142,13 +142,17 @@ class _Mixing(_Strategy):
 class Group(_Mixing):
     """Parameters with their own synchronisation algorithm and options."""
 
-    parameters: str = Field(min_length=1)
+    parameters: Annotated[str, Field(min_length=1)] | Annotated[list[str], Field(min_length=1)]
+
+    @property
+    def patterns(self) -> list[str]:
+        return [self.parameters] if isinstance(self.parameters, str) else self.parameters
 
     @model_validator(mode="after")
     def _is_one_mixing(self) -> Group:
         if self.name == AUTO:
             raise WrongValueError('a group cannot use "auto"', "write one of `shoal list mixing`", key="name")
-        for key in {"bucket", "group"} & self.extra.keys():
+        for key in {"bucket", "group", "policy"} & self.extra.keys():
             raise WrongValueError("this key applies to all parameters", "move it to [mixing]", key=key)
         return self
 
@@ -188,8 +192,34 @@ class Mix(_Mixing):
         min_length=1,
         examples=[[{"parameters": "embed.*", "name": "all-reduce"}]],
         description="Parameter groups with their own algorithm. Each has a pattern for parameter names (* is a"
-        " wildcard), and a name, topology and options as above. A parameter belongs to the first group that matches.",
+        " wildcard) or a list of them, and a name, topology and options as above. A parameter belongs to the first"
+        " group that matches.",
     )
+    policy: Literal["lossless", "fastest"] | None = Field(
+        default=None,
+        examples=["fastest"],
+        description="Let Shoal choose the algorithm, codec and bucket size for each group of tensors, from the"
+        ' cluster\'s links. "lossless" gives the gradients of a single process. "fastest" may also compress gradients'
+        " or apply them one step late, if that saves more time than the extra steps cost. `shoal host` chooses from"
+        ' measured links, and "fastest" then includes local steps.',
+    )
+    reason: str | None = Field(
+        default=None,
+        examples=["exact gradients (all-reduce): there is one worker"],
+        description="Written into a run's job: what the policy chose, and why. With it, the choice is not made again.",
+    )
+
+    @model_validator(mode="after")
+    def _policy_chooses(self) -> Mix:
+        given = {"name": self.name != "all-reduce", "topology": self.topology, "group": self.group}
+        for key in [*(key for key, value in given.items() if value), *self.extra] if self.undecided else ():
+            raise WrongValueError("mixing.policy chooses this", "leave out one of the two", key=key)
+        return self
+
+    @property
+    def undecided(self) -> bool:
+        """Whether there is a policy that has not made its choice yet."""
+        return self.policy is not None and self.reason is None
 
     @property
     def bucket_bytes(self) -> int | list[int]:

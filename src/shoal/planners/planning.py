@@ -82,7 +82,8 @@ def fit(
     )
     again = [] if attempts.spreads else [each for size in sizes for each in _fitting.checkpointed(size)]
     found, made = attempts.first_to_fit([*sizes, *again], sizes, progress)
-    return Fitted(found, made, (*_fitting.chosen(job, found), *faster_alone(attempts.posed(found), made)))
+    policy = [f'mixing.policy = "{job.mixing.policy}": {job.mixing.reason}'] if job.mixing.reason else []
+    return Fitted(found, made, (*policy, *_fitting.chosen(job, found), *faster_alone(attempts.posed(found), made)))
 
 
 class _Attempts:

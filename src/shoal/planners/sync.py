@@ -158,16 +158,17 @@ def groups_of(job: Job, names: Iterable[str]) -> dict[str, int]:
         UserError: an algorithm has no parameters.
     """
     *groups, rest = job.by_mixing
-    patterns = [group.parameters for group in job.mixing.group or ()]
+    patterns = [group.patterns for group in job.mixing.group or ()]
     fits = {
-        name: [k for k, pattern in enumerate(patterns) if fnmatchcase(slices.whole(name), pattern)] for name in names
+        name: [k for k, some in enumerate(patterns) if any(fnmatchcase(slices.whole(name), one) for one in some)]
+        for name in names
     }
     found = {name: min(ks, default=len(groups)) for name, ks in fits.items()}
     for k, part in enumerate(groups):
         if k not in found.values():
             some = any(k in ks for ks in fits.values())
             problem = "earlier groups already match all of these" if some else "no trainable parameter has such a name"
-            hint = "write this group before them" if some else schema.nearest(patterns[k], list(found))
+            hint = "write this group before them" if some else schema.nearest(patterns[k][0], list(found))
             raise part.error("mixing.parameters", problem, hint=hint)
     if groups and len(groups) not in found.values():
         raise rest.error(

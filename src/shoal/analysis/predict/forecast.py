@@ -25,6 +25,7 @@ from shoal.analysis.predict.choices import (
     takes_codec,
 )
 from shoal.analysis.predict.formula import HIDDEN, Formula
+from shoal.analysis.predict.policy import with_policy
 from shoal.analysis.predict.step import How, formula_of, step_time
 from shoal.cluster import Cluster
 from shoal.core import loading
@@ -320,7 +321,7 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
 
 
 def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total, what: None) -> Job:
-    """Resolve ``mixing.name = "auto"`` by the job's objective, and ``mixing.bucket = "auto"``.
+    """Resolve ``mixing.policy``, ``mixing.name = "auto"`` by the job's objective, and ``mixing.bucket = "auto"``.
 
     Args:
         progress: as in `forecasts`.
@@ -329,6 +330,8 @@ def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, tota
         UserError: as `Forecasts.best` does.
     """
     try:
+        if job.mixing.undecided:
+            job = with_policy(job, cluster, progress=progress)
         if job.mixing.name == AUTO:
             found = forecasts(job, cluster, wanted=Wanted(mixings=EXACT), progress=progress)
             job = found.best(job.plan.objective).choice.job(job)

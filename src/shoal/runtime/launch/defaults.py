@@ -22,6 +22,11 @@ SILENCE_S = 4.0
 """Silence after which a member counts as failed: a killed process does not close its connections."""
 BUCKETS = [128 << 10] * 4 + [512 << 10] * 4 + [4 << 20]
 """Small ones first, so that the gradients of an adapter or a small model also travel during the backward pass."""
+POLICIES: dict[str | None, tuple[dict[str, Any], str]] = {
+    "lossless": ({"codec": "none", "late": False}, "exact gradients, in one or two hops as the measured links suggest"),
+    "fastest": ({}, "chosen from the measured links and speeds whenever the members change"),
+}
+"""``mixing.policy`` → the options of `ADAPTIVE` that it fixes, and its ``mixing.reason``."""
 
 
 def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | None) -> Fitted:
@@ -72,7 +77,12 @@ def open_defaults(job: Job) -> Job:
     def unset(*path: str) -> bool:
         return job.source.value(path) in (None, AUTO)
 
-    if unset("mixing", "name") and job.mixing.group is None and job.plan.name in MIXINGS:
+    if job.mixing.undecided and job.plan.name == "data-parallel":
+        options, reason = POLICIES[job.mixing.policy]
+        table = {"name": ADAPTIVE, **options, "reason": reason}
+        table |= {"bucket": BUCKETS} if unset("mixing", "bucket") else {}
+        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
+    elif unset("mixing", "name") and job.mixing.group is None and job.plan.name in MIXINGS:
         mixing: dict[str, Any] = {"name": MIXINGS[job.plan.name]}
         mixing |= {"bucket": BUCKETS} if mixing["name"] == ADAPTIVE and unset("mixing", "bucket") else {}
         job = job.model_copy(update={"mixing": job.mixing.model_copy(update=mixing)})

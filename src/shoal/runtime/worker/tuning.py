@@ -37,6 +37,11 @@ SIZES = 16
 """The maximum number of group sizes that are tried."""
 
 
+def steps_per_exact_step(codec: str, *, late: bool) -> float:
+    """The steps that make the progress of one step with exact, undelayed gradients."""
+    return CODECS.get(codec, 1.0) * (LATE if late else 1.0)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
     """A synchronisation algorithm and batch shares, with their predicted times.
@@ -196,7 +201,7 @@ class Tuner:
             exposed = max(0.0, *(nbytes * per_byte - early for nbytes, early in zip(queued, hidden, strict=True)))
             sum_s = hops * latency_s + exposed
             step_s = max(max(compute_s, sum_s) if late else compute_s + sum_s, sum(sizes) * (per_byte + feed))
-            steps = CODECS.get(codec, 1.0) * (LATE if late else 1.0) * (1 + (MEMBER - 1) * count)
+            steps = steps_per_exact_step(codec, late=late) * (1 + (MEMBER - 1) * count)
             options = {"codec": codec, "hops": hops, "late": late}
             cost_s = step_s * steps + self.leaving_s
             yield Choice(shares=shares, options=options, compute_s=compute_s, step_s=step_s, cost_s=cost_s)

@@ -22,16 +22,19 @@ def judge(job: Job, cluster: Cluster, plan: Plan) -> Plan:
     return replace(plan, prediction=rehearsed(job, cluster, plan))
 
 
-def rehearsed(job: Job, cluster: Cluster, plan: Plan) -> Prediction:
+def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | None = None) -> Prediction:
     """Simulate a few steps of `plan` in timing mode (see `measured_steps`). Memory estimates are kept as they are.
 
     The step time is the mean over the workers after the warm-up. If stages train on local losses it is that of the
     slowest worker, since the others run ahead. Transfers never time out.
 
+    Args:
+        counts: the measured and the warm-up steps, instead of those of `measured_steps`.
+
     Raises:
         ShoalError: the simulation failed.
     """
-    steps, warmup = measured_steps(job, plan)
+    steps, warmup = counts or measured_steps(job, plan)
     run = job.run.model_copy(update={"steps": warmup + steps, "threads": 1, "wait_deadline": FOREVER_S})
     rehearsal = rehearse(job.model_copy(update={"run": run}), cluster, plan, timing=True).or_raise()
     loads, seconds, ways, computed = {}, [], Counter[tuple[str, str]](), list[Span]()
