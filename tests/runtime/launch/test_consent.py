@@ -49,6 +49,9 @@ def test_all_that_shoal_ships_is_known() -> None:
         "orthonormal",
         "no_weights",
         "sources_in",
+        "of_tokens",
+        "quiet",
+        "from_config",
     }
     assert {name for name in found if name.partition(":")[2] not in helpers} == HARMLESS
 

@@ -256,7 +256,9 @@ def _processor(folder: Path) -> Any:
     try:
         from transformers.models.auto import image_processing_auto as auto
 
-        pillow = {"backend": "pil"} if hasattr(auto, "DEFAULT_TO_PIL_BACKEND_IMAGE_PROCESSORS") else {"use_fast": False}
+        pillow: dict[str, Any] = (
+            {"backend": "pil"} if hasattr(auto, "DEFAULT_TO_PIL_BACKEND_IMAGE_PROCESSORS") else {"use_fast": False}
+        )
         return auto.AutoImageProcessor.from_pretrained(folder, local_files_only=True, trust_remote_code=False, **pillow)
     except (ImportError, OSError, ValueError) as error:
         problem = f"its image processor cannot be used ({' '.join(str(error).split())[:200]})"
