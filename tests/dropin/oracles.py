@@ -15,6 +15,7 @@ from dropin.user_loops import Place, net
 from shoal import DecentralizedDataParallel
 
 Values = dict[str, Tensor]
+_last_group: list[object] = []
 
 
 def run(loops: Loops, n: int, loop: Callable[..., Any], *args: Any) -> list[Any]:
@@ -32,7 +33,14 @@ def process_group() -> Iterator[None]:
     try:
         yield
     finally:
-        distributed.destroy_process_group()
+        destroy_process_group()
+
+
+def destroy_process_group() -> None:
+    """Keeps the group alive until the next call. If DDP held its last reference, DDP's destructor would join Gloo's
+    threads while holding the interpreter lock, which one of them may still need."""
+    _last_group[:] = [distributed.group.WORLD]
+    distributed.destroy_process_group()
 
 
 @contextmanager

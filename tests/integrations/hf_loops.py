@@ -13,6 +13,7 @@ from torch import Tensor, distributed, nn
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 from dropin.loops import WAITS
+from dropin.oracles import destroy_process_group
 from shoal.errors import UserError
 from shoal.integrations.hugging_face import decentralized, prepare
 from shoal.topology import matrix
@@ -156,7 +157,7 @@ def pretended(rank: int, folder: str, found: dict[str, Any]) -> str:
 def forget() -> None:
     """Reset Accelerate's per-process state."""
     if distributed.is_initialized():
-        distributed.destroy_process_group()
+        destroy_process_group()
     AcceleratorState._reset_state(reset_partial_state=True)
 
 
