@@ -31,7 +31,8 @@ LONGEST = 2048
 TEXT_SEQUENCE = 512
 """The sequence length for plain text, which has no length of its own."""
 SMALL_MODEL = 150e6
-"""A classifier or masked language model with fewer parameters trains all of them, as is usual for such models."""
+"""A text classifier or masked language model with fewer parameters trains all of them, as is usual for such models.
+Image models get adapters, which also keep the statistics of batch norms: small batches would spoil them."""
 LORA_RATE, REFERENCE_WIDTH = 2e-4, 4096
 """The usual peak learning rate of LoRA on a model of that width. Narrower models need more."""
 WEIGHT_SHARE = 0.7
@@ -163,7 +164,8 @@ def _choose_sequence(draft: _Draft, task: str) -> None:
 def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool) -> None:
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
-        if task not in _GENERATING and parameters < SMALL_MODEL and not pooled and not draft.has("model.adapt"):
+        small_encoder = task in ("classification", "masked-lm") and parameters < SMALL_MODEL
+        if small_encoder and not pooled and not draft.has("model.adapt"):
             draft.default("model.adapt.name", "none", f"all {amount} are trained")
         draft.default("model.adapt.name", "lora", f"the {amount} stay frozen")
         if draft.job().model.adapt.name == "lora":
