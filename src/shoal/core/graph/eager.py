@@ -242,7 +242,21 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
         with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
             return run()
         copy = copied()
+        if _compute_experts_by(copy, "batched_mm"):
+            with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
+                return run()
+            _compute_experts_by(copy := copied(), "eager")
         return run()
+
+
+def _compute_experts_by(copy: nn.Module, implementation: str) -> bool:
+    """Change how the experts of a Hugging Face layer compute; False if it has none. By default they use torch's grouped
+    product, which takes neither fake float32 weights nor stand-ins."""
+    configs: list[Any] = [getattr(module, "config", None) for module in copy.modules()]
+    grouped = [config for config in configs if getattr(config, "_experts_implementation", None) not in (None, "eager")]
+    for config in grouped:
+        config._experts_implementation = implementation
+    return bool(grouped)
 
 
 def _weights(module: nn.Module) -> Mapping[str, Tensor]:
