@@ -21,6 +21,10 @@ from shoal.models.losses import logits_of
 
 _CACHE_NAMES = ("cache", "past_key_values", "cache_params")
 """What models, and versions of transformers, call the argument and the output."""
+_UNCACHED = ("cpmant", "prophetnet")
+"""Their caches work only with inputs that ``generate`` prepares."""
+_UNCACHED_IN_STAGES = ("mllama_text_model", "xlstm")
+"""They have more than keys and values in their caches, although their configurations do not say so."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +73,8 @@ class Decoder:
         self._config = inner.config if hasattr(inner, "can_generate") else None
         arguments = inspect.signature(inner.forward).parameters if self._config is not None else ()
         self._cache_name = next((name for name in _CACHE_NAMES if name in arguments), None)
+        kind = None if self._config is None else self._config.get_text_config().model_type
+        self._caches = self._cache_name is not None and kind not in _UNCACHED + _UNCACHED_IN_STAGES * bool(layers)
         self._options: dict[str, Any] = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
         settings = getattr(inner, "generation_config", None)
         self._translates = getattr(self._config, "is_encoder_decoder", False)
@@ -97,8 +103,9 @@ class Decoder:
         if self._cache is None or len(window) < len(ids) or rescaled:
             self._cache, self._cached = self._empty_cache(), 0
         new, options = torch.tensor([window[self._cached :]], device=self._device), dict(self._options)
+        keeps = self._caches and (self._layers is None or self._cache is not None)
         if self._cache_name is not None:
-            options |= {"use_cache": self._layers is None or self._cache is not None, self._cache_name: self._cache}
+            options |= {"use_cache": keeps, self._cache_name: self._cache}
         inputs = new
         if self._translates:
             inputs, options["decoder_input_ids"] = torch.tensor([self._prompt.ids], device=self._device), new
@@ -106,15 +113,15 @@ class Decoder:
         self._cached = len(window)  # now, since the pass of any stage but the last ends with an exception
         with self._cache.passing(self._model, self._layers, new.shape[1]) if in_stage else nullcontext():
             output = self._model(inputs, **options)
-        if self._layers is None and self._cache_name is not None:
-            self._cache = getattr(output, self._cache_name, None)
+        if self._layers is None and keeps:
+            self._cache = getattr(output, str(self._cache_name), None)
             if self._translates:
                 self._options["encoder_outputs"] = (output.encoder_last_hidden_state,)
         return logits_of(output)[0, -1]
 
     def _empty_cache(self) -> Any:
         """None for a whole model, which makes the kind that it needs, and for a stage that cannot have one."""
-        if self._layers is None or self._cache_name is None or self._translates:
+        if self._layers is None or not self._caches or self._translates:
             return None
         from shoal.models.stage_cache import stage_cache  # it imports transformers
 
