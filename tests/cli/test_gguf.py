@@ -35,6 +35,8 @@ def test_llama_cpp_gives_the_learned_answer_and_stops(
     assert succeeds(shoal, "chat", RUN, QUESTION, "--max-tokens", 20) == f"{ANSWER}\n"
     written = json.loads(succeeds(shoal, "export", RUN, "--gguf", "--json"))
     file, tokenizer = Path(written["gguf"]), transformers.AutoTokenizer.from_pretrained(written["path"])
+    config = json.loads((file.parent / "config.json").read_text())
+    assert (config["rope_theta"], config["torch_dtype"], config["use_cache"]) == (100_000, "bfloat16", True)
     turns = [{"role": "user", "content": "It's 12345.6 °C,\n\n  naïve 魚 🐟\tdon't"}]
     text = tokenizer.apply_chat_template(turns, add_generation_prompt=True, tokenize=False)
     assert llama_cpp.tokenize(file, text) == tokenizer.encode(text)

@@ -229,6 +229,7 @@ def _hugging_face(job: Job, model: nn.Module, out: Path, about: Mapping[str, str
         as_published = dtype is None and job.model.pretrained is not None and job.run.precision != "float64"
         sources = hugging_face.sources_in(published.model_folder(job)) if as_published else {}
         saving.save_transformers(inner, out, about, dtype=dtype, like=sources)
+        export_files.keep_spelling(job, out)
     else:
         placeholders.materialize(inner)
         inner.to(dtype=dtype).save_pretrained(out, safe_serialization=True)

@@ -6,6 +6,8 @@ import json
 import shlex
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,7 @@ from shoal.job import Job, published
 from shoal.utils import hub
 from shoal.utils.files import write_whole
 
+CONFIG = "config.json"
 TEMPLATE, TOKENIZER, GENERATION = "chat_template.jinja", "tokenizer_config.json", "generation_config.json"
 GGUF, MODELFILE, LABELS = "model.gguf", "Modelfile", "classifier_config.json"
 _PROCESSORS = ("preprocessor_config.json", "processor_config.json")
@@ -36,6 +39,29 @@ def restore_settings(job: Job, model: nn.Module) -> None:
         config.use_cache = value
     if (settings := getattr(inner, "generation_config", None)) is not None:
         settings.use_cache = prompts.generation_settings(job).get("use_cache", value)
+
+
+def keep_spelling(job: Job, out: Path) -> None:
+    """Rewrite ``config.json`` as the pretrained model's file with the changed keys, if that means the same.
+
+    Programs built on transformers 4 would silently ignore the newer names of keys, such as that of ``rope_theta``.
+    """
+    if job.model.pretrained is None:
+        return
+    from transformers import AutoConfig
+
+    folder, exported = published.model_folder(job), AutoConfig.from_pretrained(out)
+
+    def meaning(settings: dict[str, Any]) -> dict[str, Any]:
+        return json.loads(type(exported).from_dict(deepcopy(settings)).to_json_string(use_diff=False))
+
+    original, wanted = _read(folder / CONFIG), meaning(_read(out / CONFIG))
+    with suppress(ValueError, TypeError):  # the file is of another class, or contradicts the changes
+        before = meaning(original)
+        changed = original | {key: value for key, value in wanted.items() if before.get(key) != value}
+        changed |= {"torch_dtype": wanted["dtype"]} if "torch_dtype" in original else {}
+        if meaning(changed) == wanted:
+            _edit(out / CONFIG, lambda _: changed)
 
 
 def _transformers_model(model: nn.Module) -> Any:
