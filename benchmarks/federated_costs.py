@@ -64,7 +64,7 @@ def secure() -> None:
     with tempfile.TemporaryDirectory() as folder:
         loaded = loading.load(job_of(LORA, folder))
         batch = loaded.corpus.train.batch(range(SAMPLES))
-        step_s = cpu_seconds(lambda: loaded.loss(loaded.model, batch)[0].backward(), 3)
+        step_s = cpu_seconds(lambda: torch.autograd.backward(loaded.loss(loaded.model, batch)[0]), 3)
     update = torch.cat([p.grad.flatten() for p in loaded.model.parameters() if p.grad is not None]) * 1e-4
 
     async def summed(world: World) -> None:

@@ -74,6 +74,8 @@ def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
         hint = f"name one of {', '.join(sorted(found.shards))}"
         raise UserError("no worker of that name", key="--peer", value=peer, hint=hint)
     peers = tuple(sorted(found.shards)) if peer is None else (peer,)
+    if isinstance(job.options.get("mixing"), Options):  # every shard has the global model, and stays with its member
+        peers = tuple(each for each in peers if (found.path / found.shards[each].file).exists()) or peers
     for part in job.by_mixing if len(peers) > 1 else ():
         name = part.mixing.name
         if not traits_of(name, part.options.get("mixing")).agrees:
