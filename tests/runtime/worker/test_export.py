@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from shoal.core import loading
 from shoal.core.decisions import to_payload
 from shoal.core.plan import Plan
 from shoal.core.world import Tag, World
-from shoal.errors import BadMessage, UserError
+from shoal.errors import BadMessage, Notice, UserError
 from shoal.job import Job, load
 from shoal.models.generate import sample
 from shoal.planners import Draft, planning
@@ -155,3 +156,16 @@ def test_a_model_of_hugging_face_is_one_again(job_file: Path, tmp_path: Path) ->
     loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
     assert float(loss) == pytest.approx(told, abs=1e-5)
     assert transformers.AutoTokenizer.from_pretrained(done.path).encode("é") == list("é".encode())
+
+
+@pytest.mark.system
+def test_a_machine_exports_without_the_shards_of_other_machines(make_job: Callable[..., Job], tmp_path: Path) -> None:
+    job = make_job(*SETS, GPT)
+    loss = ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
+    found = newest(RunFolder(tmp_path).checkpoints, None)
+    elsewhere, here = sorted(found.shards)
+    (found.path / found.shards[elsewhere].file).unlink()
+    done = export(job, found, tmp_path / "out")
+    assert done.peers == (here,) and loss_of(job, done.path) == pytest.approx(loss, abs=1e-12)
+    with pytest.warns(Notice, match=f"the shards of {elsewhere} are not on this disk"):
+        export(make_job(*SETS, GPT, GOSSIP), found, tmp_path / "out")

@@ -65,7 +65,7 @@ def newest(folder: Path, step: int | None) -> Found:
 
 
 def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
-    """The workers whose mean is the model: `peer`, or all.
+    """The workers whose mean is the model: `peer`, or all; of whole-model replicas, all on this disk.
 
     Raises:
         UserError: there is no such worker, or the workers do not hold one model.
@@ -74,8 +74,8 @@ def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
         hint = f"name one of {', '.join(sorted(found.shards))}"
         raise UserError("no worker of that name", key="--peer", value=peer, hint=hint)
     peers = tuple(sorted(found.shards)) if peer is None else (peer,)
-    if isinstance(job.options.get("mixing"), Options):  # every shard has the global model, and stays with its member
-        peers = tuple(each for each in peers if (found.path / found.shards[each].file).exists()) or peers
+    if job.plan.name == "data-parallel":
+        peers = _on_this_disk(job, found, peers)
     for part in job.by_mixing if len(peers) > 1 else ():
         name = part.mixing.name
         if not traits_of(name, part.options.get("mixing")).agrees:
@@ -85,6 +85,16 @@ def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
             problem = "each member has personal parameters, so their mean is meaningless"
             raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
     return peers
+
+
+def _on_this_disk(job: Job, found: Found, peers: tuple[Peer, ...]) -> tuple[Peer, ...]:
+    """Those of the whole-model replicas `peers` whose shards are here; others stay on their own machines."""
+    here = tuple(peer for peer in peers if (found.path / found.shards[peer].file).exists()) or peers
+    traits = [traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
+    if here != peers and not all(each.replicas_equal or each.federated for each in traits):
+        absent = ", ".join(peer for peer in peers if peer not in here)
+        warnings.warn(f"the shards of {absent} are not on this disk, so the mean leaves them out", Notice, stacklevel=2)
+    return here
 
 
 def export(
