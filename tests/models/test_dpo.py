@@ -43,7 +43,7 @@ def test_ids_masks_loss_and_gradients_equal_those_of_trl(
     import datasets
     import trl
 
-    job = jobs.load(CASES["dpo"].write(tmp_path, model__beta=0.3, **keys))
+    job = jobs.load(CASES["dpo"].write(tmp_path, model__dpo_beta=0.3, **keys))
     write_records(tmp_path / "data.jsonl", records)
     ours = loading.load(job)
     torch.manual_seed(0)

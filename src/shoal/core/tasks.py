@@ -123,7 +123,7 @@ def _preference_loss(job: Job) -> Loss:
         problem = "the reference of DPO is the base model, without the adapter that this job continues"
         hint = "to make the adapted model the reference, write it with `shoal export --merge` and start from that"
         warnings.warn(f"{problem}; {hint}", Notice, stacklevel=3)
-    return PreferenceLoss(job.model.beta)
+    return PreferenceLoss(job.model.dpo_beta)
 
 
 def head_arguments(job: Job, corpus: Corpus) -> dict[str, Any]:

@@ -162,7 +162,7 @@ class Model(Table):
         description="Loss function, as package.module:callable. loss(model, batch) returns the summed loss and the"
         " number of targets. The default stands for the loss of model.task.",
     )
-    beta: float = Field(
+    dpo_beta: float = Field(
         default=0.1,
         gt=0,
         description='For task = "dpo": how strongly the model is tied to the reference. Raise it if answers degrade.',
