@@ -8,7 +8,7 @@ import statistics
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from shoal.analysis.explain import Cause, Piece
@@ -106,7 +106,7 @@ class Told:
     summary: Mapping[str, Any]
     steps: StepTable
     recent: bool
-    reported: Reported
+    reported: Reported = field(default_factory=Reported)
     held_out: Mapping[int, float]
     sent_bytes: int
     flows: Sequence[Flow]
@@ -114,8 +114,8 @@ class Told:
     why: Why | str
     prediction: Prediction | None
     happened: Sequence[Happening]
-    changes: Sequence[MembershipChange]
-    above_plan: Excess
+    changes: Sequence[MembershipChange] = ()
+    above_plan: Excess = field(default_factory=dict)
     epochs: Epochs = Epochs()
 
     @property
