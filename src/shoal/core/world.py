@@ -369,6 +369,13 @@ class World(Protocol):
         """
         ...
 
+    def waiter(self, task: Task[Any]) -> Callable[[], None] | None:
+        """A function with which a computation waits for `task`, which must not need that computation's lane.
+
+        None in a simulation, whose computations are instantaneous and cannot wait.
+        """
+        ...
+
     async def collective(
         self,
         op: Literal["sum"],

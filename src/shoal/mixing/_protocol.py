@@ -7,7 +7,7 @@ await mixing.end(t)
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from torch import Tensor
 
 from shoal.core.state import Block, Gate
-from shoal.core.world import Peer, World
+from shoal.core.world import Key, Peer, Task, World
 from shoal.topology import Topology
 
 
@@ -45,6 +45,8 @@ class Traits:
     replicas_equal: bool = False  # all workers hold the same parameters after every step
     shards: bool = False  # only one owner of each bucket keeps its optimizer state
     factors: bool = False  # can sum a bucket's gradients by sending their factors (`BlockSpec.rows`)
+    seeks_factors: bool = False  # data-parallel plans give it factors wherever they are fewer bytes
+    windows: bool = False  # a step's updates may end during the next forward pass; see `Windowed`
     vectors: int = 0  # bucket-sized vectors kept in addition to parameters, gradient and optimizer state
     agrees: bool = True  # replicas converge to consensus; otherwise each worker trains a separate model
     gradients: bool = False  # exchanges gradients before the local step, rather than parameters
@@ -140,6 +142,18 @@ class Mixing(Protocol):
 
     def awaited(self, t: int) -> int:
         """The first step from `t` on at which a peer may wait for this worker. A straggler may skip steps up to it."""
+        ...
+
+
+class Windowed(Mixing, Protocol):
+    """An algorithm with the `windows` trait."""
+
+    def open_windows(self) -> None:
+        """Called before the first step if updates may outlast their steps. The gate then has no other buckets."""
+        ...
+
+    def defer(self, updates: Mapping[Key, Task[None]]) -> None:
+        """The step ends without waiting for these calls of `update`; `settle` must."""
         ...
 
 

@@ -34,6 +34,8 @@ WORKER, SERVER = "error.worker", "error.server"
 PendingSends = dict[tuple[str, Peer], Task[None]]
 """(hop, peer) → the latest send to that peer."""
 
+Send = Callable[[Peer, Tag, Payload], Awaitable[None]]
+
 PIECES, LEAST = 4, 1 << 14
 """The most pieces per sum, and the fewest elements of a chunk per piece."""
 
@@ -48,6 +50,7 @@ async def two_hops(
     mine: Sequence[Payload],
     add: Callable[[Sequence[Message]], Awaitable[Payload]],
     pending: PendingSends,
+    send: Send | None = None,
 ) -> Sequence[Message]:
     """The sum of each chunk, in the order of `peers`, which include this worker.
 
@@ -55,21 +58,22 @@ async def two_hops(
         mine: this worker's contribution to each chunk.
         add: sums the contributions to this worker's own chunk, given in the order of `peers`.
         pending: pending sends; sends to one peer on the same hop go in sequence.
+        send: replaces `World.send`.
 
     Raises:
         PeerLost, Late: as `World.send` and `World.recv`.
     """
 
-    async def send(before: Task[None] | None, peer: Peer, its: Tag, body: Payload) -> None:
+    async def send_after(before: Task[None] | None, peer: Peer, its: Tag, body: Payload) -> None:
         if before is not None:
             await before
-        await world.send(peer, its, body)
+        await (send or world.send)(peer, its, body)
 
     async def swap(hop: str, bodies: Sequence[Payload]) -> list[Message]:
         its = Tag(tag.kind, tag.step, (*tag.part, hop))
         for peer, body in zip(peers, bodies, strict=True):
             if peer != world.me:
-                pending[hop, peer] = world.spawn(send(pending.get((hop, peer)), peer, its, body), tag.kind)
+                pending[hop, peer] = world.spawn(send_after(pending.get((hop, peer)), peer, its, body), tag.kind)
         own = bodies[peers.index(world.me)]
         return [Message(p, its, own) if p == world.me else await world.recv(its, source=p) for p in peers]
 
@@ -77,7 +81,9 @@ async def two_hops(
     return await swap("down", [total] * len(peers))
 
 
-async def ordered_sum(world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, *, guard: Guard | None = None) -> None:
+async def ordered_sum(
+    world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, *, guard: Guard | None = None, send: Send | None = None
+) -> None:
     """Replace the vector `x` in place by its exact sum over the sorted `peers`, which include this worker.
 
     `x` must not be written meanwhile. With an active `guard`, chunk owners exclude unusable contributions.
@@ -98,9 +104,9 @@ async def ordered_sum(world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, 
         return dense(await world.run(partial(_added, own, parts, guard), work, timing=own))
 
     pending: PendingSends = {}
-    sums = await two_hops(world, peers, tag, [dense(x[cut]) for cut in cuts], add, pending)
-    for send in pending.values():  # `x` may be written now
-        await send
+    sums = await two_hops(world, peers, tag, [dense(x[cut]) for cut in cuts], add, pending, send)
+    for sending in pending.values():  # `x` may be written now
+        await sending
     await world.run(partial(_write, x, cuts, sums), work)
 
 

@@ -10,6 +10,10 @@ from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
 from shoal.planners._links import LinkCost, LinkCosts, busy_seconds
 
+HANDLING_S = 0.3e-3
+"""CPU time per message of any size (docs/benchmarks.md). The simulator omits it, and would therefore favour one bucket
+per parameter."""
+
 
 def ring_links(wires: LinkCosts, ring: Sequence[str]) -> list[LinkCost]:
     """The link from each device of `ring` to the next."""

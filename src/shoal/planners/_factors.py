@@ -73,7 +73,7 @@ def by_input(blocks: Sequence[BlockSpec], factors: Sequence[LinearMap], routes: 
             continue
         rows: dict[str, int] = defaultdict(int)
         for route in routes:
-            rows[next(s.device for s in route.segments if one.op in s.ops)] += route.share * one.rows
+            rows[next(s.device for s in route.segments if one.op in s.ops or not s.ops)] += route.share * one.rows
         slices = tuple(piece for block in (*earlier, last) for piece in block.slices)
         found.append(replace(last, slices=slices, rows=tuple(rows[owner] for owner in sorted(rows))))
     return sorted(found, key=lambda block: block.name)

@@ -13,7 +13,9 @@ from torch import nn
 from shoal.cluster import Cluster
 from shoal.core import costs, link_codecs, loading
 from shoal.core.graph import OpGraph, fake_tensors
+from shoal.core.graph.factors import linear_maps
 from shoal.core.graph.layers import repeated
+from shoal.core.graph.opgraph import LinearMap
 from shoal.core.loading import LoadedJob
 from shoal.core.streaming import refusal
 from shoal.data.text import TextCorpus
@@ -129,13 +131,30 @@ def pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob
             share = _profile.of_whole(measured[kinds.pop()], seen.forward_flops + seen.backward_flops)
     spared = elsewhere(loaded.model, len(cluster.peers)) if has_flag(job, "spreads") else 0
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
-    problem = _problem(job, cluster, graph, servers=servers, durations=took)
+    problem = _problem(job, cluster, graph, servers=servers, durations=took, linear=_fewer_bytes(job, loaded))
     problem = _of_workers(job, problem, loaded.model, seen.mapped_share)
     if job.plan.recompute:
         problem = replace(problem, forgotten_bytes=_forgotten(job, cluster, loaded, seen.pass_bytes))
     if job.memory.name in (AUTO, "resident"):
         return loaded, problem
     return loaded, with_memory(job, cluster, loaded, problem, job.memory.chosen)
+
+
+def _fewer_bytes(job: Job, loaded: LoadedJob) -> tuple[LinearMap, ...]:
+    """The linear layers of an uncut model whose factors are fewer bytes than an all-reduce, and are to be sent."""
+    seeks = [sync.traits_of(part).seeks_factors for part in job.by_mixing]
+    if not any(seeks) or has_flag(job, "spreads"):
+        return ()
+    dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
+    batch = tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch([0, 1 % len(corpus)]))
+    found = linear_maps(loaded.model, loaded.loss, batch, costs.WHOLE)
+    group = sync.groups_of(job, [name for name, p in loaded.model.named_parameters() if p.requires_grad])
+    return tuple(
+        one
+        for one in found
+        if seeks[group[one.weight]]
+        and job.batch.size * one.rows * (one.inputs + one.outputs) < 2 * one.inputs * one.outputs
+    )
 
 
 def _forgotten(job: Job, cluster: Cluster, loaded: LoadedJob, kept: float) -> float:

@@ -42,7 +42,8 @@ def write_out(
     memory = score.memory if experts is None else with_experts(problem, draft, experts, score.memory)
     check_memory(Memory(cluster, problem.overhead), memory, score.stays)
     most = max(memory.values()) if graph.whole else 0.0
-    routes, blocks = in_blocks(job, routes_of(problem, draft, score.stays), graph, model, experts, draft.factors)
+    factors = problem.linear if graph.whole else draft.factors
+    routes, blocks = in_blocks(job, routes_of(problem, draft, score.stays), graph, model, experts, factors)
     routes = with_spans(graph, draft, routes)
     if score.stays:
         routes = tuple(with_pages(problem, route, blocks, model) for route in routes)

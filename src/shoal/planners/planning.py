@@ -175,8 +175,8 @@ def under(job: Job, cluster: Cluster, plan: Plan) -> Plan:
 
 
 def with_blocks(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec]) -> Plan:
-    """The job's `plan` with its parameters in other buckets, and without gradient factors."""
-    blocks = [replace(block, rows=()) for block in blocks]
+    """The job's `plan` with its parameters in other buckets. A pipeline loses its gradient factors."""
+    blocks = [replace(block, rows=()) if plan.pipelined else block for block in blocks]
     of = {piece.name: block.name for block in plan.blocks for piece in block.slices}
 
     def holding(segment: Segment) -> Segment:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
@@ -15,6 +16,7 @@ from shoal.core.network import underlay_of
 from shoal.core.plan import BlockSpec, Route, Sync
 from shoal.job import AUTO, Job
 from shoal.mixing import Setting, Traits, unfit
+from shoal.planners._collectives import HANDLING_S, DirectAllReduce
 from shoal.utils import registry, schema, slices
 from shoal.utils.registry import Chosen
 
@@ -203,5 +205,8 @@ def sync_of(job: Job, cluster: Cluster, blocks: Sequence[BlockSpec]) -> Sync:
     check_optimizer(job)
     options = job.options.get("mixing")
     given = {} if options is None else options.model_dump(mode="json", exclude_defaults=True)
+    if getattr(options, "unit", None) == AUTO and len(cluster.peers) > 1:
+        per_byte_s = DirectAllReduce.among(cluster, cluster.peers).sending_s(1.0)
+        given |= {"unit": math.ceil(2 * (len(cluster.peers) - 1) * HANDLING_S / per_byte_s)} if per_byte_s else {}
     mixing = {"name": job.mixing.name, **given} if given else job.mixing.name
     return Sync(blocks=tuple(b.name for b in blocks), mixing=mixing, topology=chosen)

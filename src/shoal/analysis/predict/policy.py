@@ -75,8 +75,8 @@ class Method:
         return f"{values} ({route})" + ", applied one step late" * self.late
 
 
-RING = Method("all-reduce")
-EXACT = (RING, Method("direct-all-reduce"), Method(ADAPTIVE, hops=1))
+RING, FACTORS = Method("all-reduce"), Method("poseidon")
+EXACT = (RING, Method("direct-all-reduce"), Method(ADAPTIVE, hops=1), FACTORS, Method("caramel"))
 LOSSY = (
     *(each for codec in list(CODECS)[1:] for each in (Method("all-reduce", codec), Method(ADAPTIVE, codec, hops=1))),
     *(Method(ADAPTIVE, codec, hops, late=True) for codec in CODECS for hops in (1, 2)),
@@ -213,16 +213,13 @@ class Search:
         return all(costs.memory_of(p) + extra <= self._cluster.device(p).memory_bytes for p in self.plan.peers)
 
 
-FACTORS = Method("poseidon")
-
-
 def search_of(job: Job, cluster: Cluster, progress: Progress = lambda *_: None) -> Search:
     """The search for a data-parallel `job` on several devices.
 
     Raises:
         UserError: the job cannot be planned.
     """
-    fitted = planning.fit(Policy(RING, 1).job(job), cluster)
+    fitted = planning.fit(Policy(FACTORS, 1).job(job), cluster)
     return Search(fitted.job, cluster, fitted.plan, progress)
 
 

@@ -147,6 +147,14 @@ class Gate:
             raise round_.error
         return round_.scale
 
+    def pass_if_within(self, bound: float, t: int) -> bool:
+        """Decide step `t` with scale 1.0, instead of through `scale`, if no gradient whose norm is at most `bound`
+        would be clipped or skipped. Returns whether it did."""
+        within = math.isfinite(bound) and (self._clip is None or bound + 1e-6 <= self._clip)
+        if within:
+            self._decide(_Round(), t, bound)
+        return within
+
     async def attend(self, t: int) -> None:
         """Take part in the pipeline's decision for step `t` on a device that has no buckets."""
         if self._clip is not None or self._refuse:

@@ -128,6 +128,7 @@ class Run:
             if not await training.stopping.may_begin(history.done):
                 break
             if self._chat is not None and training.stopping.pauses_before(history.done):
+                await training.finish_updates()
                 await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
         await training.end()

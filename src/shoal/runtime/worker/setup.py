@@ -27,6 +27,7 @@ from shoal.runtime.worker.local_experts import LocalExperts
 from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.pipeline import Pipeline
 from shoal.runtime.worker.trainer import Trainer
+from shoal.runtime.worker.windows import WindowedTrainer, has_windows
 from shoal.utils import registry
 
 if TYPE_CHECKING:
@@ -124,7 +125,8 @@ def assemble(
     )
     rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps)
     of_experts = None if local_experts is None else partial(ExpertTrainer, local_experts=local_experts)
-    kind = FlowTrainer if plan.flows else of_experts or Trainer
+    plain = WindowedTrainer if has_windows(world, job, plan, mixing, loaded) else Trainer
+    kind = FlowTrainer if plan.flows else of_experts or plain
     trainer = kind(world, plan, pipeline, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
     return Parts(
         loaded=loaded,

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from shoal.core.graph.capture import Captured
 from shoal.core.graph.deferred import Weights
+from shoal.core.graph.factors import recording
 from shoal.core.graph.program import Pass, Program
 from shoal.core.graph.recomputing import recomputing
 from shoal.core.loading import LoadedJob
@@ -273,14 +274,14 @@ class Whole(Stage):
         assert self._loaded is not None
         model = self._loaded.model
         again = recomputing(model) if self.segment.recompute else nullcontext()
-        with again, self._present("F"), self._saving(inputs.batch):
+        with again, recording(model, self._factors), self._present("F"), self._saving(inputs.batch):
             self._total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: self._total.detach(), self.weight: weight}
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
-        assert self._total is not None
+        assert self._total is not None and self._model is not None
         total, self._total = self._total, None
-        with self._present("B"):
+        with recording(self._model, self._factors), self._present("B"):  # for layers that are recomputed
             (total / (self._norm / self.loss_scale)).backward()
         return {}
 

@@ -147,7 +147,7 @@ class Step:
                 stage.watch.arm(seal)
             stage.watch.flush()
 
-        marks = stage.marks if from_hooks else dict.fromkeys(stage.marks, 1.0)
+        marks = work.marks or stage.marks if from_hooks else dict.fromkeys(stage.marks, 1.0)
         async for key in self.world.reach(run, replace(work, marks=marks)):
             self.ready(key)
         return made[0]

@@ -13,7 +13,7 @@ from torch import nn
 
 from shoal.core.plan import Plan
 from shoal.core.state import Block, Gate, transfer
-from shoal.core.world import Task, World
+from shoal.core.world import Key, Task, World
 from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, mixing_of
@@ -109,13 +109,13 @@ class Trainer:
             self.rested = joined([*self.rested, (t, t + 1)])
             await self._mixing.end(t)
             return Tally()
-        t, updates = todo, list[Task[None]]()
+        t, updates = todo, dict[Any, Task[None]]()
         if self._world.numeric:
             self._prepare_step(t)
         self.pipeline.loss_scale = await self._gate.loss_scale(t)
 
         def ready(key: Hashable) -> None:
-            updates.append(self._world.spawn(self._mixing.update(self._blocks[key], t), "update"))  # type: ignore[index]
+            updates[key] = self._world.spawn(self._mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
 
         pipeline, micros = self.pipeline, self._micros(t)
         count = sum(map(len, micros))
@@ -128,8 +128,7 @@ class Trainer:
                 await pipeline.adapting.after(t)
             if not self._blocks:
                 await self._gate.attend(t)
-            for update in updates:
-                await update
+            await self._await_updates(updates)
             await self._mixing.end(t)
         began, *_, ended = step.clock
         if pipeline.fetching_s > FETCHING * (ended - began):
@@ -144,6 +143,10 @@ class Trainer:
             took = [after - before for before, after in pairwise(step.clock)]
             await pipeline.drop.learn(t, took, self._world.now() - began)
         return Tally(step.loss, step.weight)
+
+    async def _await_updates(self, updates: Mapping[Key, Task[None]]) -> None:
+        for update in updates.values():
+            await update
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Passes:
         return Step(self.pipeline, t, micros, ready)

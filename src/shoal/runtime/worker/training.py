@@ -98,6 +98,11 @@ class Training:
             await self._federation.after_step(t + 1, self.stopping)
         await self._after_step(t + 1)
 
+    async def finish_updates(self) -> None:
+        """Wait for updates that outlast their step, before anything but a forward pass reads the parameters."""
+        if self.parts.mixing.traits.windows:
+            await self.parts.mixing.settle()
+
     async def pause(self, *, save: bool = False) -> None:
         """Drain all communication before the members change."""
         await self.parts.mixing.leave()
@@ -288,6 +293,7 @@ class Training:
 
     async def _mean_model(self, done: int) -> MeanModel:
         assert self.parts.loaded is not None
+        await self.finish_updates()
         if self.parts.mixing.traits.lags:
             await self.parts.mixing.settle()
         if self._mean is None:
@@ -312,6 +318,7 @@ class Training:
     async def _save(self, done: int, *, counted: bool = True) -> None:
         if self.saver is not None and self._history.saved != done:
             self._history.saved = done
+            await self.finish_updates()
             await self.digest(done)
             await self.saver.save(done, counted=counted)
         self.stopping.saved()

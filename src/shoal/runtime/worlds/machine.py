@@ -108,6 +108,9 @@ class MachineWorld(PeerWorld):
     def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         return self._lanes.beside(fn, work)
 
+    def waiter(self, task: Any) -> Callable[[], None]:
+        return self._lanes.waiter(task)
+
     def _computed(self, lane: str, label: str, start: float, stop: float) -> None:
         self._trace.span(Span(self.me, lane, label, start - self._zero, stop - self._zero))
 

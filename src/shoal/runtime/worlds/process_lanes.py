@@ -139,6 +139,19 @@ class Lanes:
         self.lane(work.lane).job(compute)
         return partial(self._awaited, done, work.label)
 
+    def waiter(self, task: asyncio.Task[Any]) -> Callable[[], None]:
+        """As `World.waiter`. If the task fails or is cancelled, so is the computation that waits for it."""
+        done = Future[None]()
+
+        def ended(task: asyncio.Task[Any]) -> None:
+            if error := Stopped("the awaited task was cancelled") if task.cancelled() else task.exception():
+                done.set_exception(error)
+            else:
+                done.set_result(None)
+
+        task.add_done_callback(ended)
+        return partial(self._awaited, done, "update")
+
     def _awaited(self, done: Future[T], label: str) -> T:
         """Block until `done` has its result, and record the wait as a stall."""
         if done.done():

@@ -153,6 +153,9 @@ class VirtualWorld(PeerWorld):
             computation.call = partial(fn, computation.marked.append)
         return Marks(self._lanes, computation)
 
+    def waiter(self, task: object) -> None:
+        """As `World.waiter`."""
+
     def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         result = fn()
         return lambda: result

@@ -8,10 +8,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from shoal.analysis.predict.buckets._backtrack import State
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
-
-HANDLING_S = 0.3e-3
-"""CPU time per message of any size (docs/benchmarks.md). The simulator omits it, and would therefore favour one bucket
-per parameter."""
+from shoal.planners._collectives import HANDLING_S
 
 
 class Groups:
@@ -26,7 +23,12 @@ class Groups:
                 for name in segment.blocks:
                     homes[name].append((n, k))
         self._group = {
-            single.name: (mixing.get(single.name), tuple(homes[single.name]), plan.expert_of(single))
+            single.name: (
+                mixing.get(single.name),
+                tuple(homes[single.name]),
+                plan.expert_of(single),
+                single.name if single.rows and not plan.pipelined else "",
+            )
             for single in self.singles
         }
         self._near = {

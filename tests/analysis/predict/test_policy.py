@@ -1,0 +1,103 @@
+"""``mixing.policy``: what it chooses, that lossless choices are exact, and that a run keeps its choice."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from analysis.predict import made
+from cli.conftest import Ran, shoal
+from runtime.worker.conftest import job_file
+from runtime.worker.exact import check_exact
+from runtime.worker.pipelines import BASE
+from shoal import cluster as clusters
+from shoal.analysis.predict.policy import EXACT, FACTORS, RING, Method, Policy, Search, search_of
+from shoal.cluster import Cluster
+from shoal.errors import Notice, UserError
+from shoal.job import load
+from shoal.job.stored import load_stored
+from shoal.planners import planning
+from shoal.runtime.launch.defaults import open_defaults
+
+__all__ = ["job_file", "shoal"]
+
+WIDE = (*BASE, "model.args={layers=1, width=32, heads=2}", "data.sequence=6")
+
+
+def pair(bandwidth: str, memory: str = "1 GiB") -> str:
+    return f"""
+    defaults.within_island = {{ latency = "1 ms", bandwidth = "{bandwidth}" }}
+    device = [{{ name = "w", count = 2, speed = "1 GFLOP/s", memory = "{memory}" }}]
+    """
+
+
+def chosen(folder: Path, on: Cluster, *, lossy: bool = True, used_bytes: float = 0.0) -> Policy:
+    """The policy for steps that compute for 1 s, with 4 MB of gradients, most of which are ready last."""
+    plan = made.plan(on, [100_000, 100_000, 800_000], flops=1e9, batch=2)
+    plan = replace(plan, costs=replace(plan.costs, memory_bytes=used_bytes))
+    return Search(made.job(folder), on, plan).best(lossy=lossy, buckets=[1 << 20])
+
+
+def test_fast_links_get_plain_all_reduce(tmp_path: Path) -> None:
+    assert chosen(tmp_path, clusters.parse(pair("100 Gbps"))) == Policy(RING, 1 << 20)
+
+
+@pytest.mark.system
+def test_slow_links_get_late_compressed_sums_only_if_allowed_and_if_they_fit(tmp_path: Path) -> None:
+    slow = clusters.parse(pair("5 Mbps"))
+    method = chosen(tmp_path, slow).method
+    assert (method.codec, method.late) == ("int4", True)
+    assert chosen(tmp_path, slow, lossy=False).method in EXACT
+    assert not chosen(tmp_path, slow, used_bytes=2**30 - 1e6).method.late
+
+
+@pytest.mark.system
+def test_tensors_with_time_to_travel_stay_exact(tmp_path: Path) -> None:
+    policy = chosen(tmp_path, clusters.parse(pair("80 Mbps")))
+    assert policy.method.codec == "int8" and policy.other.codec == "none" and "p0" in policy.apart
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("method", EXACT, ids=str)
+@pytest.mark.parametrize("grouped", [False, True], ids=["whole", "grouped"])
+def test_without_a_codec_every_policy_trains_as_one_process(job_file: Path, method: Method, grouped: bool) -> None:
+    apart = frozenset({"blocks.0.feed.down.weight", "norm.weight"} if grouped else ())
+    policy, job, cluster = Policy(method, 4096, apart, FACTORS), load(job_file, WIDE), clusters.local(3)
+    plan = check_exact(policy.job(job), cluster)
+    simulated = search_of(job, cluster).plan_of(policy)
+    assert (plan.blocks, plan.sync) == (simulated.blocks, simulated.sync)
+
+
+@pytest.mark.parametrize("key", ['name="gossip"', 'codec="int8"', 'group=[{parameters="*", name="none"}]'])
+def test_a_policy_refuses_keys_that_it_would_overwrite(tmp_path: Path, key: str) -> None:
+    with pytest.raises(UserError, match=rf"mixing\.{key.partition('=')[0]}.*mixing\.policy chooses this"):
+        made.job(tmp_path, f'mixing={{policy="fastest", {key}}}')
+
+
+@pytest.mark.system
+def test_an_elastic_run_fixes_the_options_that_lossless_needs(job_file: Path) -> None:
+    jobs = [open_defaults(load(job_file, [f'mixing={{policy="{name}"}}'])) for name in ("lossless", "fastest")]
+    assert [job.mixing.chosen for job in jobs] == [
+        {"name": "adaptive", "codec": "none", "late": False},
+        {"name": "adaptive"},
+    ]
+    assert all(job.mixing.reason in planning.fit(job, clusters.local(1)).notes[0] for job in jobs)
+
+
+@pytest.mark.system
+def test_the_choice_is_shown_stored_and_kept(shoal: Callable[..., Ran], job_file: Path, tmp_path: Path) -> None:
+    (cluster := tmp_path / "cluster.toml").write_text(pair("1 Mbps"))
+    settings = [word for each in (*WIDE, 'mixing={policy="fastest"}', "run.sample=0") for word in ("--set", each)]
+    arguments = (job_file, "--cluster", cluster, *settings)
+    assert "with plain all-reduce it would take" in shoal("plan", *arguments).out
+    with pytest.warns(Notice, match="gradients in int4"):
+        assert shoal("simulate", *arguments, "--runs", tmp_path, "--steps", 2).status == 0
+    stored = load_stored(file := next(tmp_path.glob("*/1/job.toml"))).mixing
+    cluster.write_text(pair("100 Gbps"))
+    with pytest.warns(Notice, match="gradients in int4"):
+        ran = shoal("simulate", *arguments, "--runs", tmp_path, "--steps", 4, "--resume")
+    assert ran.status == 0, ran.err
+    assert load_stored(file).mixing == stored and load_stored(file).run.steps == 4
