@@ -69,10 +69,15 @@ def _is_container(module: nn.Module) -> bool:
 
 
 def _repeated(module: nn.Module) -> bool:
-    """Whether it is a container of two or more modules of one class that have submodules."""
+    """Whether it is a container of two or more modules with submodules: of one class, or a hybrid's blocks."""
     children = list(module.children())
-    alike = len(children) > 1 and len(set(map(type, children))) == 1
+    alike = len(children) > 1 and (len(set(map(type, children))) == 1 or all(map(_is_block, children)))
     return _is_container(module) and alike and next(children[0].children(), None) is not None
+
+
+def _is_block(module: nn.Module) -> bool:
+    """Whether it is a block of a Hugging Face model."""
+    return type(module).__module__.startswith("transformers.") and type(module).__name__.endswith("Layer")
 
 
 def _owner(path: str, modules: Collection[str]) -> str:
