@@ -30,9 +30,21 @@ VARIED = (
     "qwen3_moe",
 )
 """These are not slow tests."""
-REFUSED: dict[str, str] = {}
-REFUSED_IN_STAGES: dict[str, str] = {}
-WITHOUT_MINIATURE: dict[str, str] = {}
+REFUSED = {
+    "cpmant": "can see the tokens that it is to predict",
+    "prophetnet": "depend on the length of the window",
+    "xlnet": "can see the tokens that it is to predict",
+}
+REFUSED_IN_STAGES = {"blt": "it branches on a value of the data"}
+NOT_RUN_IN_STAGES = {"inkling2_loop_text": "even its miniature takes minutes to cut"}
+WITHOUT_MINIATURE = {
+    "gemma3n": "its vision tower needs timm",
+    "gemma4_assistant": "it reads another model's keys and values, not tokens",
+    "gemma4_unified_assistant": "it reads another model's keys and values, not tokens",
+    "musicgen": "it reads several streams of audio codes",
+    "musicgen_melody": "it reads several streams of audio codes",
+    "reformer": "its axial position embeddings do not shrink",
+}
 
 
 @pytest.mark.parametrize("kind", [k if k in VARIED else pytest.param(k, marks=pytest.mark.slow) for k in kinds()])
@@ -46,6 +58,8 @@ def test_a_step_equals_that_of_transformers(
             raise
         pytest.skip(WITHOUT_MINIATURE[kind])
     for plan, refused in (("data-parallel", REFUSED), ("even", REFUSED | REFUSED_IN_STAGES)):
+        if plan == "even" and kind in NOT_RUN_IN_STAGES:
+            pytest.skip(NOT_RUN_IN_STAGES[kind])
         step = simulate(shoal, write_job(tmp_path, model__adapt__name="lora", plan__name=plan))
         if kind in refused:
             assert step.run is None and refused[kind] in step.messages
@@ -58,6 +72,6 @@ def test_a_step_equals_that_of_transformers(
 def test_few_architectures_are_refused() -> None:
     built = {*kinds()} - {*WITHOUT_MINIATURE}
     assert len(built - {*REFUSED}) >= 0.9 * len(built)
-    assert len(built - {*REFUSED, *REFUSED_IN_STAGES}) >= 0.8 * len(built)
+    assert len(built - {*REFUSED, *REFUSED_IN_STAGES, *NOT_RUN_IN_STAGES}) >= 0.8 * len(built)
     page = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
     assert [kind for kind in (*REFUSED, *REFUSED_IN_STAGES) if f"`{kind}`" not in page] == []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import Any, Literal
@@ -21,6 +20,7 @@ from shoal.models import hugging_face, lean, lora, miniature
 from shoal.models.compact import compact
 from shoal.models.losses import IGNORE, logits_of, next_token
 from shoal.models.miniature import TOKENS, NoMiniature, describe
+from shoal.utils.copies import deep_copy
 from shoal.utils.tensors import is_base_weight, mark_base_weight
 
 Execution = Literal["modules", "graph"]
@@ -122,7 +122,7 @@ class Trials:
     @cached_property
     def _rounding(self) -> float:
         """How far the results move with the last bits of the weights. Some random models amplify that very much."""
-        model = copy.deepcopy(self._plain)
+        model = deep_copy(self._plain)
         for weight in model.parameters():
             weight.data = (
                 weight.data * (1 + 2e-7 * torch.randn(weight.shape)) if weight.is_floating_point() else weight.data
@@ -153,7 +153,7 @@ class Trials:
         return self._results[packed]
 
     def _variant(self, fused: bool, narrow: bool) -> nn.Module:
-        model = copy.deepcopy(self._plain)
+        model = deep_copy(self._plain)
         if narrow:
             for weight, original in zip(model.parameters(), self._plain.parameters(), strict=True):
                 if is_base_weight(original) and weight.is_floating_point():

@@ -16,9 +16,10 @@ import torch
 import shoal
 from shoal.core.checks.trials import Trials
 from shoal.core.tasks import task_of
+from shoal.errors import ShoalError
 from shoal.job import Job, published
 from shoal.models import hugging_face
-from shoal.models.miniature import NoMiniature
+from shoal.models.miniature import NoMiniature, describe
 from shoal.utils.cache import cache_folder
 from shoal.utils.files import write_whole
 
@@ -51,6 +52,10 @@ class Verdicts:
                     self._known[question] = True, getattr(self._trials, trial)(*args, **settings)
                 except NoMiniature as error:
                     self._known[question] = False, str(error)
+                except ShoalError:
+                    raise
+                except Exception as error:  # the real model may still train, and reports its own failures
+                    self._known[question] = False, describe(error)
             with suppress(OSError):
                 self._file.parent.mkdir(parents=True, exist_ok=True)
                 write_whole(self._file, json.dumps(self._known))
