@@ -87,6 +87,10 @@ def _with_choices(job: Job, stored: Job) -> Job:
     values: dict[tuple[str, ...], Any] = {}
     if job.mixing.undecided and stored.mixing.policy == job.mixing.policy:
         values = {("mixing", key): value for key, value in stored.source.value(("mixing",)).items()}
+    if job.plan.fuse == AUTO:  # None for a run from before there was fusion
+        values["plan", "fuse"] = stored.plan.fuse
+        if job.mixing.bucket == AUTO:
+            values["mixing", "bucket"] = stored.source.value(("mixing", "bucket"))
     if job.source.value(("mixing", "bucket")) not in (None, AUTO):
         values.pop(("mixing", "bucket"), None)
     origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}

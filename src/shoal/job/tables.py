@@ -268,6 +268,27 @@ class Planning(_Strategy):
         default=False,
         description="Activation checkpointing: recompute activations in the backward pass. Set it if memory runs out.",
     )
+    fuse: list[str] | Literal["auto"] | None = Field(
+        default=None,
+        examples=[["blocks.*"]],
+        description="Operator fusion, for data-parallel plans: names of modules to compile with torch.compile; * is a"
+        ' wildcard. "auto" chooses among the repeated blocks, together with mixing.bucket = "auto", and compiles none'
+        " if the run is too short to repay it.",
+    )
+    fuse_backend: Literal["inductor", "aot_eager", "eager"] = Field(
+        default="inductor",
+        description='The backend of torch.compile. "inductor" needs a C++ compiler; the others are for debugging.',
+    )
+    fuse_gain: float = Field(
+        default=0.045,
+        ge=0,
+        lt=1,
+        description="The share of a compiled module's time that planning expects to save. The default was measured on"
+        " a CPU; GPUs usually gain more.",
+    )
+    fuse_time: Seconds = Field(
+        default=60.0, ge=0, description="The time that planning allows for compiling one kind of module."
+    )
     profile: str | None = Field(
         default=None,
         min_length=1,

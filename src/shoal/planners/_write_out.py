@@ -8,6 +8,7 @@ from torch import nn
 
 from shoal.core import link_codecs, loading
 from shoal.core.graph import OpGraph
+from shoal.core.graph.fusion import fused_patterns, regions_of
 from shoal.core.graph.slicing import sliced
 from shoal.core.plan import Costs, Load, Plan, Prediction
 from shoal.job import Job
@@ -16,6 +17,7 @@ from shoal.planners._assemble import routes_of
 from shoal.planners._blocks import in_blocks, with_pages
 from shoal.planners._check import check, check_memory
 from shoal.planners._expert_placement import spread, with_experts
+from shoal.planners._fusion import fused
 from shoal.planners._memory import Memory
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._spans import with_spans
@@ -64,6 +66,8 @@ def write_out(
         experts=experts,
         splits=graph.splits,
     )
+    if patterns := fused_patterns(job, made):
+        made = fused(made, graph.ops[0].parameters, regions_of(model, patterns), job.plan.fuse_gain)
     made = _late.settled(job, cluster, made)
     if graph.whole:
         return made

@@ -19,6 +19,7 @@ from shoal.planners import _fitting, _late, data_parallel, sync
 from shoal.planners._alone import faster_alone
 from shoal.planners._check import DoesNotFit
 from shoal.planners._estimate import Estimator
+from shoal.planners._fusion import fusion_notes
 from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_whole, problem_of, with_memory
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._refusal import explained
@@ -83,7 +84,11 @@ def fit(
     again = [] if attempts.spreads else [each for size in sizes for each in _fitting.checkpointed(size)]
     found, made = attempts.first_to_fit([*sizes, *again], sizes, progress)
     policy = [f'mixing.policy = "{job.mixing.policy}": {job.mixing.reason}'] if job.mixing.reason else []
-    return Fitted(found, made, (*policy, *_fitting.chosen(job, found), *faster_alone(attempts.posed(found), made)))
+    return Fitted(
+        found,
+        made,
+        (*policy, *fusion_notes(found, made), *_fitting.chosen(job, found), *faster_alone(attempts.posed(found), made)),
+    )
 
 
 class _Attempts:

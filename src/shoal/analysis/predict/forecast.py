@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
 from shoal.analysis.predict.buckets import find, with_bucket
+from shoal.analysis.predict.buckets.fusion import with_fusion
 from shoal.analysis.predict.choices import (
     EXACT,
     NEAR,
@@ -321,7 +322,7 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
 
 
 def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total, what: None) -> Job:
-    """Resolve ``mixing.policy``, ``mixing.name = "auto"`` by the job's objective, and ``mixing.bucket = "auto"``.
+    """Resolve ``mixing.policy``, ``mixing.name = "auto"`` by the job's objective, and an "auto" fusion and bucket size.
 
     Args:
         progress: as in `forecasts`.
@@ -335,6 +336,9 @@ def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, tota
         if job.mixing.name == AUTO:
             found = forecasts(job, cluster, wanted=Wanted(mixings=EXACT), progress=progress)
             job = found.best(job.plan.objective).choice.job(job)
+        if job.plan.fuse == AUTO:
+            progress(0, 0, "searching for regions to compile")
+            job = with_fusion(job, cluster)
         if job.mixing.bucket == AUTO:
             job = with_bucket(job, find(job, cluster, progress=progress))
         return job

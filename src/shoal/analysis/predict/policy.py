@@ -111,7 +111,6 @@ class Search:
         self._numel = {single.slices[0].name: single.slices[0].numel for single in plan.blocks}
         self._total = sum(self._numel.values()) or 1
         self._factored = frozenset(single.slices[0].name for single in plan.blocks if single.rows)
-        self._handling = Groups(plan).handling
         direct = DirectAllReduce.among(cluster, plan.peers).sending_s(1.0)
         self._per_byte_s = min(direct, per_byte_s(LinkCosts(cluster), plan.peers))
         self.compute_s = max(map(sum, Workload.of(job, cluster, plan).micros.values()))
@@ -136,7 +135,7 @@ class Search:
             short = job.simulate.jitter == "none" and messages(plan) <= CROWDED
             cluster = self._cluster
             found = rehearsed(job, cluster, plan, STEPS) if short else step_time(job, cluster, plan, "rehearsal")
-            self.step_s[policy] = found.step_s + self._handling(plan.blocks)
+            self.step_s[policy] = found.step_s + Groups(plan).handling(plan.blocks)
         return self.step_s[policy] * self.steps(policy)
 
     def steps(self, policy: Policy) -> float:
@@ -173,14 +172,15 @@ class Search:
     def _cheapest(self, best: Policy, candidates: Sequence[Policy], *, slack: float = 1.0) -> Policy:
         """The cheapest of `best` and `candidates`. All that may cost less than `slack` times its cost are simulated."""
         least_s = self.cost_s(best)
-        for k, policy in enumerate(sorted(candidates, key=self._bound_s)):
+        bounds = {policy: self.bound_s(policy) for policy in candidates}
+        for k, policy in enumerate(sorted(bounds, key=bounds.__getitem__)):
             self._progress(k, len(candidates), "choosing how gradients are sent")
-            if self._bound_s(policy) < (1.0 - MARGIN) * least_s * (slack if self.steps(policy) == 1.0 else 1.0):
+            if bounds[policy] < (1.0 - MARGIN) * least_s * (slack if self.steps(policy) == 1.0 else 1.0):
                 least_s = min(least_s, self.cost_s(policy))
         simulated = (each for each in (best, *candidates) if each in self.step_s)
         return next(each for each in simulated if self.cost_s(each) <= (1.0 + MARGIN) * least_s)
 
-    def _bound_s(self, policy: Policy) -> float:
+    def bound_s(self, policy: Policy) -> float:
         """A lower bound of `cost_s`."""
         codecs = {method.codec: parse(method.codec) for method in (policy.method, policy.other)}
         nbytes = sum(
@@ -189,7 +189,10 @@ class Search:
             for piece in single.slices
             if not self._by_factors(policy, single)
         )
-        return max(self.compute_s, nbytes * self._per_byte_s) * self.steps(policy)
+        plan = self.plan_of(policy)
+        return (max(self.compute_s, nbytes * self._per_byte_s) + Groups(plan).handling(plan.blocks)) * self.steps(
+            policy
+        )
 
     def _by_factors(self, policy: Policy, single: BlockSpec) -> bool:
         return bool(single.rows) and policy.method_of(single.slices[0].name).name == FACTORS.name

@@ -13,6 +13,7 @@ from torch import Generator, Tensor
 
 from shoal.core import link_codecs
 from shoal.core.graph.capture import Captured
+from shoal.core.graph.fusion import Fusion, fused_patterns
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
@@ -109,7 +110,9 @@ class Pipeline:
         for place, route in plan.places_of(self.world.me).items():
             segment = route.segments[place]
             if not segment.ops:
-                yield Whole(plan, route, blocks, loaded=loaded, norm=self.norm, offload=self.offload)
+                patterns, backend = fused_patterns(self.job, plan), self.job.plan.fuse_backend
+                fusion = Fusion(loaded.model, patterns, backend) if patterns and loaded is not None else None
+                yield Whole(plan, route, blocks, loaded=loaded, norm=self.norm, offload=self.offload, fusion=fusion)
                 continue
             own = [by_name[name] for name in segment.blocks]
             if segment.span is not None and loaded is not None:

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from shoal.core.graph.capture import Captured
 from shoal.core.graph.deferred import Weights
 from shoal.core.graph.factors import recording
+from shoal.core.graph.fusion import Fusion
 from shoal.core.graph.program import Pass, Program
 from shoal.core.graph.recomputing import recomputing
 from shoal.core.loading import LoadedJob
@@ -252,12 +253,14 @@ class Whole(Stage):
         loaded: LoadedJob | None,
         norm: float,
         offload: OffloadManager | None,
+        fusion: Fusion | None = None,
     ) -> None:
         super().__init__(plan, route, 0, blocks, offload=offload)
         self._model = None if loaded is None else loaded.model
         self.loss, self.weight, self.reads_batch = "loss", "weight", True
         self.losses, self.targets = (self.loss,), self.weight
         self._loaded, self._norm = loaded, norm
+        self._compiled = nullcontext if fusion is None else fusion.applied
         self._total: Tensor | None = None
 
     def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
@@ -273,7 +276,7 @@ class Whole(Stage):
     def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
         assert self._loaded is not None
         model = self._loaded.model
-        again = recomputing(model) if self.segment.recompute else nullcontext()
+        again = recomputing(model) if self.segment.recompute else self._compiled()
         with again, recording(model, self._factors), self._present("F"), self._saving(inputs.batch):
             self._total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: self._total.detach(), self.weight: weight}

@@ -37,7 +37,7 @@ def has_windows(world: World, job: Job, plan: Plan, mixing: Mixing, loaded: Load
     timed = job.batch.adapt_every or job.batch.drop_after is not None  # waiting would count as computing
     offloads = any(segment.memory != "resident" for route in plan.routes for segment in route.segments)
     scripted = loaded is not None and any(isinstance(m, torch.jit.ScriptModule) for m in loaded.model.modules())
-    return not (timed or offloads or scripted)
+    return not (timed or offloads or scripted or job.plan.fuse)
 
 
 class WindowedTrainer(Trainer):

@@ -8,7 +8,9 @@ from collections.abc import Hashable, Iterable, Sequence
 from shoal.analysis.predict.buckets._backtrack import State
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
+from shoal.mixing.caramel import depth
 from shoal.planners._collectives import HANDLING_S
+from shoal.utils import registry
 
 
 class Groups:
@@ -35,6 +37,12 @@ class Groups:
             single.slices[0].name
             for single in self.singles
             if single.name in mixing and plan.sync[mixing[single.name]].topology is not None
+        }
+        units = [getattr(registry.options("mixing", sync.mixing), "unit", None) for sync in plan.sync]
+        self._unit = {
+            single.slices[0].name: unit
+            for single in self.singles
+            if single.name in mixing and isinstance(unit := units[mixing[single.name]], int)
         }
         lines = defaultdict[Hashable, list[int]](list)
         for place, single in enumerate(self.singles):
@@ -69,7 +77,11 @@ class Groups:
 
     def handling(self, blocks: Sequence[BlockSpec]) -> float:
         """A worker's approximate CPU time for a step's messages: two per bucket for gossip, two per other owner for an
-        all-reduce."""
-        return HANDLING_S * sum(
-            2 if block.slices[0].name in self._near else 2 * len(block.owners or self._peers) - 2 for block in blocks
-        )
+        all-reduce, and that for each of its pieces under `caramel`."""
+
+        def messages(block: BlockSpec) -> int:
+            name = block.slices[0].name
+            pieces = depth(block_bytes(block), self._unit[name]) if name in self._unit else 1
+            return 2 if name in self._near else pieces * (2 * len(block.owners or self._peers) - 2)
+
+        return HANDLING_S * sum(map(messages, blocks))

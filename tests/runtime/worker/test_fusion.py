@@ -1,0 +1,123 @@
+"""DisCo: compiled regions train as the plain model does, and are chosen together with the buckets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import combinations
+from pathlib import Path
+from typing import ClassVar
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from analysis.predict import made
+from analysis.predict.test_policy import pair
+from runtime.worker.exact import check_exact
+from runtime.worker.pipelines import BASE
+from shoal import cluster as clusters
+from shoal.analysis.predict import settle
+from shoal.analysis.predict.buckets._groups import Groups
+from shoal.analysis.predict.buckets.fusion import JointSearch
+from shoal.analysis.predict.choices import Choice, plan_of
+from shoal.core.graph.fusion import Fusion, can_compile, regions_of
+from shoal.core.plan import Plan
+from shoal.errors import Notice, UserError
+from shoal.job import Job, dump, load, recipes
+from shoal.job.stored import load_stored, resumed
+from shoal.models.gpt import GPT, Block
+from shoal.planners import planning
+from shoal.planners._fusion import fused
+
+FAST = clusters.parse(pair("100 Gbps"))
+DISCO = recipes.load("disco").overrides
+
+
+def two_blocks(job: Job, bandwidth: str) -> tuple[Plan, JointSearch]:
+    """Steps compute for 1 s. The regions "b" and "a" have two parameters each, and those of "b" are ready first."""
+    on = clusters.parse(pair(bandwidth))
+    plan = plan_of(job, on, made.plan(on, [100_000] * 4, flops=1e9, batch=2), Choice(mixing="all-reduce"))
+    named = zip(plan.blocks, ("b.1", "b.0", "a.1", "a.0"), strict=True)
+    plan = replace(plan, blocks=tuple(replace(b, slices=(replace(b.slices[0], name=name),)) for b, name in named))
+    return plan, JointSearch(job, on, plan, {"a": "block", "b": "block"})
+
+
+def test_a_region_is_shorter_and_holds_back_its_gradients(tmp_path: Path) -> None:
+    plan, _ = two_blocks(made.job(tmp_path), "1 Gbps")
+    found = fused(plan, ["b.1", "b.0", "a.1", "a.0"], ["b"], 0.1)
+    assert [block.ready for block in found.blocks] == pytest.approx([4 / 6, 4 / 6, 5 / 6, 1.0])
+    assert found.costs.forward_flops == pytest.approx(0.95 * plan.costs.forward_flops)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("bandwidth", "steps", "regions"),
+    [("100 Gbps", 10**5, ["a", "b"]), ("100 Gbps", 1000, []), ("30 Mbps", 10**5, ["b"])],
+    ids=["fast links", "short run", "the last gradients would be late"],
+)
+def test_the_search_equals_trying_everything(tmp_path: Path, bandwidth: str, steps: int, regions: list[str]) -> None:
+    plan, search = two_blocks(made.job(tmp_path, *DISCO, f"run.steps={steps}"), bandwidth)
+    buckets = [Groups(plan).sizes(frozenset(cuts)) for k in range(4) for cuts in combinations((1, 2, 3), k)]
+    cost_s = {(tuple(r), tuple(b)): search.cost_s(r, b) for r in ([], ["a"], ["b"], ["a", "b"]) for b in buckets}
+    found, bucket = search.best()
+    assert found == regions == list(min(cost_s, key=cost_s.__getitem__)[0])
+    assert bucket is None or search.cost_s(found, bucket) == pytest.approx(min(cost_s.values()))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.slow)])
+def test_compiled_blocks_train_as_one_process(job_file: Path, backend: str) -> None:
+    if not can_compile(backend):
+        pytest.skip("needs a C++ compiler")
+    Observed.nodes.clear()
+    settings = (*BASE, "batch.size=4", 'plan.fuse=["blocks.*"]', f"plan.fuse_backend={backend}")
+    check_exact(load(job_file, (*settings, f'model.factory="{__name__}:Observed"')), clusters.local(2))
+    assert "CompiledFunctionBackward" in Observed.nodes
+
+
+class Observed(GPT):
+    """Notes the last operator of its blocks."""
+
+    nodes: ClassVar[set[str]] = set()
+
+    def forward(self, ids: Tensor, position_ids: Tensor | None = None) -> Tensor:
+        with self.norm.register_forward_pre_hook(lambda _, args: self.nodes.add(args[0].grad_fn.name())):
+            return super().forward(ids, position_ids)
+
+
+def test_without_a_compiler_regions_run_uncompiled(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("CXX", str(tmp_path / "missing"))
+    model = nn.Sequential(nn.Linear(2, 2))
+    with pytest.warns(Notice, match=r"needs a C\+\+ compiler"), Fusion(model, ["0"], "inductor").applied():
+        assert model(torch.ones(1, 2)).grad_fn.name() == "AddmmBackward0"
+
+
+@pytest.mark.system
+def test_a_failing_compiler_leaves_regions_uncompiled() -> None:
+    def fail(*_: object) -> None:
+        raise RuntimeError("no headers")
+
+    model = nn.Sequential(nn.Sequential(Block(4, 2, 0.0).feed))
+    with pytest.warns(Notice, match="compile failed"), Fusion(model, ["0.0"], fail).applied():  # type: ignore[arg-type]
+        found = model(torch.ones(1, 4))
+    assert torch.equal(found, model(torch.ones(1, 4)))
+
+
+def test_regions_are_the_outermost_matches_and_must_exist() -> None:
+    model = GPT(layers=2, width=8, heads=2)
+    assert list(regions_of(model, ["blocks*"])) == ["blocks.0", "blocks.1"]
+    with pytest.raises(UserError, match=r"plan\.fuse"):
+        regions_of(model, ["block.*"])
+
+
+@pytest.mark.system
+def test_a_resumed_run_keeps_its_regions_and_buckets(make_job: Callable[..., Job], tmp_path: Path) -> None:
+    job = make_job(*BASE, *DISCO, "plan.fuse_backend=eager", 'plan.fuse_time="0 s"')
+    chosen = settle(job, FAST)
+    assert chosen.plan.fuse and "operator fusion: the first step" in planning.fit(chosen, FAST).notes[0]
+    before_fusion = make_job(*BASE, 'mixing.bucket=["1 KiB", "3 KiB"]')
+    for stored in (chosen, before_fusion):
+        (tmp_path / "job.toml").write_text(dump(stored))
+        again = settle(resumed(job, load_stored(tmp_path / "job.toml")), FAST)
+        assert (again.plan.fuse, again.mixing) == (stored.plan.fuse, stored.mixing)
