@@ -20,6 +20,10 @@ SPLIT_NAMES = {
     "test": {"test", "testing", "eval", "evaluation"},
 }
 """The words by which the `datasets` library recognises a split in the name of a file or folder."""
+_SPARK_BOOKKEEPING = re.compile(
+    r"(^|/)_(SUCCESS|temporary|(common_|spark_)?metadata|(started|committed)_(vacuum)?\d+)(/|$)"
+)
+"""What Spark and Hadoop write beside part files. ``_temporary`` holds the output of unfinished or failed tasks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,8 +105,8 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
     """The files that `patterns` name, relative to `base`; ``**`` matches any folders.
 
     Patterns keep their order, each pattern's files are sorted, and duplicates are removed. An existing file name is
-    taken literally, and a folder means all files below it. Files in run folders are ignored unless nothing else
-    matches.
+    taken literally, and a folder means all files below it. Files in run folders and Spark's bookkeeping files are
+    ignored unless nothing else matches.
 
     Raises:
         UserError: no patterns, or one that matches no file.
@@ -116,6 +120,7 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
         if os.path.isdir(os.path.join(base, os.path.expanduser(pattern))):
             wanted = os.path.join(wanted, "**", "*")
         names = glob.glob(wanted, root_dir=base, recursive=True)
+        names = [name for name in names if not _SPARK_BOOKKEEPING.search(name)] or names
         paths = [path for path in (os.path.join(base, name) for name in names) if os.path.isfile(path)]
         if not paths:
             hint = f"paths are relative to {base}"
