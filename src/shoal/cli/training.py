@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from shoal.cli.completion import complete_lab, complete_run, complete_toml
+from shoal.cli.managers import Address, On, check_options, launch_on
 from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides
 from shoal.cli.waiting import PLANNING, Silence, settled, starting, suggest, waiting
 from shoal.errors import UserError
@@ -29,6 +30,7 @@ Examples:
   shoal train job.toml --steps 50 --set optimizer.lr=3e-4 --set mixing.name=gossip
   shoal train job.toml --resume
   shoal train job.toml --world lab --faults outage.toml
+  shoal train job.toml --on spark --address spark://head:7077 --workers 8
   torchrun --nproc-per-node 4 -m shoal train job.toml
 """
 SIMULATE_EXAMPLES = """\
@@ -89,6 +91,8 @@ def train(
     pace: Annotated[
         bool, typer.Option("--pace/--no-pace", help="In a lab, slow computation to the cluster's device speeds.")
     ] = True,
+    on: On = None,
+    address: Address = None,
     resume: Resume = False,
     serve: Serve = False,
     steps: Steps = None,
@@ -101,7 +105,8 @@ def train(
 ) -> None:
     """Train a job: one process per device of its cluster, on this machine.
 
-    Under torchrun, or any launcher that sets RANK and WORLD_SIZE, each process becomes one worker instead.
+    Under torchrun, or any launcher that sets RANK and WORLD_SIZE, each process becomes one worker instead. With
+    --on, Spark or Ray starts those processes.
 
     Ctrl-C saves a checkpoint and stops; a second Ctrl-C stops at once.
     """
@@ -115,16 +120,26 @@ def train(
     from shoal.runtime.launch.ranks import as_started, place
 
     here, silence = place() if world is World.processes else None, Silence()
+    check_options(on, address, world.value, here)
+    asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
+    words = ["--world", world.value] * (world is not World.processes)
+    words += ["--faults", str(script)] * (script is not None) + ["--lab", str(lab)] * (lab is not None)
+    words += ["--no-pace"] * (not pace)
+    words += ["--on", str(on)] * (on is not None) + ["--address", str(address)] * (address is not None)
+    command = as_started(asked.command("train", words), None if on else here)
+    if on is not None and here is None:
+        arguments = shlex.split(command)[1:] + ["--resume"] * resume + ["--json"] * as_json
+        arguments += ["--steps", str(steps)] * (steps is not None)
+        overrides = all_overrides(job, overrides, steps=steps, recipe=recipe)
+        status = launch_on(
+            on, address, arguments, job, overrides, cluster_file=cluster, workers=workers, runs=runs, as_json=as_json
+        )
+        raise typer.Exit(status)
     forks = here is None and world is not World.virtual
     server = ForkServer.start(starting(silent=as_json, silence=silence), modules_for(job, overrides)) if forks else None
     with starting(silent=as_json or here is not None, silence=silence):
         from shoal.cli import running
 
-    asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
-    words = ["--world", world.value] * (world is not World.processes)
-    words += ["--faults", str(script)] * (script is not None) + ["--lab", str(lab)] * (lab is not None)
-    words += ["--no-pace"] * (not pace)
-    command = as_started(asked.command("train", words), here)
     shown = running.Shown(world=world.value, command=command, steps=steps, as_json=as_json)
     make = partial(asked.prepare, world.value)
     if here is not None:

@@ -1,0 +1,108 @@
+"""What the driver, the submitter and the tasks send each other, and what they need from a cluster manager."""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+STARTED_ON = "SHOAL_STARTED_ON"
+"""The manager's name, in the environment of a rank that it has started."""
+START_SECONDS = 300.0
+"""How long a manager has to start, and then to place all tasks."""
+LOOPBACK = "127.0.0.1"
+_LONGEST_MESSAGE = 1 << 20
+_KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """What a run asks of a manager.
+
+    Args:
+        manager: ``"spark"`` or ``"ray"``.
+        address: of an existing cluster; None leaves it to the manager's own settings.
+        threads: the cores to reserve for each worker.
+        gpus: reserve one GPU for each worker, if the cluster offers GPUs.
+    """
+
+    manager: str
+    address: str | None
+    workers: int
+    threads: int
+    gpus: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Assignment:
+    """What every task receives through the manager.
+
+    Args:
+        host, port: where the driver listens.
+        token: proves to the driver that a connection comes from a task of this run.
+        arguments: of ``shoal``.
+        folder: the driver's working directory.
+        shared: paths on the driver that every node must see.
+    """
+
+    manager: str
+    host: str
+    port: int
+    token: str
+    arguments: list[str]
+    folder: str
+    shared: list[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Session:
+    """A connection to a cluster.
+
+    Args:
+        host: the address at which its nodes reach this machine.
+        description: names the cluster for the user.
+        run: runs one task per worker, and returns when all have ended.
+    """
+
+    host: str
+    description: str
+    run: Callable[[Assignment], object]
+
+
+class Channel:
+    """JSON objects on a socket, one per line. Iteration ends when the other side closes it or becomes unreachable."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection, self._sending = connection, threading.Lock()
+        if connection.family != socket.AF_UNIX:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in _KEEPALIVE.items():
+                if hasattr(socket, option):
+                    connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        self._messages = self._read()
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        return self._messages
+
+    def receive(self) -> dict[str, Any]:
+        """The next message; empty if there will be none."""
+        return next(self._messages, {})
+
+    def send(self, **message: Any) -> None:
+        """Send `message`. A broken connection is left to the reader to notice."""
+        with self._sending, suppress(OSError):
+            self._connection.sendall(json.dumps(message).encode() + b"\n")
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._connection.shutdown(socket.SHUT_RDWR)
+        self._connection.close()
+
+    def _read(self) -> Iterator[dict[str, Any]]:
+        with suppress(OSError, ValueError), self._connection.makefile("rb") as lines:
+            while isinstance(message := json.loads(lines.readline(_LONGEST_MESSAGE)), dict):
+                yield message
