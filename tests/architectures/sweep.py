@@ -54,6 +54,7 @@ _PUBLISHED: Mapping[str, dict[str, Any]] = {
     },
     "dbrx": {"attn_config": {"rope_theta": 1e4, "clip_qkv": 8.0}, "ffn_config": {"hidden_size": 2048}, "d_model": 2048},
     "deepseek_v2": {"num_experts_per_tok": 6},
+    "dory": {"num_hidden_layers": 12, **{f"n_{part}_layers": 4 for part in ("input", "recurrent", "output")}},
     "dots1": {"n_routed_experts": 8, "num_experts_per_tok": 2, "n_shared_experts": 1},
     "hunyuan_v1_dense": _HEAD,
     "hunyuan_v1_moe": _HEAD,
@@ -66,7 +67,8 @@ _PUBLISHED: Mapping[str, dict[str, Any]] = {
     "xlm": {"causal": True},
     "xmod": {"default_language": "en_XX"},
 }
-"""What published configurations have, and the library's defaults lack."""
+"""What published configurations have, and the library's defaults lack; for dory a depth at which a random
+model does not amplify rounding."""
 
 
 def kinds() -> list[str]:

@@ -113,7 +113,11 @@ class Trials:
             distance = _distance(run(), expected)
         except Exception as error:
             return f"{action} fails ({error.problem if isinstance(error, UserError) else describe(error)})"
-        if distance <= TOLERANCE or distance <= min(_MOST_ROUNDING, _MARGIN * self._rounding):
+        if distance <= TOLERANCE:
+            return ""
+        if distance <= _MARGIN * self._rounding:
+            if distance > _MOST_ROUNDING:
+                raise NoMiniature("with random weights it is too sensitive to rounding")
             return ""
         return (
             f"{action} changes the results by {100 * distance:.2g} %" if distance < 1 else f"{action} ruins the results"
