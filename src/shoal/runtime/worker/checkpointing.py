@@ -240,7 +240,7 @@ def trained_by(job: Job) -> dict[str, Any]:
     job = with_task(job)
     tables = job.model_dump(mode="json", include={"model", "data", "batch", "optimizer", "mixing"})
     if job.model.task != "dpo":
-        del tables["model"]["beta"]
+        del tables["model"]["dpo_beta"]
     if job.model.adapt.name == "none":
         del tables["model"]["adapt"]
     else:
