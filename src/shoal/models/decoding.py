@@ -109,9 +109,9 @@ class Decoder:
         inputs = new
         if self._translates:
             inputs, options["decoder_input_ids"] = torch.tensor([self._prompt.ids], device=self._device), new
-        in_stage = self._layers is not None and self._cache is not None
+        cache: Any = self._cache
         self._cached = len(window)  # now, since the pass of any stage but the last ends with an exception
-        with self._cache.passing(self._model, self._layers, new.shape[1]) if in_stage else nullcontext():
+        with cache.passing(self._model, self._layers, new.shape[1]) if keeps and self._layers else nullcontext():
             output = self._model(inputs, **options)
         if self._layers is None and keeps:
             self._cache = getattr(output, str(self._cache_name), None)

@@ -43,7 +43,7 @@ class StageCache(DynamicCache):
             counter = torch.zeros((1, 1, tokens, 1), dtype=torch.uint8)
             for index, layer in enumerate(self.layers):
                 if index not in self._own:
-                    layer.update(counter, counter)
+                    layer.update(counter, counter)  # type: ignore[union-attr]
 
     def update(
         self, key_states: Tensor, value_states: Tensor, layer_idx: int, *args: Any, **kwargs: Any

@@ -116,7 +116,7 @@ def test_an_adapter_is_exported_without_the_base_weights_and_merges_as_in_peft(
     assert files and folder / "trained/model.safetensors" not in files
     assert (tmp_path / "adapter/tokenizer.json").read_bytes() == (folder / "trained/tokenizer.json").read_bytes()
     monkeypatch.setattr(placeholders, "materialize", lambda *args: pytest.fail("the whole model is read"))
-    export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+    export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True, dtype=torch.float32)
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained", dtype=torch.float32)
     expected = peft.PeftModel.from_pretrained(base, tmp_path / "adapter").merge_and_unload()
     written = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
@@ -135,7 +135,7 @@ def test_an_adapter_on_a_tied_weight_is_merged_into_that_use_alone(
     export(job, found, tmp_path / "adapter", layout="huggingface")
     monkeypatch.setattr(placeholders, "materialize", lambda *args: pytest.fail("the whole model is read"))
     with pytest.warns(Notice, match="unties"):
-        export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+        export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True, dtype=torch.float32)
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained", dtype=torch.float32)
     ids = torch.tensor([[*b"7 fish, "]])
     before, expected = base(ids).logits, peft.PeftModel.from_pretrained(base, tmp_path / "adapter")(ids).logits

@@ -85,7 +85,7 @@ def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
     if inner is not None and inner.can_generate() and prompting.ends:
         settings = prompts.generation_settings(job) or inner.generation_config.to_diff_dict()
         settings.pop("_from_model_config", None)  # transformers would take the end token from config.json again
-        ends = list(prompting.ends) if len(prompting.ends) > 1 else prompting.ends[0]
+        ends = prompting.ends[0] if len(prompting.ends) == 1 else list(prompting.ends)
         _edit(out / GENERATION, lambda _: settings | {"eos_token_id": ends})
 
 
