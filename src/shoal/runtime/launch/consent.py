@@ -16,6 +16,7 @@ from typing import Any
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.utils import registry
 
 HARMLESS = frozenset(
     f"shoal.models.{name}"
@@ -37,6 +38,8 @@ HARMLESS = frozenset(
 )
 """Callables of Shoal that a job may name."""
 _OPTIMIZER = re.compile(r"torch\.optim:[A-Z]\w*")
+_CODEC_KEY = re.compile(r"mixing(\.group|\.between)*\.\w*codec|compress\.(gradients|tensor_parallel)")
+_CODEC = re.compile(r"([\w-]+)(/\w[\w.+-]*)+")
 
 
 def check(job: Job, allowed: Collection[str], folder: Path) -> None:
@@ -95,7 +98,13 @@ def _names(table: Any, key: str = "") -> Iterator[tuple[str, str]]:
         for value in table:
             yield from _names(value, key)
     elif isinstance(table, str) and key != "model.add_tokens" and re.search(r"[:/\\]", table):
-        yield from () if table in HARMLESS or _OPTIMIZER.fullmatch(table) else [(table, key)]
+        yield from () if table in HARMLESS or _OPTIMIZER.fullmatch(table) or _is_codec(table, key) else [(table, key)]
+
+
+def _is_codec(name: str, key: str) -> bool:
+    """Whether `name` is one of Shoal's codecs with its options, such as ``int8/256``, under a key that takes one."""
+    found = _CODEC.fullmatch(name)
+    return bool(found and _CODEC_KEY.fullmatch(key) and found[1] in registry.names("compress"))
 
 
 def _missing(name: str, folder: Path) -> str:
