@@ -15,15 +15,17 @@ from shoal.compress.fp16 import Fp16
 from shoal.compress.int4 import Int4
 from shoal.compress.int8 import Int8
 from shoal.compress.low_rank import LowRank
+from shoal.compress.ms_top_k import MsTopK
 from shoal.compress.none import Dense
 from shoal.compress.random_k import RandomK
 from shoal.compress.rotated import Rotated
 from shoal.compress.sign import Sign
 from shoal.compress.top_k import TopK
 from shoal.compress.top_signs import TopSigns
+from shoal.compress.zstd import Zstd
 from shoal.utils import registry
 
-CLASSES: list[type[Codec]] = [Fp16, Int4, Int8, LowRank, Dense, RandomK, Rotated, Sign, TopK, TopSigns]
+CLASSES: list[type[Codec]] = [Fp16, Int4, Int8, LowRank, MsTopK, Dense, RandomK, Rotated, Sign, TopK, TopSigns, Zstd]
 NAMES = [
     "none",
     "fp16",
@@ -38,6 +40,7 @@ NAMES = [
     "top-k/0.3/fp16",
     "top-k/0.3/int8",
     "top-k/1.0/fp16",
+    "ms-top-k/0.3/same/16",
     "random-k/0.1",
     "random-k/0.1/plain",
     "rotated/8",

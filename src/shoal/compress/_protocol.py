@@ -10,7 +10,7 @@ from torch import Generator, Tensor
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """An encoded tensor, as contiguous parts. Its `nbytes` equals what the codec's `nbytes` predicts."""
+    """An encoded tensor, as contiguous parts. Its `nbytes` is at most what the codec's `nbytes` predicts."""
 
     parts: tuple[Tensor, ...]
 
@@ -38,7 +38,8 @@ class Codec(Protocol):
         ...
 
     def nbytes(self, numel: int, itemsize: int) -> int:
-        """What `numel` elements of `itemsize` bytes cost on the wire, exactly."""
+        """What `numel` elements of `itemsize` bytes cost on the wire: exactly for a lossy codec, and at most for a
+        lossless one, whose packets depend on their content."""
         ...
 
     def encode(self, x: Tensor, generator: Generator | None = None) -> Packet:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Generator, Tensor
 
 from shoal.compress._lossy import decode_dense, encode_dense
-from shoal.compress._protocol import Packet
+from shoal.compress._protocol import Codec, Packet
 from shoal.utils.registry import NoOptions
 
 Options = NoOptions
@@ -31,6 +31,11 @@ class Dense:
 
     def decode(self, packet: Packet, like: Tensor) -> Tensor:
         return decode_dense(packet, like)
+
+
+def is_dense(codec: Codec) -> bool:
+    """Whether `codec` sends tensors as they are, so that it can be bypassed. Other lossless codecs save bytes."""
+    return isinstance(codec, Dense)
 
 
 strategy = Dense

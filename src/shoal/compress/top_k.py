@@ -72,7 +72,11 @@ class TopK(Lossy):
         return [*_layout(self.values, k, dtype), *_position_layout(numel, k)]
 
     def pack(self, x: Tensor, generator: Generator | None) -> tuple[Tensor, ...]:
-        return self._encode_kept(x, largest(x, kept(self.ratio, x.numel())))
+        return self._encode_kept(x, self.select(x, kept(self.ratio, x.numel())))
+
+    def select(self, x: Tensor, k: int) -> Tensor:
+        """Ascending indices of the `k` elements of the vector `x` to send."""
+        return largest(x, k)
 
     def unpack(self, parts: Sequence[Tensor], numel: int, dtype: torch.dtype) -> Tensor:
         return self._decode_kept(parts, numel, dtype)[0]
@@ -94,7 +98,7 @@ class TopK(Lossy):
         k = self.sent(flat.numel(), flat.dtype)
         if k == flat.numel():
             return self.encode(x), None
-        index = largest(flat, k)
+        index = self.select(flat, k)
         return Packet(self._encode_kept(flat, index)), index
 
     def decode_sparse(self, packet: Packet, like: Tensor) -> tuple[Tensor, Tensor | None]:
