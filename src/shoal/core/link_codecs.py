@@ -11,6 +11,7 @@ from shoal import compress
 from shoal.cluster import Cluster
 from shoal.compress import Codec, Link
 from shoal.compress._policy import adaptive_rotated
+from shoal.compress.none import is_dense
 from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import ITEM_BYTES, Value
 from shoal.core.plan import Route
@@ -41,25 +42,30 @@ def policy(job: Job) -> compress.Policy:
 
 
 def gradient_codec(job: Job) -> Codec | None:
-    """The codec that the job names for the gradients between stages, if any.
+    """The codec that the job names for the gradients between stages, if any."""
+    return _named(job, "gradients")
+
+
+def _named(job: Job, key: str) -> Codec | None:
+    """The codec under `key` of the job's ``[compress]`` table, if any.
 
     Raises:
         UserError: it does not exist.
     """
-    if job.compress.gradients is None:
+    if (name := getattr(job.compress, key)) is None:
         return None
     try:
-        return compress.parse(job.compress.gradients)
+        return compress.parse(name)
     except ValueError as error:
         hint = 'write one of `shoal list compress`, with its options: "int4/64/random"'
-        raise job.error("compress.gradients", str(error), hint=hint) from error
+        raise job.error(f"compress.{key}", str(error), hint=hint) from error
 
 
 def codecs(
     job: Job, cluster: Cluster, routes: Sequence[Route], micro: int, graph: OpGraph | None = None
 ) -> dict[str, str]:
-    """Link → codec name, for `Plan.codecs`; exact links are left out. The gradient codec applies to links that carry no
-    activations.
+    """Link → codec name, for `Plan.codecs`; uncompressed links are left out. The gradient codec applies to links that
+    carry no activations, and the tensor-parallel codec to links within a group that carry nothing else.
 
     Args:
         graph: needed for ``compress.name = "auto"``.
@@ -69,7 +75,16 @@ def codecs(
         loads = [{link: n for load in loads for link, n in load.items()}]
     choose, ahead = _chooser(job, cluster, graph), activation_links(routes)
     chosen = {link: pair[link not in ahead] for load in loads for link, pair in choose(load).items()}
-    return {">".join(link): codec.name for link, codec in sorted(chosen.items()) if not codec.lossless}
+    if (within := _named(job, "tensor_parallel")) is not None:
+        chosen = dict.fromkeys(_tensor_parallel_links(routes), within) | chosen
+    return {">".join(link): codec.name for link, codec in sorted(chosen.items()) if not is_dense(codec)}
+
+
+def _tensor_parallel_links(routes: Sequence[Route]) -> set[Link]:
+    """Both directions of the links that carry activations within a tensor-parallel group."""
+    ends = ((r.segments[edge.source], r.segments[k]) for r in routes for edge in r.edges for k in edge.targets)
+    pairs = {(a.device, b.device) for a, b in ends if a.team is not None and a.team == b.team and a.device != b.device}
+    return pairs | {(b, a) for a, b in pairs}
 
 
 def coded_bytes(

@@ -258,6 +258,13 @@ class Planning(_Strategy):
         ' between layers. "graph" runs a captured operator graph, which can also be split inside layers. "auto" uses'
         " modules wherever the split allows.",
     )
+    transfer_order: Literal["fifo", "smallest-bottleneck", "critical-path", "learned"] | None = Field(
+        default=None,
+        examples=["critical-path"],
+        description="Coflow scheduling: a worker holds back activations and gradients while it sends more urgent ones,"
+        " ranked by this policy. By default all are sent at once and share the links. It can help where a worker's"
+        " uplink is the bottleneck; results do not depend on the policy.",
+    )
     queue: int = Field(
         default=8,
         ge=1,
@@ -329,6 +336,13 @@ class Compression(_Strategy):
         min_length=1,
         examples=["int4/64/random"],
         description="A separate codec for gradients, with its options after slashes (default: the activations' codec).",
+    )
+    tensor_parallel: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["zstd"],
+        description="A codec for the inputs and partial sums within tensor-parallel groups (default: none). Planning"
+        " assumes that they are uncompressed.",
     )
     policy: Literal["uniform", "adaptive"] = Field(
         default="uniform",

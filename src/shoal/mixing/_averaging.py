@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Message, Owners, Payload, Peer, Tag, Task, dense
 from shoal.errors import Diverged, UserError
@@ -61,13 +62,13 @@ class Averaging(Base):
         self._row: tuple[int, Owners, Row] | None = None
 
     def coded_sum(self, name: str) -> CodedSum | None:
-        """A global sum of parameter deltas in the codec `name`; None if the codec is lossless.
+        """A global sum of parameter deltas in the codec `name`; None for "none".
 
         Raises:
-            UserError: a lossy codec is combined with a topology or a robust mean.
+            UserError: a codec is combined with a topology or a robust mean.
         """
         codec = parse(name)
-        if codec.lossless:
+        if is_dense(codec):
             return None
         if self.guard.robust:
             problem = "a robust mean needs each worker's contribution, but with a codec only sums are sent"

@@ -19,6 +19,7 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Key, Peer, Tag
 from shoal.mixing._base import Base, chosen
@@ -49,7 +50,7 @@ class AllReduce(Base):
         super().__init__(context)
         options = chosen(context, Options)
         codec = parse(options.codec)
-        self._sum = None if codec.lossless else CodedSum(self.world, codec, feedback=options.feedback)
+        self._sum = None if is_dense(codec) else CodedSum(self.world, codec, feedback=options.feedback)
         self._orders: dict[Sequence[Peer], list[Key]] = defaultdict(list)
         for block in self.blocks:
             self._orders[block.owners.peers].append(block.key)
@@ -57,8 +58,8 @@ class AllReduce(Base):
     async def update(self, block: Block, t: int) -> None:
         if self.guard.on and not self.gate.expects_overflow:
             await self.compute("guard", partial(self._leave_out, block, t), 0.0)
-        await (sum_by_factors(self.world, block, t) if block.spec.rows else self.reduce(block, block.wire, t))
-        await self.step(block, scale=await self.gate.scale(block, t))
+        square = await (sum_by_factors(self.world, block, t) if block.spec.rows else self.reduce(block, block.wire, t))
+        await self.step(block, scale=await self.gate.scale(block, t, square=square))
 
     def _leave_out(self, block: Block, t: int) -> None:
         """Replace a non-finite local gradient by that of a worker without samples."""
@@ -66,8 +67,9 @@ class AllReduce(Base):
             block.wire.zero_()
             self.guard.refuse(self.world.me, t, "its gradient is not finite")
 
-    async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
-        """Replace `wire`, which is laid out like `block.wire`, by its sum over workers."""
+    async def reduce(self, block: Block, wire: Tensor, t: int) -> float | None:
+        """Replace `wire`, which is laid out like `block.wire`, by its sum over workers. A subclass that learns the
+        sum's `Block.square_norm` on the way returns it."""
         peers = block.owners.peers
         if self._sum is not None:
             await self._sum(block, wire[: block.numel], t, kind="reduce", tail=wire[block.numel :])

@@ -30,6 +30,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag
 from shoal.mixing._averaging import Averaging, Row, among
@@ -117,12 +118,12 @@ class Gossip(Averaging):
             self._flight[block.key] = self.world.spawn(self.mix(block, t, row), "mix")
 
     async def mix(self, block: Block, t: int, row: Row, source: Tensor | None = None) -> Tensor:
-        if source is None and not self._coded.codec.lossless:
+        if source is None and not is_dense(self._coded.codec):
             return await self._mix_coded(block, row, Tag("mix", t, block.key))
         return await super().mix(block, t, row, source)
 
     async def _mix_coded(self, block: Block, row: Row, tag: Tag) -> Tensor:
-        """`mix` with a lossy codec; groups exchange all-to-all."""
+        """`mix` with a codec; groups exchange all-to-all."""
         pack, size = partial(self._coded.pack, block, block.x, tag.step), self._coded.size(block.numel, block.x.dtype)
         body = await self.compute("mix", pack, 2.0 * block.nbytes, timing=size)
         messages, sends = await self.swap(tag, row, body)

@@ -8,6 +8,8 @@ Buckets stay whole, so any optimizer works, including `muon`; an even split need
 ``mixing.bucket``). Workers cannot join or leave. Its checkpoints can be resumed with other workers or another
 algorithm, if all shards are readable.
 
+Gradients and parameters have separate codecs, as in MZHybrid. Only the gradients' codec may be lossy.
+
 Source: Rajbhandari et al., "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models",
 SC 2020.
 """
@@ -16,18 +18,40 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
+from typing import Self
 
 import torch
+from pydantic import Field, model_validator
+from torch import Tensor
 
+from shoal.compress import parse
+from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense
 from shoal.errors import UserError
-from shoal.mixing._base import Base
+from shoal.mixing._base import Base, chosen
+from shoal.mixing._encoding import CodecName, Coded, refuse_coarse
 from shoal.mixing._protocol import Context, Traits
-from shoal.utils.registry import NoOptions
+from shoal.utils import registry
+from shoal.utils.units import WrongValueError
 
-Options = NoOptions
+
+class Options(registry.Options):
+    codec: CodecName = Field(
+        default="none",
+        description='Codec for gradients, such as "int8". There is no error feedback, which would take the memory that'
+        " sharding saves.",
+    )
+    gather_codec: CodecName = Field(default="none", description='Lossless codec for parameters: "none" or "zstd".')
+
+    @model_validator(mode="after")
+    def _codecs_fit(self) -> Self:
+        refuse_coarse(self.codec, below=0.25, why="zero has no error feedback", hint='write "int8"')
+        if not parse(self.gather_codec).lossless:
+            raise WrongValueError("replicas would get other parameters", 'write "zstd" or "none"', key="gather_codec")
+        return self
 
 
 class Zero(Base):
@@ -41,6 +65,8 @@ class Zero(Base):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        options = chosen(context, Options)
+        self._up, self._down = (Coded(self.world, parse(name)) for name in (options.codec, options.gather_codec))
         self._keeper = keepers(self.blocks)
         for block in self.blocks:
             mine = self._keeper[block.key] == self.world.me
@@ -59,13 +85,23 @@ class Zero(Base):
         square = await self._sum(block, up)
         sends = self._broadcast(block, norm, dense(torch.tensor([square], dtype=torch.float64)))
         await self.step(block, scale=await self.gate.scale(block, t, square=square))
-        for send in (*sends, *self._broadcast(block, down, dense(block.x))):
+        parameters = await self._pack(self._down, block, block.x, t) if sends else dense(block.x)
+        for send in (*sends, *self._broadcast(block, down, parameters)):
             await send
 
     async def _sum(self, block: Block, up: Tag) -> float:
         world, peers = self.world, block.owners.peers
         parts = [None if peer == world.me else await world.recv(up, source=peer) for peer in peers]
-        return await self.compute("reduce", partial(_add, block, parts), 2 * len(peers) * block.wire_nbytes, timing=0.0)
+        add = partial(_add, self._up, block, parts)
+        return await self.compute("reduce", add, 2 * len(peers) * block.wire_nbytes, timing=0.0)
+
+    async def _pack(self, coded: Coded, block: Block, vector: Tensor, t: int) -> Payload:
+        """A message with `vector`. What follows the bucket's elements in it is never compressed."""
+        if is_dense(coded.codec):
+            return dense(vector)
+        encode, tail = partial(coded.pack_any, block, vector[: block.numel], t), dense(vector[block.numel :])
+        body = await self.compute("encode", encode, 2 * block.nbytes, timing=coded.size(block.numel, vector.dtype))
+        return Payload((*body.tensors, *tail.tensors), body.nbytes + tail.nbytes, body.codec)
 
     def _broadcast(self, block: Block, tag: Tag, body: Payload) -> list[Task[None]]:
         world = self.world
@@ -73,12 +109,14 @@ class Zero(Base):
 
     async def _follow(self, block: Block, t: int, up: Tag, norm: Tag, down: Tag) -> None:
         world, keeper = self.world, self._keeper[block.key]
-        await world.send(keeper, up, dense(block.wire))
+        await world.send(keeper, up, await self._pack(self._up, block, block.wire, t))
         received = await world.recv(norm, source=keeper)
         square = float(received.one(torch.zeros(1, dtype=torch.float64), finite=False)) if world.numeric else 0.0
         await self.gate.scale(block, t, square=square)
         new = await world.recv(down, source=keeper)
-        await self.compute("update", lambda: block.step(new.one(block.x, finite=False), 0.0), 3 * block.nbytes)
+        await self.compute(
+            "update", lambda: block.step(_unpack(self._down, block, new, block.x), 0.0), 3 * block.nbytes
+        )
 
 
 def keepers(blocks: Sequence[Block]) -> dict[Key, Peer]:
@@ -91,11 +129,23 @@ def keepers(blocks: Sequence[Block]) -> dict[Key, Peer]:
     return found
 
 
-def _add(block: Block, parts: Sequence[Message | None]) -> float:
+def _unpack(coded: Coded, block: Block, message: Message, like: Tensor) -> Tensor:
+    """The inverse of `Zero._pack`; the result may be non-finite."""
+    if is_dense(coded.codec):
+        return message.one(like, finite=False)
+    vector, parts = torch.empty_like(like), message.body.tensors
+    elements, tail = vector[: block.numel], vector[block.numel :]
+    coded.unpack_into(replace(message, body=replace(message.body, tensors=parts[:-1])), elements)
+    tail.copy_(replace(message, body=dense(*parts[-1:])).one(tail, finite=False))
+    block.layout.clear_padding(elements)
+    return vector
+
+
+def _add(coded: Coded, block: Block, parts: Sequence[Message | None]) -> float:
     """Set `block.wire` to the sum of `parts`, where None is the local term; return its `Block.square_norm`."""
     total = torch.zeros_like(block.wire)
     for part in parts:
-        total.add_(block.wire if part is None else part.one(total, finite=False))
+        total.add_(block.wire if part is None else _unpack(coded, block, part, total))
     block.wire.copy_(total)
     return block.square_norm()
 

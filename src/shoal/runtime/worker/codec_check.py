@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
+from shoal.compress import parse
 from shoal.core import link_codecs
 from shoal.core.plan import Plan
 from shoal.core.world import Tag
@@ -27,7 +28,7 @@ HARMFUL_SHARE, HARMFUL_LOSS = 0.01, 0.01
 def lossy_activation_codecs(plan: Plan) -> list[str]:
     """The sorted names of the plan's lossy activation codecs."""
     links = {">".join(link) for link in link_codecs.activation_links(plan.routes)} if plan.codecs else set()
-    return sorted({name for link, name in plan.codecs.items() if link in links})
+    return sorted({name for link, name in plan.codecs.items() if link in links and not parse(name).lossless})
 
 
 async def check_codecs(

@@ -201,7 +201,7 @@ class Pipeline:
 def _compresses_within_teams(plan: Plan, route: Route) -> bool:
     members = {(segment.team, segment.device) for segment in route.segments if segment.team is not None}
     codecs = (plan.codec(a, b) for team, a in members for other, b in members if team == other and a != b)
-    return any(codec is not None and not codec.lossless for codec in codecs)
+    return any(codec is not None for codec in codecs)
 
 
 class Sending:

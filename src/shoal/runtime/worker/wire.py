@@ -20,6 +20,7 @@ from torch import Generator, Tensor
 
 from shoal import compress
 from shoal.compress import Codec, Packet
+from shoal.compress.none import is_dense
 from shoal.compress.top_k import TopK
 from shoal.core import encoded
 from shoal.core.graph.opgraph import ITEM_BYTES
@@ -69,13 +70,18 @@ class Wire:
             with_shape: a compressed message states the tensor's shape, for a receiver that does not know it.
         """
         codec = self.codec(to, edge)
-        if codec is None or not value.is_floating_point() or codec.lossless:
+        if codec is None or not value.is_floating_point() or is_dense(codec):
             return dense(value.contiguous()), None
         # Some operators compute in another precision under autocast; what is decoded has the planned one.
-        value = value.to(getattr(torch, edge.dtype))
+        planned = getattr(torch, edge.dtype)
+        if codec.lossless and value.dtype != planned:
+            return dense(value.contiguous()), None
+        value = value.to(planned)
         name = f"{SHAPED}{'x'.join(map(str, value.shape))}/{codec.name}" if with_shape else codec.name
         if not isinstance(codec, TopK):
-            return replace(encoded.encode(codec, value, generator()), codec=name), None
+            body = replace(encoded.encode(codec, value, generator()), codec=name)
+            refused = codec.lossless and with_shape and value.numel() > _most_elements(body.nbytes)
+            return dense(value.contiguous()) if refused else body, None
         packet, index = codec.encode_sparse(value)
         return Payload(packet.parts, packet.nbytes, name), None if index is None else Mask(index, codec.values)
 
@@ -158,10 +164,14 @@ def _codec_and_shape(name: str, packet: Packet, expected: tuple[int, ...] | None
     shape = tuple(int(size) for size in text.split("x") if size)
     if expected not in (None, shape):
         raise ValueError(f"got shape {shape}, expected {expected}")
-    limit = min(_MAX_NUMEL, max(1 << 20, _MAX_NUMEL_PER_BYTE * packet.nbytes))
-    if expected is None and math.prod(max(1, size) for size in shape) > limit:
+    if expected is None and math.prod(max(1, size) for size in shape) > _most_elements(packet.nbytes):
         raise ValueError(f"shape {shape} is too large for a message of {packet.nbytes} bytes")
     return name, shape
+
+
+def _most_elements(nbytes: int) -> int:
+    """The largest tensor that a receiver accepts from a packet of `nbytes` that states its own shape."""
+    return min(_MAX_NUMEL, max(1 << 20, _MAX_NUMEL_PER_BYTE * nbytes))
 
 
 def _same_kind(got: Tensor, expected: torch.dtype) -> bool:
