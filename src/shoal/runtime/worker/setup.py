@@ -27,6 +27,7 @@ from shoal.runtime.worker.local_experts import LocalExperts
 from shoal.runtime.worker.offloading import OffloadManager
 from shoal.runtime.worker.pipeline import Pipeline
 from shoal.runtime.worker.trainer import Trainer
+from shoal.runtime.worker.transfer_order import with_transfer_order
 from shoal.runtime.worker.windows import WindowedTrainer, has_windows
 from shoal.utils import registry
 
@@ -112,9 +113,10 @@ def assemble(
         copies=pooled,
         scaling=job.run.precision == "float16",
     )
-    mixing = _mixing(world, job, plan, blocks, gate, samples=1 if loaded is None else len(loaded.corpus.train))
+    ordered = with_transfer_order(world, job, plan)
+    mixing = _mixing(ordered, job, plan, blocks, gate, samples=1 if loaded is None else len(loaded.corpus.train))
     pipeline = Pipeline(
-        world,
+        ordered,
         job,
         plan,
         blocks=blocks,

@@ -1,0 +1,52 @@
+"""The recipes that choose how tensors travel fine-tune a pretrained model with LoRA, in real processes."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import miniature
+from cli.conftest import Ran
+from cli.test_joining import JOB, Machine, machines, node_a, started, until
+from forks import Program
+
+pytestmark = pytest.mark.system
+
+__all__ = ["machines", "node_a", "started"]
+
+RECIPES = ["hitopkcomm", "mzhybrid", "homomorphic", "coflow"]
+PLANS = {
+    "hitopkcomm": ["plan.name=data-parallel"],
+    "mzhybrid": ["plan.pipeline=2", "plan.tensor=1"],
+    "homomorphic": ["plan.name=data-parallel"],
+    "coflow": ['plan={name="megatron", pipeline=2, tensor=1, transfer_order="learned"}'],
+}
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_train_equals_its_simulation(shoal: Callable[..., Ran], tmp_path: Path, recipe: str) -> None:
+    job = miniature.write_job(tmp_path)
+    miniature.write_cluster(tmp_path, "1 Gbps", count=2 if "data-parallel" in PLANS[recipe][0] else 4)
+    settings, losses = [word for setting in PLANS[recipe] for word in ("--set", setting)], []
+    for command in ("train", "simulate"):
+        ran = shoal(command, job, "--recipe", recipe, *settings, "--runs", tmp_path / command, "--json")
+        assert ran.status == 0, ran.err
+        losses.append([r["loss"] for r in map(json.loads, ran.out.splitlines()) if r["kind"] in ("step", "eval")])
+    assert losses[0] == losses[1] and len(losses[0]) >= 3 and abs(losses[0][-1] - math.log(256)) < 0.5
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_two_members_train(
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], recipe: str
+) -> None:
+    job = JOB.replace("size = 8", "size = 16").replace("log_every = 20", "log_every = 5")
+    (node_a.home / "job.toml").write_text(job)
+    started.append(host := node_a.start("host", "job.toml", "--recipe", recipe, "--name", "a", "--json"))
+    invitation = until(host, "invitation")["invitation"]
+    started.append(friend := machines("b").start("join", invitation, "--name", "b", "--json"))
+    first, second = until(friend, "step"), until(friend, "step")
+    assert second["sent_bytes"] > first["sent_bytes"] and second["loss"] < math.log(256)
