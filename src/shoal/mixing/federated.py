@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 
@@ -45,6 +46,8 @@ GLOBAL, FIRST_MOMENT, SECOND_MOMENT = "federated.global", "federated.first-momen
 CLOSED, TRAINED = "federated.closed", "federated.trained"
 """The number of steps after which the last round ended, and its value when this member last took a local step."""
 RESIDUAL, BROADCAST_RESIDUAL = "federated.residual", "federated.broadcast-residual"
+ROUND_VECTORS = 3
+"""The global model, and at the end of a round an update and the mean."""
 NOISE_DEVIATIONS = 10
 """A secure sum of noisy updates has room for this many standard deviations."""
 Aggregate = tuple[int, Tensor | None]
@@ -61,7 +64,7 @@ class Federated(Base):
     traits = Traits(
         federated=True,
         rests=True,
-        vectors=2,
+        vectors=ROUND_VECTORS,
         reforms=True,
         common=(GLOBAL, FIRST_MOMENT, SECOND_MOMENT, CLOSED),
     )
@@ -345,6 +348,12 @@ class Federated(Base):
         if self.budget is not None and self.options.privacy is not None:
             allows = partial(self.budget.allows, self.options.privacy.noise)
             self._spent = not await self.world.run(allows, Work("budget", lane="update", slow=True), timing=True)
+
+
+def traits(options: Options | None) -> Traits:
+    chosen = options or Options()
+    residuals = sum(not parse(name).lossless for name in (chosen.codec, chosen.broadcast_codec))
+    return replace(Federated.traits, vectors=ROUND_VECTORS + residuals + 2 * (chosen.server == "adam"))
 
 
 def rhythm(options: Options) -> tuple[int, int]:
