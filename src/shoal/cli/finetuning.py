@@ -19,6 +19,7 @@ EXAMPLES = """\
 Examples:
   shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct questions.jsonl
   shoal finetune HuggingFaceTB/SmolLM2-360M-Instruct chats.jsonl --host
+  shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct notes.jsonl --host --private
   shoal finetune distilbert/distilbert-base-uncased reviews.csv --epochs 1
   shoal finetune microsoft/resnet-50 photos --set optimizer.lr=1e-4
 """
@@ -45,6 +46,9 @@ def finetune(
     steps: training.Steps = None,
     overrides: Overrides = None,
     host: Annotated[bool, typer.Option("--host", help="Print an invitation with which other machines join.")] = False,
+    private: Annotated[
+        bool, typer.Option("--private", help="With --host: DATA stays here, and each member brings its own.")
+    ] = False,
     relays: joining.Relays = None,
     port: joining.Port = None,
     workers: Annotated[
@@ -62,7 +66,7 @@ def finetune(
 
     Ctrl-C saves a checkpoint and stops; the same command with --resume continues.
     """
-    for flag, value in (("--relay", relays), ("--port", port)):
+    for flag, value in (("--relay", relays), ("--port", port), ("--private", private)):
         if value and not host:
             raise UserError("only used when other machines join", key=flag, hint="add --host")
     from shoal.runtime.launch.forkserver import ForkServer, pretrained_modules
@@ -75,7 +79,9 @@ def finetune(
     given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
     flags = [f"{key}={toml.inline(value)}" for key, value in given.items() if value is not None]
     with waiting("reading the data and the model's configuration", silent=as_json):
-        settings = finetuning.choose(model, data, [*flags, *(overrides or ())], pooled=host)
+        settings = finetuning.choose(
+            model, data, [*flags, *(overrides or ())], pooled=host and not private, private=private
+        )
     file = finetuning.write_job(settings)
     if as_json:
         json_line({"kind": "job", "file": str(file), "settings": [asdict(setting) for setting in settings]})

@@ -36,6 +36,7 @@ JOIN_EXAMPLES = """\
 Examples:
   shoal join shoal1…
   shoal join                     prompts for the invitation
+  shoal join shoal1… --data own.jsonl   for a run with private data
   shoal join runs/job-open/1     rejoin a run that you left
 """
 RELAY_EXAMPLES = """\
@@ -166,6 +167,15 @@ def join(
         list[str] | None,
         typer.Option("--allow", metavar="NAME", help="Allow the job to use this local code or path; repeatable."),
     ] = None,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--data",
+            metavar="PATH",
+            help="Your own data for a run with private data: a file, folder or glob; repeatable. It is never sent, and"
+            " is remembered for rejoining.",
+        ),
+    ] = None,
     workers: Here = None,
     memory: Memory = None,
     threads: Threads = None,
@@ -217,11 +227,19 @@ def join(
                 allowed=allowed,
                 progress=progress,
                 resources=resources,
+                data=data or (),
             ) or prepare_alone(folder, label=name, workers=workers, reach=reach, resources=resources)
         else:
             label = name or this_machine()
             brought = download_run(
-                found, label=label, home=home, allowed=allowed, progress=progress, workers=workers, resources=resources
+                found,
+                label=label,
+                home=home,
+                allowed=allowed,
+                progress=progress,
+                workers=workers,
+                resources=resources,
+                data=data or (),
             )
             prepared = prepare_joined(
                 brought, label=label, workers=workers, runs=runs, reach=reach, resources=resources

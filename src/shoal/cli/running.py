@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import sys
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
@@ -15,14 +16,16 @@ from rich.console import Console
 
 from shoal.analysis.report import Metrics, Progress, display, summarize, write_timeline
 from shoal.analysis.report.measured import pace_debts
+from shoal.analysis.report.members import client_lines
 from shoal.analysis.report.memory import above_plan, peak_memory
 from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
 from shoal.analysis.report.progress import UNPRINTED, Live, json_line
 from shoal.analysis.report.summary import World
 from shoal.cli.waiting import Heartbeat
+from shoal.core import loading, private
 from shoal.core.state.checkpoint import latest
-from shoal.errors import PeerLost, ShoalError, UserError
+from shoal.errors import Notice, PeerLost, ShoalError, UserError
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.log_reader import SIMULATED
 from shoal.runtime.launch.logs import EventLog, last_session, read_events, write_spans
@@ -73,7 +76,19 @@ class Watching:
             self._stack.enter_context(self._heartbeat)
         for line in (_opening_line(self._prepared), *_plan_lines(self._prepared), *codec_lines(self._prepared.plan)):
             self._display.note(line)
+        self._show_clients()
         return self
+
+    def _show_clients(self) -> None:
+        job = self._prepared.job
+        if job.data.clients is None:
+            return
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", Notice)  # planning has shown them
+            clients = private.overview(job, loading.load_corpus(job), self._prepared.plan.peers)
+        if self._shown.as_json:
+            json_line({"kind": "clients", "clients": [asdict(client) for client in clients]})
+        self._display.note("\n".join(client_lines(job.data.clients, clients)))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self._stack.close()
@@ -279,7 +294,7 @@ def _plan_lines(prepared: Prepared) -> list[str]:
     if elastic and is_pooled(prepared.job):
         return []
     if prepared.open and prepared.plan.experts is None:
-        return ["plan: every member holds the whole model"]
+        return ["plan: every member holds the whole model" + ", and keeps its own data" * prepared.job.data.private]
     return plan_log_lines(prepared.plan)
 
 

@@ -228,7 +228,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
 def _new_tokens(job: Job, corpus: data.Corpus, model: nn.Module) -> list[int]:
     """The ids whose embeddings an adapter must learn. Spare tokens that the data never uses need none."""
     grown, added = vocabulary.new_tokens(model), published.added_ids(job)
-    unused = isinstance(corpus, TextCorpus) and corpus.rows.largest < grown.start
+    unused = isinstance(corpus, TextCorpus) and corpus.rows.largest < grown.start and not job.data.private
     return [] if unused and not added else sorted({*grown, *added})
 
 
@@ -350,6 +350,8 @@ def load_corpus(job: Job) -> data.Corpus:
         UserError: the corpus cannot be loaded or has no samples.
     """
     settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
+    for key in ("labels", "private", "min_members", "clients"):
+        del settings[key]
     with explained(job.data.source, key="data.source"):
         corpus = tasks.corpus_of(job) or data.load(**settings, base=job.base)
     if len(corpus.train) == 0:

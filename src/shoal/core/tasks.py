@@ -65,6 +65,8 @@ def corpus_of(job: Job) -> Corpus | None:
         UserError: the data does not suit the task, or cannot be read.
     """
     task, data = task_of(job), job.data
+    if data.labels is not None and (task not in heads.CLASSIFIERS or ":" in data.source):
+        raise UserError("only a classifier of records or images has classes", key="data.labels", hint="leave it out")
     if ":" in data.source or (task in ("causal-lm", "custom") and data.source != "images"):
         return None
     for key in ("args", "collate", *(("fields", "template", "encoding") if data.source == "images" else ())):
@@ -73,6 +75,7 @@ def corpus_of(job: Job) -> Corpus | None:
                 f'does not apply to the source "{data.source}"', key=f"data.{key}", value=value, hint="leave it out"
             )
     how: dict[str, Any] = {"base": job.base, "held_out": data.held_out, "saved_labels": _saved_labels(job)}
+    how["labels"] = data.labels
     if task in TEXT_TASKS:
         how |= data.model_dump(include={"source", "files", "validation", "sequence", "encoding", "fields", "template"})
         return load_sequences(task, **how, tokenizer=published.tokenizer(job))

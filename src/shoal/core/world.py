@@ -278,6 +278,10 @@ class World(Protocol):
         """Leave an elastic run: a later `regroup` returns members without this peer."""
         ...
 
+    def change_agreed(self) -> bool:
+        """In an elastic run, whether the members have agreed on a new epoch that `regroup` has not yet entered."""
+        ...
+
     def renew(self) -> int | None:
         """Request a new epoch of an elastic run, even without a membership change. Returns the first step of the next
         epoch once the members have agreed on one."""

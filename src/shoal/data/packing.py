@@ -13,7 +13,7 @@ import zlib
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -133,6 +133,18 @@ class Packed:
 
     def __len__(self) -> int:
         return len(self._first) - 1
+
+    @cached_property
+    def kept(self) -> NDArray[np.int64]:
+        """The indices of the samples that are in some window."""
+        return np.flatnonzero(self._useful)
+
+    def only(self, samples: NDArray[np.int64]) -> Packed:
+        """These samples alone, in windows of their own. Their tokens are copied."""
+        starts, lengths = self._sample_starts[samples].tolist(), self._lengths[samples].tolist()
+        rows = [self._tokens[start : start + length] for start, length in zip(starts, lengths, strict=True)]
+        tokens = np.concatenate([self._tokens[:0], *rows])
+        return Packed(tokens, vocab=self._vocab, sequence=self._sequence, together=self.together, begin=self._begin)
 
     def account(self, accounting: Accounting, origins: Origins, *, held_out: bool) -> None:
         """Add the samples that are kept, truncated and dropped at this window length."""

@@ -102,7 +102,7 @@ class TextCorpus(Corpus):
             made.rename(self._name_of)
             for held_out, windows in enumerate((self.train, self.held_out)):
                 if isinstance(windows, Packed):
-                    windows.account(made, self._origins(windows), held_out=bool(held_out))
+                    windows.account(made, self.origins(windows), held_out=bool(held_out))
         except _MALFORMED:
             return None
         return made
@@ -111,7 +111,7 @@ class TextCorpus(Corpus):
         """The first records, or the first windows of plain text."""
         windows, made = self.held_out if held_out else self.train, list[Example]()
         if isinstance(windows, Packed):
-            origins = self._origins(windows) if self.accounting else None
+            origins = self.origins(windows) if self.accounting else None
             for index, ids, learned, length in windows.first_samples(count):
                 title = f"record {index + 1}" if origins is None else str(origins[index])
                 tokens = f"the first {len(ids):,} of {length:,}" if len(ids) < length else f"{length:,}"
@@ -126,7 +126,8 @@ class TextCorpus(Corpus):
             made.append(Example(title=f"window {index + 1}", texts=texts, remark=remark))
         return made
 
-    def _origins(self, windows: Packed) -> Origins:
+    def origins(self, windows: Packed) -> Origins:
+        """The record of each sample of `windows`, the training or the held-out set."""
         made = Origins.from_json(self.rows.about["origins"][windows is self.held_out], windows.samples)
         made.rename(self._name_of)
         return made

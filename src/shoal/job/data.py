@@ -11,6 +11,36 @@ from shoal.utils import limits, schema
 from shoal.utils.units import Share, WrongValueError
 
 
+class Clients(Table):
+    """How `shoal simulate` and `shoal train` split one dataset into the private data of their workers."""
+
+    by: Literal["random", "label", "field", "shards"] = Field(
+        default="random",
+        description='"random": equal parts with the same distribution. "label": each class is divided in proportions'
+        ' drawn from a Dirichlet distribution. "field": records with the same value stay together. "shards": equal,'
+        " contiguous parts.",
+    )
+    alpha: float = Field(
+        default=0.5,
+        ge=1e-3,
+        le=1e6,
+        description='For "label": the Dirichlet parameter. At 0.1 most clients have few classes; at 100 all are alike.',
+    )
+    field: str | None = Field(
+        default=None, min_length=1, examples=["author"], description='For "field": the name of the records\' field.'
+    )
+
+    @model_validator(mode="after")
+    def _fits(self) -> Clients:
+        if self.by == "field" and self.field is None:
+            raise WrongValueError("no field is named", 'write e.g. field = "author"', key="field")
+        if self.by != "field" and self.field is not None:
+            raise WrongValueError('only used with by = "field"', "set that, or leave this key out", key="field")
+        if self.by != "label" and self.alpha != Clients.model_fields["alpha"].default:
+            raise WrongValueError('only used with by = "label"', "set that, or leave this key out", key="alpha")
+        return self
+
+
 class Data(Table):
     """The training data."""
 
@@ -90,13 +120,51 @@ class Data(Table):
         " tuple of tensors, as package.module:callable (default: that of a DataLoader).",
     )
     args: dict[str, Any] = Field(default_factory=dict, description="Keyword arguments passed to your own source.")
+    labels: list[str] | None = Field(
+        default=None,
+        min_length=2,
+        examples=[["negative", "positive"]],
+        description="A classifier's classes, in the order of its outputs. The data may lack some, but may have no"
+        " others. Required to host a classifier with private data (default: the classes in the data).",
+    )
+    private: bool = Field(
+        default=False,
+        description="Each member trains and evaluates on its own data (`shoal join --data`), which is never sent."
+        ' mixing.name then defaults to "federated".',
+    )
+    min_members: int = Field(
+        default=2,
+        ge=1,
+        description="A hosted run with private data waits for this many members, the host included, before it trains.",
+    )
+    clients: Clients | None = Field(
+        default=None,
+        examples=[{"by": "label", "alpha": 0.5}],
+        description="Split the data among the workers of `shoal simulate` or `shoal train`; implies private. `by` is"
+        ' "random" (the default), "label" (with the Dirichlet parameter `alpha`), "field" (with `field`) or "shards".',
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _clients_are_private(cls, given: Any) -> Any:
+        return {"private": True, **given} if isinstance(given, dict) and given.get("clients") is not None else given
+
+    @model_validator(mode="after")
+    def _privacy_fits(self) -> Data:
+        if self.clients is not None and not self.private:
+            raise WrongValueError("the data of data.clients is private", "leave it out", key="private")
+        if not self.private and self.min_members != Data.model_fields["min_members"].default:
+            raise WrongValueError("only used with private = true", "set that, or leave it out", key="min_members")
+        if self.labels is not None and len({*self.labels}) < len(self.labels):
+            raise WrongValueError("a class is named twice", "name each once", key="labels")
+        return self
 
     @model_validator(mode="after")
     def _files_fit_source(self) -> Data:
         of_files = ("files", "records", "images", "tokens")
         if self.source in of_files and not self.files:
             raise WrongValueError("no files", 'write e.g. files = ["corpus/*.txt"]', key="files")
-        if self.source not in of_files and self.files:
+        if self.source not in of_files and self.files and not (self.private and ":" in self.source):
             raise WrongValueError(
                 f'only used with source = "files", but source is "{self.source}"', 'write source = "files"', key="files"
             )

@@ -94,6 +94,28 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         shared = {key: value for key, value in table.items() if key != "values"}  # an option of top-k alone
         return {**given, "compress": {**shared, "name": "rotated"}}
 
+    @model_validator(mode="before")
+    @classmethod
+    def _default_mixing(cls, given: Any) -> Any:
+        """Private data is trained on with federated averaging."""
+        data, mixing = (given.get(name, {}) for name in ("data", "mixing")) if isinstance(given, dict) else ({}, {})
+        private = data.get("private", "clients" in data) if isinstance(data, dict) else getattr(data, "private", False)
+        if private is not True or not isinstance(mixing, dict):
+            return given
+        return {**given, "mixing": {"name": "federated", **mixing}}
+
+    @model_validator(mode="after")
+    def _data_stays_private(self) -> Job:
+        if not self.data.private:
+            return self
+        if self.plan.name != "data-parallel":
+            problem = "it may send activations of private data to other members, who could reconstruct the records"
+            raise WrongValueError(problem, 'write "data-parallel"', key="plan.name")
+        if self.mixing.name == AUTO or self.mixing.group:
+            problem = "with private data, all parameters are synchronised by one federated algorithm"
+            raise WrongValueError(problem, "leave it out", key="mixing.group" if self.mixing.group else "mixing.name")
+        return self
+
     @model_validator(mode="after")
     def _auto_fits(self) -> Job:
         if self.mixing.name != AUTO:

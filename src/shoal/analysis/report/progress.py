@@ -19,6 +19,7 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
+from shoal.analysis.report.members import Results, result_lines
 from shoal.runtime.worker import Report
 from shoal.utils.text import SAMPLE_NAMES, baselines, clock, count, nats, plural, size, to_json
 from shoal.utils.units import show_seconds
@@ -56,6 +57,7 @@ class Progress:
     held_out_accuracy: float | None = None
     held_out: float | None = None
     held_out_step: int | None = None
+    held_out_members: Results = field(default_factory=dict)
     baselines: Mapping[str, float] = field(default_factory=dict)
     data: Mapping[str, Any] | None = None
     tokens_per_s: float | None = None
@@ -71,7 +73,7 @@ class Progress:
     prompt: str = ""
     started: float | None = None
     waiting: str = ""
-    """Why this member of a pooled run is not training at the moment."""
+    """Why this member of a pooled or private run is not training at the moment."""
     again: int = 0
     """Samples that were lost with a failed worker and drawn again."""
     twice: int = 0
@@ -105,7 +107,9 @@ class Progress:
                 self._timed_from = self._timed_from or (self.step, self.clock())
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
-                self.held_out_accuracy = fields.get("accuracy")
+                if fields.get("members", {}).keys() != self.held_out_members.keys():
+                    self.held_out_before = None  # it was measured on other data
+                self.held_out_accuracy, self.held_out_members = fields.get("accuracy"), fields.get("members", {})
                 if not fields["step"]:
                     self.held_out_before, self.pretrained = fields["loss"], True
                 self.baselines = fields.get("baselines") or self.baselines
@@ -118,6 +122,7 @@ class Progress:
             case "done":
                 self.step, self.seconds = fields["step"], fields["seconds"]
             case "members":
+                self.waiting = ""
                 self.peers, self.again, self.twice = tuple(fields["peers"]), fields["again"], fields["twice"]
             case "plan":
                 self.started, self.waiting = self.started or self.clock(), ""
@@ -315,6 +320,7 @@ def _line(report: Report, p: Progress) -> str:
             more += _accuracy(p.held_out_accuracy, p.task)
             if fields.get("consensus"):
                 more += f"  consensus distance {fields['consensus']:.3g} ({fields['drift']:.2%})"
+            more += "".join(f"\n  {line}" for line in result_lines(p.held_out_members))
             return f"step {fields['step']}/{p.steps}  held-out loss {nats(fields['loss'])}{more}"
         case "refused" if p.refused.get(fields["source"]) != fields["by"]:
             return ""

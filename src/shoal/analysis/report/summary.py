@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 from typing import Any, Literal
 
+from shoal.analysis.report.members import Results, result_lines
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.progress import Progress, epsilon_text
@@ -39,6 +40,7 @@ class Summary:
         twice: samples that both sides of a network partition trained on.
         held_out_before, sample_before: from a pretrained model, before the first step. Samples begin with `prompt`.
         privacy: with differential privacy, the fields of the last report on the budget.
+        held_out_members: with private data, each member's result on its own held-out data.
         task: for classifiers and DPO, losses are per sample, and there are accuracies from 0 to 1.
     """
 
@@ -78,6 +80,7 @@ class Summary:
     samples_per_s: float | None = None
     memory_above_plan: Excess = field(default_factory=dict)
     privacy: Mapping[str, Any] | None = None
+    held_out_members: Results = field(default_factory=dict)
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -127,6 +130,7 @@ class Summary:
             rows += [
                 ("accuracy", text + " of pairs have the higher reward for the chosen answer" * (self.task == "dpo"))
             ]
+        rows += [("" if n else "members", line) for n, line in enumerate(result_lines(self.held_out_members))]
         counts = {"drawn again after a failure": self.again, "trained twice during a network partition": self.twice}
         if text := ", ".join(f"{number:,} {what}" for what, number in counts.items() if number):
             rows += [("samples", text)]
@@ -215,6 +219,7 @@ def summarize(
     steps_per_s = max(0, step - progress.first_step) / seconds if seconds > 0 else 0.0
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
     before = progress.held_out_before or reported(folder).held_out.get(0)  # from an earlier session, if resumed
+    before = progress.held_out_before if progress.held_out_members else before  # then of the same members
     compared = status != "failed" and before is None and not progress.pretrained
     return Summary(
         name=name,
@@ -248,6 +253,7 @@ def summarize(
         digests={e.peer: e.digest for e in ends},
         failures=tuple(failures),
         privacy=progress.privacy,
+        held_out_members=progress.held_out_members,
         next=(
             (f"shoal export {shlex.quote(str(folder.root))}",)
             if progress.privacy and progress.privacy["exhausted"]

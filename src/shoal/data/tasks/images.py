@@ -131,6 +131,7 @@ def load_images(
     held_out: float,
     model: Path,
     saved_labels: Sequence[str] = (),
+    labels: Sequence[str] | None = None,
 ) -> ImageCorpus:
     """The corpus of the folders `files` (see `shoal.data.tasks.image_folders`), or of the file of `ImageCorpus.rows`.
 
@@ -138,6 +139,7 @@ def load_images(
         held_out: the share of the images to hold out where there are no validation images.
         model: the folder of the pretrained model.
         saved_labels: the classes that it was saved with.
+        labels: the job's ``data.labels``.
 
     Raises:
         UserError: there are no images or too few classes, or Pillow or the image processor is missing.
@@ -152,7 +154,7 @@ def load_images(
     for file, verdict in zip(found, _verdicts(found), strict=True):
         if isinstance(verdict, str):
             accounting.drop(Place(file.name), verdict)
-        elif file.validation and file.label not in first:
+        elif file.validation and file.label not in first and not labels:
             accounting.drop(Place(file.name), "its class is not in the training data")
         else:
             first.setdefault(file.label, Place(file.name))
@@ -162,7 +164,7 @@ def load_images(
         reasons = "".join(f"; {label} {text}" for label, text in accounting.rows()[1:3])
         hint = f"give each class a subfolder, such as pets/cat/1.jpg{reasons}"
         raise UserError("no image can be used", key="data.files", value=list(files), hint=hint)
-    classes, training = classes_of(first, saved_labels, accounting), sum(not file.validation for file in kept)
+    classes, training = classes_of(first, saved_labels, accounting, labels), sum(not file.validation for file in kept)
     share, numbers = held_out if training == len(kept) else 0.0, {label: k for k, label in enumerate(classes)}
     orders = store.split(digests, training, share, [Place(file.name) for file in kept], accounting)
     splits = [

@@ -33,7 +33,9 @@ def name_of(label: Any) -> str:
     return name.lower() if name.lower() in ("true", "false") else name
 
 
-def classes_of(found: Mapping[str, Place], saved: Sequence[str], accounting: Accounting) -> dict[str, str]:
+def classes_of(
+    found: Mapping[str, Place], saved: Sequence[str], accounting: Accounting, declared: Sequence[str] | None = None
+) -> dict[str, str]:
     """Label in the data → its name in the model, in the order of the model's outputs.
 
     The `saved` classes of the model are kept if the data has the same ones, by name or by number. Otherwise the classes
@@ -41,10 +43,13 @@ def classes_of(found: Mapping[str, Place], saved: Sequence[str], accounting: Acc
 
     Args:
         found: label → its first sample.
+        declared: ``data.labels``, which are the classes whatever the data has.
 
     Raises:
-        UserError: there are too few or too many classes.
+        UserError: there are too few or too many classes, or one that is not declared.
     """
+    if declared is not None:
+        return _declared_classes(found, declared, accounting)
     if not 2 <= len(found) <= MOST_CLASSES:
         has = f'only the class "{escaped(next(iter(found)))}"' if len(found) == 1 else f"{len(found):,} classes"
         hint = "give each class a subfolder" if accounting.unit == "image" else "name the label last in data.fields"
@@ -64,3 +69,20 @@ def classes_of(found: Mapping[str, Place], saved: Sequence[str], accounting: Acc
         return dict(zip(numbers, saved, strict=True))
     numeric = all(label.removeprefix("-").isascii() and label.removeprefix("-").isdigit() for label in found)
     return {label: label for label in (sorted(found, key=int) if numeric else sorted(found))}
+
+
+def _declared_classes(found: Mapping[str, Place], declared: Sequence[str], accounting: Accounting) -> dict[str, str]:
+    """The data may give the classes by name or, all of them, by number."""
+    by_name = {name if name in found else name_of(name[:MOST_CHARACTERS]): name for name in declared}
+    by_number = {str(number): name for number, name in enumerate(declared)}
+    if len(by_name) < len(declared):
+        raise UserError("a class is named twice", key="data.labels", value=list(declared), hint="name each once")
+    if found.keys() <= by_name.keys():
+        return by_name
+    if found.keys() <= by_number.keys() and not by_name.keys() & by_number.keys():
+        accounting.note(next(iter(found.values())), f'numbers stand for data.labels, so 0 is "{declared[0]}"')
+        return by_number
+    label = next(label for label in found if label not in by_name)
+    known = ", ".join(f'"{escaped(name)}"' for name in declared[:20]) + ", …" * (len(declared) > 20)
+    problem = f'{found[label]} has the class "{escaped(label)}", which is not in data.labels'
+    raise UserError(problem, key="data.files", hint=f"the classes are {known}")

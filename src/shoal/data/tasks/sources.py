@@ -42,11 +42,13 @@ def load_sequences(
     fields: Sequence[str] | None,
     template: str | None,
     saved_labels: Sequence[str] = (),
+    labels: Sequence[str] | None = None,
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
 
     Args:
         saved_labels: the classes that the model was saved with.
+        labels: the job's ``data.labels``.
 
     Raises:
         UserError: the source does not suit the task, or the files or the tokenizer cannot be used.
@@ -86,10 +88,12 @@ def load_sequences(
             held_out=share,
             saved_labels=saved_labels,
             alias=splits.alias,
+            labels=labels,
         )
 
     key = (FORMAT, task, source, words.digest, renderer and renderer.digest, limit, float(held_out), encoding, fields)
-    corpus = SequenceCorpus(text.cached(splits, (*key, [*saved_labels]), write), layout, lambda: words, splits.unalias)
+    key += ([*saved_labels], *(labels or ()))
+    corpus = SequenceCorpus(text.cached(splits, key, write), layout, lambda: words, splits.unalias)
     corpus.accounting.warn()
     return corpus
 

@@ -184,6 +184,7 @@ def write(
     held_out: float,
     saved_labels: Sequence[str],
     alias: Callable[[str], str],
+    labels: Sequence[str] | None = None,
 ) -> None:
     """Write a token file. Held-out samples are shuffled, because an evaluation may read only the first ones.
 
@@ -191,7 +192,7 @@ def write(
         entries: those of the training files, and then those of the validation files.
         settings: for the `Layout`, with at least the task, the size of the vocabulary and the padding's id.
         held_out: the share of the entries to hold out; 0 with validation files.
-        saved_labels: see `classes_of`.
+        saved_labels, labels: the saved and the declared classes of `classes_of`.
         alias: stands in for the name of a file; see `shoal.data.splits.Splits.alias`.
 
     Raises:
@@ -199,7 +200,7 @@ def write(
     """
     spool = _Spool()
     for entry in entries:
-        if entry.validation and entry.label is not None and entry.label not in spool.first_of_class:
+        if entry.validation and entry.label is not None and entry.label not in spool.first_of_class and not labels:
             accounting.drop(entry.place, "its class is not in the training data")
         else:
             spool.add(entry)
@@ -207,7 +208,7 @@ def write(
         reasons = "; ".join(text for label, text in accounting.rows() if label == "dropped")
         hint = f"dropped were {reasons}" if reasons else "give more data"
         raise UserError("no record is left for training", key="data.files", hint=hint)
-    classes = classes_of(spool.first_of_class, saved_labels, accounting) if spool.first_of_class else {}
+    classes = classes_of(spool.first_of_class, saved_labels, accounting, labels) if spool.first_of_class else {}
     orders = split(spool.digests, spool.training, held_out, spool.places, accounting, spool.lengths)
     separator = max(settings["vocab"], len(classes))
     accounting.rename(alias)

@@ -36,6 +36,8 @@ def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | Non
         fit: plans for the host.
         stored: the job of the run being resumed, which keeps its choice.
     """
+    if job.data.private:
+        return _fit_private(job, fit)
     if job.source.value(("plan", "name")) is None:
         if stored is None and not is_pooled(open_defaults(job)):
             if (whole := _fit_whole(job, fit)) is not None:
@@ -46,6 +48,17 @@ def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | Non
     if is_pooled(open_defaults(job)) and job.source.value(("memory", "name")) is None:
         job = _with(job, "memory", "resident")  # wait for more members rather than train from disk
     return fit(job)
+
+
+def _fit_private(job: Job, fit: Callable[[Job], Fitted]) -> Fitted:
+    try:
+        return fit(job)
+    except UserError as error:
+        if not (isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit)):
+            raise
+        problem = f"{error.problem}; splitting the model would send activations of private data to other members"
+        hint = 'use a smaller model, a shorter data.sequence, or LoRA with model.adapt.frozen = "nf4"'
+        raise job.error("data.private", problem, hint=hint, shown=False) from error
 
 
 def _fit_whole(job: Job, fit: Callable[[Job], Fitted]) -> Fitted | None:
@@ -82,7 +95,7 @@ def open_defaults(job: Job) -> Job:
         table = {"name": ADAPTIVE, **options, "reason": reason}
         table |= {"bucket": BUCKETS} if unset("mixing", "bucket") else {}
         job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
-    elif unset("mixing", "name") and job.mixing.group is None and job.plan.name in MIXINGS:
+    elif unset("mixing", "name") and job.mixing.group is None and job.plan.name in MIXINGS and not job.data.private:
         mixing: dict[str, Any] = {"name": MIXINGS[job.plan.name]}
         mixing |= {"bucket": BUCKETS} if mixing["name"] == ADAPTIVE and unset("mixing", "bucket") else {}
         job = job.model_copy(update={"mixing": job.mixing.model_copy(update=mixing)})

@@ -13,6 +13,7 @@ from typing import Any
 
 from shoal.core import loading
 from shoal.core.checks import with_checked_model
+from shoal.core.epochs import with_steps
 from shoal.core.tasks import task_of
 from shoal.data import Corpus, formats
 from shoal.data.accounting import TRAINING, accounting_of
@@ -39,6 +40,8 @@ WEIGHT_SHARE = 0.7
 """The share of the memory that frozen weights may take; the rest is for activations, adapters and the runtime."""
 EVALUATED = 128
 """Held-out samples per evaluation."""
+PRIVATE_STEPS = 20
+"""The fewest steps with private data: the first ones pass while the members join."""
 
 _GENERATING = ("causal-lm", "dpo", "seq2seq")
 _TASKS = {
@@ -87,7 +90,9 @@ class _Draft:
         return [Setting(key, value, self.reasons.get(key, "")) for key, value in _leaves(self.source.raw)]
 
 
-def choose(model: str, data: Sequence[str], overrides: Sequence[str] = (), *, pooled: bool = False) -> list[Setting]:
+def choose(
+    model: str, data: Sequence[str], overrides: Sequence[str] = (), *, pooled: bool = False, private: bool = False
+) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
     Reads the data and the model's configuration, but not its weights.
@@ -97,11 +102,13 @@ def choose(model: str, data: Sequence[str], overrides: Sequence[str] = (), *, po
         data: files, folders or globs.
         overrides: ``"optimizer.lr=1e-4"``, as given to ``--set``. The other values adapt to them.
         pooled: other machines will help to hold the model.
+        private: other machines will train on their own data, and receive nothing of `data`.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
     """
-    tables = {"name": _name_of(data[0]), "model": {"pretrained": model}, "data": {"files": list(data)}}
+    name = "private" if private else _name_of(data[0])  # members see it
+    tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
     given = Source.parse(toml.dumps(tables), file="", overrides=overrides)
     draft = _Draft(replace(given, lines={}))
     draft.default("data.source", *_source_of(data))
@@ -113,6 +120,10 @@ def choose(model: str, data: Sequence[str], overrides: Sequence[str] = (), *, po
         job = draft.job(model__adapt__name="lora") if task == "dpo" else draft.job()
         loaded = loading.skeleton(with_checked_model(job), weights=False)  # the check may turn packing off
     parameters = sum(parameter.numel() for parameter in loaded.model.parameters())
+    if private:
+        draft.default("data.private", True, "each member trains on its own data, and sends only updates")
+        if labels := getattr(loaded.corpus, "labels", None):
+            draft.default("data.labels", labels, "sent to all members; add any class that only they have")
     _choose_adapter(draft, task, parameters, pooled=pooled)
     _choose_learning_rate(draft, task, loaded.model)
     _choose_length(draft, task, loaded.corpus)
@@ -175,6 +186,7 @@ def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool) 
     if pooled or job.cluster is not None or job.model.adapt.name != "lora":
         return
     memories = [gpu.memory_bytes for gpu in here.gpus] or [here.memory_bytes or math.inf]
+    memories = memories[:1] if job.data.private else memories
     stored = published.configuration(job)
     weights = parameters * (2 if "16" in str(stored.get("dtype") or stored.get("torch_dtype")) else 4)
     if weights > WEIGHT_SHARE * min(memories) and len(memories) > 1:
@@ -210,9 +222,16 @@ def _choose_length(draft: _Draft, task: str, corpus: Corpus) -> None:
     draft.default("batch.size", batch, f"{about} per step")
     if not draft.has("run.steps"):
         epochs = 3 if records < 2_000 else 2 if records < 20_000 else 1
-        draft.default("run.epochs", epochs, f"passes over {plural(records, 'record' if counted else 'sample')}")
-    job = draft.job()
-    steps = job.run.steps if job.run.epochs is None else math.ceil(job.run.epochs * samples / job.batch.size)
+        passes = f"passes over {plural(records, 'record' if counted else 'sample')}"
+        if (job := draft.job()).data.private and job.data.clients is None:
+            steps = max(PRIVATE_STEPS, math.ceil(epochs * job.data.min_members * samples / job.batch.size))
+            draft.default("run.steps", steps, f"at least {epochs} {passes} at each member")
+        else:
+            draft.default("run.epochs", epochs, passes)
+    job = with_steps(draft.job())
+    steps = job.run.steps
+    if job.data.private and job.mixing.name == "federated":
+        draft.default("mixing.period", max(1, min(20, steps // 10)), "local steps between two averages")
     draft.default("schedule.warmup", min(100, steps // 20), f"of {plural(steps, 'step')}")
     draft.default("run.log_every", max(1, min(10, steps // 10)), "steps between progress lines")
     if len(corpus.held_out):

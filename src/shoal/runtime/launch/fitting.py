@@ -37,7 +37,7 @@ def check_extras(job: Job) -> None:
         "transformers": job.model.factory.startswith("shoal.models.hugging_face:"),
         "PIL": job.data.source == "images",
         "peft": job.model.adapt.name == "lora",
-        "tokenizers": job.data.source == "tokens" and job.data.tokenizer != "bytes",
+        "tokenizers": (job.data.source == "tokens" or job.data.private) and job.data.tokenizer != "bytes",
     }
     if job.run.tensorboard and not _is_installed("tensorboard"):
         hint = "pip install 'shoal[tensorboard]', then repeat `shoal join`"
@@ -81,6 +81,7 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
         else:
             raise
         hint = "make more available and repeat `shoal join`, or ask the host to split the model with plan.name"
+        hint = "make more available and repeat `shoal join`" if job.data.private else hint
         raise TooSmall(f"this run needs {need} than the {size(memory)} of a worker here", hint=hint) from error
     own, micro = found.plan.routes[-1].segments[0], found.job.batch.micro
     chosen = [f"micro-batches of {micro}"] * (micro != job.batch.micro)

@@ -14,6 +14,7 @@ from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
 from shoal.runtime.launch.joining import label_of, names_here, prepare_rejoin
 from shoal.runtime.launch.manifest import pack
 from shoal.runtime.launch.prepare import Prepared, prepare, saved
+from shoal.runtime.launch.private_data import workers_of
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.visit import register, relays_of
@@ -48,7 +49,7 @@ def begin(
     stored = None if before is None else NetworkFolder(before.root)
     charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
-    names = names_here(charter, label, workers, before)
+    names = names_here(charter, label, workers_of(job, workers), before)
     contacts = [register(relay, charter, label_of(names[0]), stored.now if stored else time.time)] if relay else []
     if before is not None and stored is not None:
         stored.know(contacts)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -20,6 +20,7 @@ from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.runtime.launch import private_data
 from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
 from shoal.runtime.launch.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.fitting import fitted
@@ -74,13 +75,18 @@ def download_run(
     progress: Progress,
     workers: int | None = None,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
+    data: Sequence[str] = (),
 ) -> JoinResult:
     """Connect as a guest and download the run. Arguments and errors as for `GuestConnection` and its `take`."""
 
     async def go() -> JoinResult:
         async with GuestConnection(invitation, label) as guest:
-            fit = partial(fitted, cluster=resources.cluster(here(names_here(guest.charter, label, workers))))
-            return await guest.take(home, allowed, progress, fit=fit)
+
+            def fit(job: Job, plan: Plan) -> Plan:
+                names = names_here(guest.charter, label, private_data.workers_of(job, workers))
+                return fitted(job, plan, resources.cluster(here(names)))
+
+            return await guest.take(home, allowed, progress, fit=fit, data=private_data.absolute(data, home))
 
     refuse_twice(invitation.admits.run)
     return asyncio.run(go())
@@ -96,7 +102,8 @@ def prepare_joined(
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Prepared:
     """Create the run folder for workers that join a run in progress."""
-    taken, names = brought.taken, names_here(brought.charter, label, workers)
+    taken = brought.taken
+    names = names_here(brought.charter, label, private_data.workers_of(taken.job, workers))
     prepared = _prepare_local(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
     write(prepared.folder, texts(prepared))
     network = NetworkFolder(prepared.folder.root).make(brought.charter)
@@ -119,10 +126,12 @@ def prepare_rejoin(
     home: Path,
     allowed: Collection[str] = (),
     progress: Progress = lambda done, of, what: None,
+    data: Sequence[str] = (),
 ) -> Prepared | None:
     """Look for the members of the run in `folder` and prepare to rejoin them. None if no member answers.
 
     If they have resumed the run with other settings, adopt those. Arguments as for `names_here` and `download_run`.
+    Private `data` replaces the files that this member has used so far.
 
     Raises:
         UserError: this machine was expelled or is already in the run, or as for `download_run`.
@@ -130,7 +139,9 @@ def prepare_rejoin(
     network = NetworkFolder(folder.root)
     charter = network.charter
     refuse_twice(charter.run)
-    names = names_here(charter, label, workers, folder)
+    stored = _with_own_data(read(folder), private_data.absolute(data, home))
+    own = private_data.absolute(stored.job.data.files, stored.job.base) if stored.job.data.private else ()
+    names = names_here(charter, label, private_data.workers_of(stored.job, workers), folder)
     contacts = [contact for contact in network.contacts() if contact.peer not in names]
 
     async def visit() -> JoinResult | None:
@@ -141,7 +152,7 @@ def prepare_rejoin(
             network.know(guest.contacts)
             network.note_clock(guest.clock_offset)
             fit = partial(fitted, cluster=resources.cluster(here(names)))
-            return None if same else await guest.take(home, allowed, progress, fit=fit)
+            return None if same else await guest.take(home, allowed, progress, fit=fit, data=own)
 
     if not contacts:
         return None
@@ -149,7 +160,6 @@ def prepare_rejoin(
         brought = asyncio.run(visit())
     except UnreachableError:
         return None
-    stored = read(folder)
     if brought is None:
         return _reopened(_prepare_local(stored.job, stored.plan, folder, names, resources), reach)
     if (job := _updated(stored, brought.taken)) is None:
@@ -179,10 +189,23 @@ def prepare_alone(
     return _reopened(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), joined=False), reach)
 
 
+def _with_own_data(stored: Prepared, files: Sequence[str]) -> Prepared:
+    """Check a returning member's private data, and remember `files` as that data if there are any."""
+    job = private_data.with_files(stored.job, files) if files else stored.job
+    if job.data.private:
+        private_data.own_terms(job)
+    changed = replace(stored, job=job)
+    if files:
+        with stored.folder.claimed():
+            write(stored.folder, texts(changed))
+    return changed
+
+
 def _updated(stored: Prepared, taken: DownloadedRun) -> Job | None:
     """The members' job with this machine's files; None if the local checkpoints are incompatible with it."""
     mine = stored.job
-    if json.loads(taken.manifest)["corpus"] == loading.load_corpus(mine).digest():
+    corpus = private_data.own_terms(mine) if mine.data.private else loading.load_corpus(mine).digest()
+    if json.loads(taken.manifest)["corpus"] == corpus:
         run = taken.job.run.model_copy(update={"threads": mine.run.threads})
         job = taken.job.model_copy(update={"folder": mine.folder, "data": mine.data, "model": mine.model, "run": run})
         with suppress(UserError):

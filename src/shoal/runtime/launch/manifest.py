@@ -3,7 +3,8 @@
 The artifacts are the job, the plan, the tokenised text or the images, and the initial weights. The served job names no
 file of the host. Tokens go into each member's cache, which may hold them already. Training state is not an artifact:
 members transfer it directly. A pretrained model's weights have a manifest of their own (`shoal.models.partial`), so a
-member of a pooled run downloads only those of its stages, once these are assigned.
+member of a pooled run downloads only those of its stages, once these are assigned. Of private
+data nothing is served, not even a digest.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import asyncio
 import hashlib
 import json
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
@@ -23,7 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 import shoal
 from shoal import job as jobs
-from shoal.core import loading
+from shoal.core import loading, private
 from shoal.core.plan import Plan
 from shoal.data import tokens
 from shoal.data.chat import BUILT_IN
@@ -34,7 +35,7 @@ from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED, Model
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in
-from shoal.runtime.launch import consent, published_files
+from shoal.runtime.launch import consent, private_data, published_files
 from shoal.runtime.launch.fetching import Fetcher
 from shoal.runtime.launch.fitting import TooSmall, check_extras
 from shoal.runtime.launch.prepare import Prepared
@@ -55,7 +56,7 @@ MOST_BYTES = {
 SETTINGS_BYTES = 256e6
 T = TypeVar("T")
 _RUN_MANIFEST, _HELD, _WEIGHTS_MANIFEST = "luggage.json", "held.json", f"{published_files.PRETRAINED}/{MANIFEST}"
-_DOWNLOADED = "downloaded"
+_DOWNLOADED, _TOKENIZER = "downloaded", "tokenizer.json"
 
 Progress = Callable[[int, int, str], None]
 """``progress(bytes done, bytes in total, label)``."""
@@ -74,7 +75,7 @@ class RunManifest(Versions):
     """Lists all artifacts of a run.
 
     Args:
-        corpus: the digest of the data.
+        corpus: the digest of the data; for private data, what the members' data must have in common.
         rows: the digest of the tokens and the sizes of their splits; empty for a source of the user's.
         skeleton: the byte ranges of the pretrained weights that are read to build the model with placeholders.
         tensors: the byte ranges that each parameter reads.
@@ -91,21 +92,21 @@ def pack(prepared: Prepared, folder: Path) -> None:
     """Write the manifest and the artifacts for joining machines to `folder`."""
     job, corpus = prepared.job, loading.load_corpus(prepared.job)
     held, changes, rows = {"job": folder / "job.toml", "plan": folder / "plan.json"}, dict[str, Any](), ""
-    if isinstance(corpus, ImageCorpus):
+    if job.data.private:
+        changes["data"] = private_data.public(job.data)
+    elif isinstance(corpus, ImageCorpus):
         held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
-        changes["data"] = job.data.model_copy(
-            update={"files": ["images.tokens"], "validation": None, "tokenizer": "bytes"}
-        )
+        changes["data"] = job.data.model_copy(update={"files": ["images.tokens"], "validation": None})
     elif isinstance(corpus, TextCorpus | SequenceCorpus):
         held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
         told_by_tokens = dict.fromkeys(("encoding", "fields", "validation"))
-        changes["data"] = job.data.model_copy(
-            update={"source": "tokens", "files": ["texts.tokens"], "tokenizer": "bytes", **told_by_tokens}
-        )
-        if job.data.tokenizer != "bytes":
-            named = job.base / published.tokenizer(job)
-            held |= published_files.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
-            changes["data"] = changes["data"].model_copy(update={"tokenizer": "tokenizer.json"})
+        changes["data"] = job.data.model_copy(update={"source": "tokens", "files": ["texts.tokens"], **told_by_tokens})
+    if isinstance(corpus, ImageCorpus):
+        changes["data"] = changes["data"].model_copy(update={"tokenizer": "bytes"})
+    elif isinstance(corpus, TextCorpus | SequenceCorpus) and job.data.tokenizer != "bytes":
+        named = job.base / published.tokenizer(job)
+        held |= published_files.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
+        changes["data"] = changes["data"].model_copy(update={"tokenizer": _TOKENIZER})
     if _has_template_file(job):
         held["template"] = folder / "template.jinja"
         write_whole(held["template"], read_template(str(job.data.template), job.base))
@@ -130,7 +131,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
         protocol=shoal.PROTOCOL,
         shoal=shoal.__version__,
         torch=torch_release(),
-        corpus=corpus.digest(),
+        corpus=private.terms_of(job, corpus) if job.data.private else corpus.digest(),
         rows=rows,
         parcels={label: Artifact.of(path) for label, path in held.items() if label != published_files.PRETRAINED},
         skeleton=skeleton,
@@ -202,6 +203,7 @@ async def take(
     home: Path,
     progress: Progress = lambda done, of, what: None,
     fit: Callable[[Job, Plan], Plan] = lambda job, plan: plan,
+    data: Sequence[str] = (),
 ) -> DownloadedRun:
     """Download what this machine needs to join. Obstacles to training are reported before the weights are fetched.
 
@@ -210,9 +212,10 @@ async def take(
         allowed: names outside Shoal that the job may use; see `shoal.runtime.launch.consent`.
         home: contains the user's own modules.
         fit: adapts the plan of a run that is not pooled to this machine; see `shoal.runtime.launch.fitting`.
+        data: this machine's files, for a run with private data.
 
     Raises:
-        UserError: a version mismatch, a missing or disallowed module, or too little disk or memory.
+        UserError: a version mismatch, a missing or disallowed module, unusable `data`, or too little disk or memory.
         BadMessage: `host` sent invalid data.
         PeerLost: no member is connected any more.
     """
@@ -258,7 +261,8 @@ async def take(
     text = (await get("job")).read_text(encoding="utf-8")
     job = _validated(host, lambda: Source.parse(text, file="the run's job").validate(Job))
     job = job.model_copy(update={"folder": str(home)})
-    consent.check(job, allowed, home)
+    consent.check(_changed(job, "data", files=[], validation=None) if job.data.private else job, allowed, home)
+    job = private_data.with_files(job, data)
     check_extras(job)
     written = (await get("plan")).read_text(encoding="utf-8")
     plan = _validated(host, lambda: Plan.from_json(written))
@@ -274,22 +278,24 @@ async def take(
         job = _changed(job, "model", pretrained=str(copy.folder))
     if job.model.adapt.initial is not None:
         job = job.model_copy(update={"model": _with_adapter(job.model, str(await get_folder(published_files.ADAPTER)))})
-    large = ["tokens"] * (job.data.source in ("tokens", "images")) + [published_files.WEIGHTS] * (
-        job.model.weights is not None
-    )
+    shared = job.data.source in ("tokens", "images") and not job.data.private
+    large = ["tokens"] * shared + [published_files.WEIGHTS] * (job.model.weights is not None)
     pieces.check_room(
         cache, coming_bytes + sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
     )
 
-    if job.data.source == "tokens":
-        tokenizer, whole = job.data.tokenizer, "tokenizer" in manifest.artifacts
-        if tokenizer != "bytes":
-            tokenizer = str(await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER)))
-        job = _changed(job, "data", files=[str(await get("tokens"))], tokenizer=tokenizer)
-    elif job.data.source == "images":
+    sent = job.data.source == "tokens" or (job.data.private and job.data.tokenizer == _TOKENIZER)
+    if sent and job.data.tokenizer != "bytes":
+        whole = "tokenizer" in manifest.artifacts
+        tokenizer = await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER))
+        job = _changed(job, "data", tokenizer=str(tokenizer))
+    if shared:
         job = _changed(job, "data", files=[str(await get("tokens"))], validation=None)
     if _has_template_file(job):
         job = _changed(job, "data", template=str(await get("template")))
+    if job.data.private and (terms := await asyncio.to_thread(private_data.own_terms, job)) != manifest.corpus:
+        problem = f"the data here is {terms}, but the run needs {manifest.corpus!r}"
+        raise UserError(problem, key="--data", hint="use the same tokenizer and classes as the host")
     await get_weights(manifest.skeleton)
 
     def examine(job: Job) -> Plan:
@@ -354,7 +360,7 @@ def _check_versions(there: Versions) -> None:
 
 def _check(job: Job, plan: Plan, manifest: RunManifest) -> None:
     """Check that the model and data built by the user's own code match those of the run."""
-    if job.data.source != "tokens" and loading.load_corpus(job).digest() != manifest.corpus:
+    if job.data.source != "tokens" and not job.data.private and loading.load_corpus(job).digest() != manifest.corpus:
         hint = "ask for the same data, or its newest version"
         raise UserError("its data on this machine differ from the run's", key="data.source", hint=hint)
     if job.model.factory in consent.HARMLESS:

@@ -23,7 +23,7 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.stored import load_stored, resumed
 from shoal.planners import planning, sync
-from shoal.runtime.launch import heap
+from shoal.runtime.launch import heap, private_data
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.defaults import ample_pool, open_defaults, whole_or_pooled
 from shoal.runtime.launch.devices import check_devices, warn_of_unusable_gpus
@@ -260,6 +260,7 @@ def load(
     cluster = here(names) if names else cluster_of(job, cluster_file, workers, slots)
     jobs.validate_options(job)
     job.check_peers(cluster.peers)
+    job = located(job, partial(private_data.checked, job, cluster.peers, hosted=bool(names), launched=bool(slots)))
     return located(job, partial(with_steps, job)), cluster if names else priced(job, cluster)
 
 

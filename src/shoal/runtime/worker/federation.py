@@ -10,12 +10,13 @@ from shoal.core.privacy.noise import Budget, inherit
 from shoal.core.world import Peer, Work
 from shoal.job import Job
 from shoal.mixing import Mixing, traits_of
-from shoal.mixing.federated import Federated
+from shoal.mixing.federated import Federated, Options
 from shoal.runtime.worker.epoch import History, RunOptions
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.meter import Meter
 from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.stopping import Stopping
+from shoal.utils import registry
 
 
 class Federation:
@@ -77,6 +78,15 @@ def federation_of(
     return Federation(mixing, run_options, history, meter, tell) if isinstance(mixing, Federated) else None
 
 
+def members_needed(job: Job, t: int) -> int:
+    """The members that a hosted run with private data needs for step `t`: enough for a round to count, and during the
+    first round ``data.min_members``. Each of those joins a step after the one before."""
+    options, data = job.options.get("mixing"), job.data
+    if not data.private or data.clients is not None or not isinstance(options, Options):
+        return 1
+    return max(options.fewest, data.min_members if t < max(options.period, data.min_members) else 1)
+
+
 def inherit_ledger(folder: RunFolder, peer: Peer) -> None:
     """Keep the spent budget of a member that returns to a hosted run under another name, or in a new run folder.
 
@@ -88,6 +98,11 @@ def inherit_ledger(folder: RunFolder, peer: Peer) -> None:
 
 def refuse_unfederated_plan(job: Job, plan: Plan, *, pooled: bool) -> None:
     """Raise `UserError` if a federated job would send local state outside its rounds."""
+    if job.data.private:  # a joining member did not make the plan
+        named = [(registry.split(sync.mixing)[0], registry.options("mixing", sync.mixing)) for sync in plan.sync]
+        if plan.pipelined or plan.experts or not all(traits_of(*each).federated for each in named):
+            problem = "this run's plan would send activations or gradients of private data to other members"
+            raise job.error("data.private", problem, hint='it needs the plan "data-parallel" and mixing "federated"')
     if (pooled or plan.experts) and traits_of(job.mixing.name, job.options.get("mixing")).federated:
         what = "replicates checkpoints, with local models," if pooled else "sends activations to experts"
         hint = 'write "data-parallel"'

@@ -98,12 +98,12 @@ class Group:
     @property
     def again(self) -> int:
         """The number of samples that were drawn again because their work was lost in a failure."""
-        return self._state.again
+        return 0 if self._job.data.private else self._state.again
 
     @property
     def twice(self) -> int:
         """The number of samples that both sides of a network partition trained on."""
-        return self._state.twice
+        return 0 if self._job.data.private else self._state.twice
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it."""
@@ -210,6 +210,7 @@ class Group:
             speeds={peer: one.speed for peer, one in reports.items()},
             links={peer: one.near for peer, one in reports.items()},
             fixed=self._job.mixing.extra if self._adaptive else None,
+            everyone=self._job.data.private,
         )
         return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
 

@@ -15,11 +15,12 @@ from pathlib import Path
 
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Work, World
-from shoal.errors import PeerError, PeerLost
+from shoal.errors import PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.expert_group import ExpertGroup
+from shoal.runtime.worker.federation import members_needed
 from shoal.runtime.worker.group import Group
 from shoal.runtime.worker.handshake import agree
 from shoal.runtime.worker.replanning import remaining
@@ -28,6 +29,8 @@ from shoal.runtime.worker.setup import Parts, assemble, hello, load
 from shoal.runtime.worker.stopping import Stopping
 
 LOAD = Work("load", lane="to_device", slow=True)
+MEMBERS_WAIT_S, POLL_S = 24 * 3600.0, 0.2
+"""How long a run with private data waits for members, and how often it looks."""
 
 
 class Membership(ABC):
@@ -59,6 +62,9 @@ class Membership(ABC):
     async def regroup(self) -> Members:
         """The members of the next step."""
         return await self._world.regroup(self._history.done)
+
+    async def await_members(self) -> None:  # noqa: B027 - optional
+        """Wait before the next step while there are too few members for it."""
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         """`error` has interrupted the epoch, and nothing of it runs any more. Complete or discard the step."""
@@ -164,7 +170,7 @@ class Replicas(Membership):
     async def prepare(self) -> None:
         world, job, plan = self._world, self._job, self._plan
         self._group = (ExpertGroup if plan.experts else Group)(world, job, plan)
-        self._first = parts = assemble(world, job, remaining(plan, world.members))
+        self._first = parts = assemble(world, job, remaining(plan, world.members), clients=plan.peers)
         if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
             self._history.done = self._history.seen_to = found[0]
             self._group.resume(parts, *found)
@@ -173,10 +179,30 @@ class Replicas(Membership):
             await parts.trainer.measure()
 
     async def regroup(self) -> Members:
+        self._depart_if_asked()
+        return await super().regroup()
+
+    def _depart_if_asked(self) -> None:
         if self._run_options.should_stop() and len(self._world.peers) > 1 and not self._departing:
             self._departing = True
             self._world.depart()
-        return await super().regroup()
+
+    async def await_members(self) -> None:
+        """Members change only between steps, so one step is taken whenever a change has been agreed."""
+        world, history, began = self._world, self._history, self._world.now()
+        needed = members_needed(self._job, history.done)
+        if len(world.peers) >= needed or world.change_agreed():
+            return
+        text = f"waiting for members: {len(world.peers)} of {needed} are in the run"
+        fields = {"step": history.done, "steps": self._job.run.steps, "text": text}
+        self._run_options.tell(Report(kind="waiting", fields=fields))
+        while not (world.change_agreed() or self._stops_all()):
+            if world.now() > began + MEMBERS_WAIT_S:
+                hint = "continue with --resume when the others are ready"
+                raise UserError(f"waited {MEMBERS_WAIT_S / 3600:g} hours for {needed} members", hint=hint)
+            self._depart_if_asked()
+            await world.sleep(POLL_S)
+        history.reported_at += world.now() - began
 
     async def enter(self, last: Parts | None) -> Epoch:
         group, history = self._group, self._history

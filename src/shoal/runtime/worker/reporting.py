@@ -41,7 +41,8 @@ class Report:
                   sent_bytes, received_bytes (all workers, so far), seconds (world time); for classifiers and DPO
                   accuracy (0 to 1), and loss and tokens_per_s count samples instead of tokens
     eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),
-                  drift (the same, as a share of the mean's norm); accuracy as for step
+                  drift (the same, as a share of the mean's norm); accuracy as for step; with private data members
+                  {peer: {loss, weight, accuracy}}, of those that hold data out
     compression   step, exact, compressed (loss of one micro-batch without and with lossy activations), codecs,
                   harmful, text
     drifting      step, drift, text (workers are further apart than the job's `drift_alarm`)
@@ -53,7 +54,7 @@ class Report:
     members       step, peers, came, left, again (samples so far whose work was lost, and which were drawn again), twice
                   (samples that both sides of a network partition trained on); only in an elastic run
     plan          step, steps, epoch, layers {peer: text}, spares, rolled_back (steps); only in a pooled run
-    waiting       step, steps, text (why this member of a pooled run does not train yet)
+    waiting       step, steps, text (why this member of a pooled or private run does not train yet)
     serving       step (the workers have finished, and answer prompts until they are stopped)
     sample        step, prompt, text (the prompt and what the model wrote after it)
     privacy       step, epsilon (the most that any member has spent), own (this member's), limit, delta, rounds_left

@@ -125,6 +125,7 @@ class Run:
                 await training.release()
                 await self._membership.leave(training.parts, over=False)
                 return False
+            await self._membership.await_members()
             if not await training.stopping.may_begin(history.done):
                 break
             if self._chat is not None and training.stopping.pauses_before(history.done):
@@ -139,7 +140,7 @@ class Run:
         self._outcome = await self._close()
         await training.release()
         await self._membership.leave(training.parts, over=True)
-        if (logs := self._run_options.logs) is not None:
+        if (logs := self._run_options.logs) is not None and not self._job.data.private:  # they have every loss
             await send_logs(self._world, logs)
             await receive_logs(self._world, logs, training.peers)
         return True

@@ -46,12 +46,12 @@ def prompt_of(world: World, job: Job, corpus: Corpus) -> Prompt:
     """For a pretrained model the first held-out question, or the opening of a held-out text. It answers greedily, so
     that samples before and after training can be compared."""
     made = partial(Prompt, max_tokens=job.run.sample, context=corpus.tokens_per_sample)
-    if job.model.pretrained is None or not isinstance(corpus, TextCorpus):
+    if job.model.pretrained is None or not isinstance(text := getattr(corpus, "whole", corpus), TextCorpus):
         return made(ids=tuple(corpus.encode(_CODE)), temperature=0.8, seed=world.rng(SAMPLE).initial_seed())
     inputs, targets, *_ = (corpus.held_out if len(corpus.held_out) else corpus.train).batch([0])
     question = int((targets[0] != IGNORE).int().argmax())
     ids = inputs[0, : question + 1 if question else _OPENING_TOKENS].tolist()
-    return made(ids=tuple(ids), stop=tuple(corpus.end))
+    return made(ids=tuple(ids), stop=tuple(text.end))
 
 
 def can_generate(route: Route) -> bool:

@@ -13,6 +13,7 @@ from torch import nn
 from shoal import optim, topology
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan
+from shoal.core.private import own_corpus
 from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Owners, Peer, World
 from shoal.errors import UserError
@@ -73,13 +74,20 @@ class Loaded(NamedTuple):
 
 
 def assemble(
-    world: World, job: Job, plan: Plan, *, before: Parts | None = None, preloaded: Loaded | None = None
+    world: World,
+    job: Job,
+    plan: Plan,
+    *,
+    before: Parts | None = None,
+    preloaded: Loaded | None = None,
+    clients: Sequence[Peer] = (),
 ) -> Parts:
     """Build this peer's part of the plan.
 
     Args:
         before: parts whose model, buckets and stages are reused with the world's current peers.
         preloaded: the result of `load`.
+        clients: the peers among which ``data.clients`` splits the data; by default those of `plan`.
 
     Raises:
         UserError: the plan is of other peers or another model, or a strategy cannot be used.
@@ -88,6 +96,8 @@ def assemble(
     route = plan.route_of(world.me)
     if before is None:
         offload, loaded, described, captured, blocks = preloaded or load(world, job, plan)
+        if loaded is not None and job.data.private:
+            loaded = replace(loaded, corpus=own_corpus(job, loaded.corpus, clients or plan.peers, world.me))
     else:
         loaded, described, blocks = before.loaded, before.described, before.blocks
         offload, captured = before.offload, before.trainer.pipeline.captured

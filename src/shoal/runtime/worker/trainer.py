@@ -209,4 +209,6 @@ class Trainer:
         name, loaded = route or self.pipeline.route.name, self.pipeline.loaded
         if loaded is None:
             return range(self._shares.now[name])
-        return samples_at(loaded.corpus.train, self.pipeline.job.run.seed, self.drawn.spans(t, name))
+        job, share = self.pipeline.job, self._shares.now[name]
+        spans = [(t * share, (t + 1) * share)] if job.data.private else self.drawn.spans(t, name)
+        return samples_at(loaded.corpus.train, job.run.seed, spans)

@@ -19,7 +19,7 @@ from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.codec_check import check_codecs, lossy_activation_codecs
 from shoal.runtime.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
-from shoal.runtime.worker.federation import federation_of
+from shoal.runtime.worker.federation import federation_of, members_needed
 from shoal.runtime.worker.gathering import gather, parts_of, small
 from shoal.runtime.worker.lora_phases import phases_of
 from shoal.runtime.worker.membership import Membership
@@ -77,7 +77,13 @@ class Training:
             self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
         if self._federation is not None:
             await self._federation.enter(done, self.stopping)
-        if epoch.baseline and done == 0 and (self._job.model.pretrained or self._job.model.weights):
+        baseline = epoch.baseline and done == 0
+        if self._federation is not None and self._job.data.private and self._job.data.clients is None:
+            # The global model is unchanged during the first round, in which the members bring their held-out data.
+            first_round = done < min(self._federation.mixing.options.period, self._job.run.steps)
+            if baseline := first_round and len(self.peers) >= members_needed(self._job, done):
+                self._history.evaluated = -1
+        if baseline and (self._job.model.pretrained or self._job.model.weights):
             await self._evaluate(0)  # the baseline
             await self._show_sample(0)
         if done == self._history.first:
@@ -256,19 +262,21 @@ class Training:
 
     async def _evaluate(self, done: int) -> None:
         """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
-        loaded = self.parts.loaded
-        if self._history.evaluated == done or loaded is None or len(loaded.corpus.held_out) == 0:
+        loaded, private, peers = self.parts.loaded, self._job.data.private, self._world.peers
+        if self._history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
         self._history.evaluated = done
         mean = await self._mean_model(done)
         apart, unlike = self._distance, mean.unlike
         agrees = self.parts.mixing.traits.agrees
-        loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=not agrees)
+        loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=private or not agrees)
         agrees = agrees and self._federation is None  # distances from the global model are private
 
         def then(rows: list[list[float]]) -> None:
             losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
             loss, weight = sum(losses), sum(weights)
+            if private and not weight:  # no member holds anything out
+                return
             self._history.eval_loss = loss / weight if weight else None
             fields = {
                 "step": done,
@@ -278,6 +286,12 @@ class Training:
                 "drift": drift(distances, norms) if agrees else None,
                 "baselines": dict(loaded.corpus.baselines()),
             }
+            if private:
+                fields["members"] = {
+                    peer: {"loss": row[0] / row[1], "weight": row[1], **accuracy_field(row[4:])}
+                    for peer, row in zip(peers, rows, strict=True)
+                    if row[1]
+                }
             self.tell(Report(kind="eval", fields=fields))
             if fields["drift"] is not None:
                 self._warn_drift(done, fields["drift"], unlike)
@@ -339,6 +353,8 @@ class Training:
         if task_of(self._job) not in ("causal-lm", "custom"):
             return
         leader, pipeline, corpus = world.peers[0], self.parts.trainer.pipeline, loaded.corpus
+        if self._job.data.private and world.open:  # the prompt is private, so each member makes its own sample
+            leader = world.me
         devices, answer = parts_of(plan, leader), None
         prompt = sampling.prompt_of(world, self._job, corpus)
         if world.me not in devices:

@@ -69,6 +69,7 @@ class Tuner:
         links: sender → receiver → (latency in seconds, bytes per second).
         fixed: the options that the job sets, which also rule out local steps; None: the job names another algorithm.
         leaving_s: what it costs, per remaining step, to change from local steps to gradients.
+        everyone: each member has its own data, so it gets a sample even if the batch has to grow.
     """
 
     plan: Plan
@@ -77,6 +78,7 @@ class Tuner:
     links: Mapping[Peer, Mapping[Peer, tuple[float, float]]]
     fixed: Mapping[str, Any] | None
     leaving_s: float = 0.0
+    everyone: bool = False
     _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
 
     def choose(self) -> Choice:
@@ -156,7 +158,7 @@ class Tuner:
 
     @property
     def _batch(self) -> int:
-        return sum(route.share for route in self.plan.routes)
+        return max(sum(route.share for route in self.plan.routes), len(self.speeds) * self.everyone)
 
     def _shares(self, peers: Sequence[Peer]) -> dict[Peer, int]:
         """At least one sample for each of `peers`, and the rest so that the last one finishes soonest."""

@@ -104,6 +104,9 @@ class PeerWorld(ABC):
     def renew(self) -> int | None:
         return None if self.roster is None else self.roster.renew()
 
+    def change_agreed(self) -> bool:
+        return self.roster is not None and self.roster.change_agreed()
+
     async def regroup(self, t: int) -> Members:
         self._notice(None)
         if self.roster is None:

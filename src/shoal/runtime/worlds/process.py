@@ -83,6 +83,7 @@ class ProcessWorld(BackendWorld):
             on_gone=self._gone,
             elastic=elastic,
             siblings=self._siblings,
+            private=settings.private,
         )
         self._addresses: dict[Peer, str] = {}
         self._tasks: set[asyncio.Task[None]] = set()  # background sends

@@ -47,6 +47,7 @@ class Peers:
         on_gone: called once for each peer that is gone.
         elastic: this peer outlives failures, so it must also learn of peers that stop because of one.
         siblings: the other workers of its host in an elastic run.
+        private: the others learn that this peer has failed, but not the text of its error.
     """
 
     def __init__(
@@ -59,7 +60,9 @@ class Peers:
         on_gone: OnGone,
         elastic: bool = False,
         siblings: Collection[Peer] = (),
+        private: bool = False,
     ) -> None:
+        self._private = private
         self._who, self._elastic, self._siblings = who, elastic, siblings
         self._me, self._transport, self._deadline, self._on_gone = me, transport, deadline, on_gone
         self._gone: dict[Peer, bool] = {}  # whether it failed
@@ -137,7 +140,7 @@ class Peers:
     async def say_failure(self, error: BaseException, step: int) -> None:
         """Announce this peer's failure at `step`. If another peer caused it, that peer is named. Failed peers are
         notified too, since they may only have been suspended, but are not waited for."""
-        culprit, why = blame(error, self._me, step)
+        culprit, why = blame(error, self._me, step, private=self._private)
         frame = Frame(Tag("abort", step, (culprit, why[:TEXT_LIMIT])), purpose="abort")
         self._parting = [
             asyncio.get_running_loop().create_task(self.tell(peer, frame)) for peer in self._gone if self._gone[peer]
@@ -153,11 +156,13 @@ class Peers:
             await self._transport.send(peer, frame, priority=priority)
 
 
-def blame(error: BaseException, me: Peer, step: int) -> tuple[Peer, str]:
+def blame(error: BaseException, me: Peer, step: int, *, private: bool = False) -> tuple[Peer, str]:
     """The peer that caused `error` at `step`, and the reason. A peer that is merely late is not blamed."""
     if isinstance(error, PeerError) and not isinstance(error, Late):
         return error.peer, error.why
     if isinstance(error, (asyncio.CancelledError, KeyboardInterrupt)):
         return me, f"was interrupted at step {step}"
+    if private:
+        return me, f"has failed at step {step}; its own log says why"
     text = str(error) if isinstance(error, ShoalError) else f"{type(error).__name__}: {error}"
     return me, f"has failed at step {step}: {text}"

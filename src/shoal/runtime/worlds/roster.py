@@ -160,6 +160,10 @@ class Roster:
             self._consider()
         return self._coming[0].since if self._coming else None
 
+    def change_agreed(self) -> bool:
+        """Whether a new membership begins with a step that is still ahead."""
+        return bool(self._coming)
+
     def close(self) -> None:
         """Stop taking part in the protocol."""
         self._over = True

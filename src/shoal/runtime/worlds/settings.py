@@ -24,6 +24,7 @@ class WorldSettings:
         wait_deadline: default time limit of a wait, in seconds.
         start_deadline: seconds within which all peers must have started and connected.
         network: the network model of a simulation, one of `shoal.core.network.NETWORKS`.
+        private: the text of an error may quote private data, so peers are not sent it.
     """
 
     transport: str = "streams"
@@ -34,6 +35,7 @@ class WorldSettings:
     wait_deadline: float = 600.0
     start_deadline: float = 300.0
     network: str = "fluid"
+    private: bool = False
 
     @classmethod
     def of(cls, job: Job) -> WorldSettings:
@@ -46,6 +48,7 @@ class WorldSettings:
             peer_deadline=run.peer_deadline,
             wait_deadline=run.wait_deadline,
             network=job.simulate.network,
+            private=job.data.private,
         )
 
 

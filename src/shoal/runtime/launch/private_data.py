@@ -1,0 +1,117 @@
+"""What a launcher checks and hides for a job with ``data.private``, and the data of ``shoal join --data``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from shoal.core import loading, private
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.job.data import Clients, Data
+from shoal.mixing import traits_of
+from shoal.utils import toml
+
+PLACEHOLDER = "private"
+"""Stands for the host's files in the job that members receive."""
+
+
+def checked(job: Job, peers: Sequence[str], *, hosted: bool, launched: bool) -> Job:
+    """`job` if its data is not private or can stay so. Workers of one machine split its data, by default at random.
+
+    Args:
+        hosted: `peers` are this machine's workers in a hosted run.
+        launched: they were started by torchrun or a similar launcher.
+
+    Raises:
+        UserError: it cannot.
+    """
+    if not job.data.private:
+        return job
+    if not traits_of(job.mixing.name, job.options.get("mixing")).federated:
+        problem = "it shares gradients or local models, from which private records can be reconstructed"
+        raise job.error("mixing.name", problem, hint='write "federated", or leave it out')
+    if hosted:
+        _check_hosted(job)
+        return job
+    if job.data.clients is None:
+        if launched:
+            hint = "use `shoal host` and `shoal join --data`; to split one dataset instead, set data.clients"
+            raise job.error("data.private", "workers of an external launcher have no data of their own", hint=hint)
+        job = _with_data(job, clients=Clients())
+    private.overview(job, loading.load_corpus(job), peers)
+    return job
+
+
+def _check_hosted(job: Job) -> None:
+    if job.data.clients is not None:
+        problem, hint = "each member of a hosted run brings its own data", "write data.private = true instead"
+        raise job.error("data.clients", problem, hint=hint, shown=False)
+    if job.data.source == "stdlib":
+        raise job.error("data.private", "the job has no data of its own", hint="set data.source and data.files")
+    undeclared = job.data.labels is None and ":" not in job.data.source
+    if undeclared and (labels := getattr(loading.load_corpus(job), "labels", None)):
+        problem = "the members of a private run must agree on the classes, whose names are sent to all of them"
+        raise job.error("data.labels", problem, hint=f"list them all; your data has {toml.inline(labels[:50])}")
+
+
+def workers_of(job: Job, workers: int | None) -> int | None:
+    """The number of this machine's workers in a hosted run.
+
+    Raises:
+        UserError: several would train on the same private data.
+    """
+    if job.data.private and workers not in (None, 1):
+        problem = "a member with private data has one worker, or its data would count several times"
+        raise UserError(problem, key="--workers", value=workers, hint="leave it out")
+    return 1 if job.data.private else workers
+
+
+def public(data: Data) -> Data:
+    """The ``[data]`` table without this machine's file names."""
+    return data.model_copy(update={"files": [PLACEHOLDER] if data.files else [], "validation": None})
+
+
+def absolute(paths: Sequence[str], base: Path) -> list[str]:
+    """So that a stored job finds the data from any working folder."""
+    return [os.path.join(base, os.path.expanduser(path)) for path in paths]
+
+
+def with_files(job: Job, files: Sequence[str]) -> Job:
+    """The run's `job` with the `files` of ``--data``.
+
+    Raises:
+        UserError: the run needs files and there are none, or the reverse.
+    """
+    if files and not job.data.private:
+        problem = "this run's data is not private: all members train on the host's"
+        raise UserError(problem, key="--data", hint="leave it out, or ask the host to set data.private")
+    if not job.data.private:
+        return job
+    if files and not job.data.files:
+        raise UserError(f"this run reads no files; {job.data.source} loads its data", key="--data", hint="leave it out")
+    if job.data.files and not files:
+        kind = {"files": "plain text", "images": "a folder of images per class"}.get(job.data.source, "records")
+        hint = f"join again with --data PATH ({kind}); it stays on this machine"
+        raise UserError("each member of this run trains on its own private data", key="--data", hint=hint)
+    return _with_data(job, files=list(files), validation=None)
+
+
+def own_terms(job: Job) -> str:
+    """Load a member's private data, and return its `shoal.core.private.terms_of`.
+
+    Raises:
+        UserError: it cannot be used.
+    """
+    try:
+        return private.terms_of(job, loading.load_corpus(job))
+    except UserError as error:
+        if error.key not in ("data", "data.files"):
+            raise
+        where = {"file": error.file, "line": error.line}
+        raise UserError(error.problem, key="--data", value=error.value, hint=error.hint, **where) from error
+
+
+def _with_data(job: Job, **values: object) -> Job:
+    return job.model_copy(update={"data": job.data.model_copy(update=values)})
