@@ -205,6 +205,7 @@ class Mix(_Mixing):
     )
     reason: str | None = Field(
         default=None,
+        pattern=r"^[^\x00-\x1f\x7f-\x9f]*$",
         examples=["exact gradients (all-reduce): there is one worker"],
         description="Written into a run's job: what the policy chose, and why. With it, the choice is not made again.",
     )

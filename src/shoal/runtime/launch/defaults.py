@@ -95,7 +95,14 @@ def open_defaults(job: Job) -> Job:
         table = {"name": ADAPTIVE, **options, "reason": reason}
         table |= {"bucket": BUCKETS} if unset("mixing", "bucket") else {}
         job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
-    elif unset("mixing", "name") and job.mixing.group is None and job.plan.name in MIXINGS and not job.data.private:
+    elif job.mixing.undecided:
+        table = {"reason": "exact gradients (all-reduce): only data-parallel plans have other choices"}
+        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
+    elif (
+        unset("mixing", "name")
+        and job.plan.name in MIXINGS
+        and not (job.mixing.group or job.mixing.policy or job.data.private)
+    ):
         mixing: dict[str, Any] = {"name": MIXINGS[job.plan.name]}
         mixing |= {"bucket": BUCKETS} if mixing["name"] == ADAPTIVE and unset("mixing", "bucket") else {}
         job = job.model_copy(update={"mixing": job.mixing.model_copy(update=mixing)})
