@@ -1,6 +1,6 @@
 """Is ``mixing.policy`` as fast as the best single choice? Six jobs on four clusters, simulated in timing mode.
 
-    python benchmarks/policy.py          # about three minutes of CPU
+    python benchmarks/policy.py          # about two minutes of CPU
 
 A single choice is one algorithm and codec for all tensors, with one of three bucket sizes that include the default.
 Each is simulated for the usual number of steps, as is the policy's choice. The figure is the predicted time for the

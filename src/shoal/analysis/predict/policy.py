@@ -45,7 +45,7 @@ MARGIN = 0.005
 """A candidate must be faster by this fraction to replace an earlier one, which is simpler or more exact."""
 FINALISTS, NEAR = 3, 1.2
 """Bucket sizes are tuned for at most this many methods, if they cost at most this multiple of the best."""
-BUCKET_COUNTS = (8, 2, 24)
+BUCKET_COUNTS = (8, 1, 2, 4, 16, 32)
 """The model is divided into about this many buckets; the first count is used to compare methods."""
 EARLY_SHARES = (0.25, 0.5, 0.75)
 """The shares of the elements, in the order of their gradients, that are tried with a more exact codec."""
