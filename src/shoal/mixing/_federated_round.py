@@ -64,13 +64,17 @@ class Round:
     def tag(self, what: str) -> Tag:
         return Tag(KIND, self.t, (self._world.members.epoch, what))
 
-    async def offer(self, weight: float, *, fewest: int, sampled: Sequence[Peer]) -> Invitation:
-        """Offer an update of this `weight`; 0.0 for none, or `SPENT`."""
+    async def offer(self, weight: float, *, fewest: int, sampled: Sequence[Peer], early: bool = False) -> Invitation:
+        """Offer an update of this `weight`; 0.0 for none, or `SPENT`.
+
+        Args:
+            early: every offer is accepted without an invitation, so members do not learn their true shares.
+        """
         world, mine = self._world, torch.tensor([weight], dtype=torch.float64)
         found = await collect(world, self.peers, self.tag(OFFER), mine)
         if found is None:
-            if weight <= 0:
-                return Invitation(0.0, {})
+            if weight <= 0 or early:
+                return Invitation(float(weight > 0), {})
             message = await world.recv(self.tag(INVITATION), source=self.aggregator)
             share = float(message.one(mine)) if world.numeric else float(len(sampled) >= fewest)
             if not 0 <= share <= 1:
@@ -84,7 +88,7 @@ class Round:
         weights = {peer: each for peer, each in offered.items() if each > 0}
         invited, total = weights if len(weights) >= fewest else {}, sum(weights.values())
         shares = {peer: invited.get(peer, 0.0) / total for peer in weights}
-        for peer in shares:
+        for peer in () if early else shares:
             await self._send(peer, INVITATION, to_payload(torch.tensor([shares[peer]], dtype=torch.float64)))
         return Invitation(shares.get(world.me, 0.0), invited, len(weights), [*offered.values()].count(SPENT))
 
@@ -108,6 +112,14 @@ class Round:
         assumed = torch.tensor([len(sampled), 0, len(sampled) >= fewest])
         updates, spent, follows = (read(message, assumed) if world.numeric else assumed).tolist()
         return Result(updates, spent, await world.recv(self.tag(MEAN), source=self.aggregator) if follows else None)
+
+    async def broadcast(self, what: str, body: Payload | None) -> Message:
+        """The aggregator's `body`, at every member."""
+        if body is None:
+            return await self._world.recv(self.tag(what), source=self.aggregator)
+        for task in [self._world.spawn(self._send(peer, what, body), KIND) for peer in self.peers[1:]]:
+            await task
+        return Message(self.aggregator, self.tag(what), body)
 
     async def _send(self, to: Peer, what: str, body: Payload) -> None:
         """A member's failure must not keep the message from the others."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from pydantic import BaseModel
 from torch import Tensor
@@ -17,6 +17,9 @@ from torch import Tensor
 from shoal.core.state import Block, Gate
 from shoal.core.world import Key, Peer, Task, World
 from shoal.topology import Topology
+
+if TYPE_CHECKING:
+    from shoal.core.loading import LoadedJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +81,8 @@ class Context:
         idle: the peers that get no samples.
         samples: the size of this worker's training set.
         steps: the length of the run, if it is known.
+        batch: this worker's samples in a step.
+        loaded: this worker's model and data; None in the wrapper and in timing mode.
     """
 
     world: World
@@ -89,6 +94,8 @@ class Context:
     idle: tuple[Peer, ...] = ()
     samples: int = 1
     steps: int | None = None
+    batch: int = 1
+    loaded: LoadedJob | None = None
 
 
 class Mixing(Protocol):

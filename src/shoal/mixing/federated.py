@@ -69,6 +69,12 @@ class Federated(Base):
         common=(GLOBAL, FIRST_MOMENT, SECOND_MOMENT, CLOSED),
     )
     kind = Options
+    uploads_early = False
+    """Whether a member sends its update without waiting for the slowest member, if one update is enough for a round."""
+    runs_networks = False
+    """Whether `encode` or `aggregate` may take far longer than a pass over their vectors."""
+    batch_limit: int | None = None
+    """If set, this member computes only so many of its samples in a step."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -111,6 +117,10 @@ class Federated(Base):
         """The message for `update`; not used with secure aggregation."""
         return self._with_feedback(self._up, RESIDUAL, update, t, 0)
 
+    def encoded_size(self) -> Payload:
+        """Stands for the result of `encode` in a timing-only simulation."""
+        return self._up.size(self.shared.numel, self.shared.dtype)
+
     def decode(self, message: Message) -> Tensor:
         """The inverse of `encode`, at the aggregator, also for its own update."""
         return self._up.unpack_from(message, self.shared.like)
@@ -129,6 +139,9 @@ class Federated(Base):
         shared.write(FIRST_MOMENT, first)
         shared.write(SECOND_MOMENT, second)
         return model.addcdiv_(first, second.sqrt_().add_(options.server_tau), value=options.lr)
+
+    async def after_round(self, round_: Round, *, skipped: bool) -> None:
+        """All members call this when a round has ended. It may communicate, and a failure does not repeat it."""
 
     # ---------------------------------------------------------------------------------------------------- local steps
 
@@ -206,7 +219,8 @@ class Federated(Base):
     async def _close_round(self, t: int) -> None:
         options, round_, self.pending = self.options, Round(self.world, self.peers, t), {}
         weight = SPENT if self._spent else self.weight() if self._trained else 0.0
-        invitation = await round_.offer(weight, fewest=options.fewest, sampled=self.clients(t))
+        early = self.uploads_early and options.fewest == 1
+        invitation = await round_.offer(weight, fewest=options.fewest, sampled=self.clients(t), early=early)
         secure = options.secure and self.world.numeric
         # All invited members are now here, so none can be interrupted in its local steps while the others wait for it.
         with self.world.undisturbed() if secure and (invitation.share or invitation.weights) else nullcontext():
@@ -222,6 +236,7 @@ class Federated(Base):
         self._report(result, t)
         if update is not None:
             await self._check_budget()
+        await self.after_round(round_, skipped=result.mean is None)
 
     async def _release(self, t: int) -> Tensor:
         """The update that may leave this member."""
@@ -249,8 +264,8 @@ class Federated(Base):
         world, shared, tag = self.world, self.shared, round_.tag(UPDATE)
         messages: dict[Peer, Message] = {}
         if update is not None:
-            size = self._up.size(shared.numel, shared.dtype)
-            body = await self.compute("round", partial(self.encode, update, tag.step), 3.0 * shared.nbytes, timing=size)
+            work = Work("round", touched_bytes=3.0 * shared.nbytes, lane="update", slow=self.runs_networks)
+            body = await world.run(partial(self.encode, update, tag.step), work, timing=self.encoded_size())
             messages[world.me] = Message(world.me, tag, body)
             if not round_.aggregates:
                 await world.send(round_.aggregator, tag, body)
@@ -264,7 +279,8 @@ class Federated(Base):
             )
 
         touched = (len(messages) + 1.0) * shared.nbytes
-        return len(messages), await self.compute("round", mean, touched, timing=shared.like)
+        work = Work("round", touched_bytes=touched, lane="update", slow=self.runs_networks)
+        return len(messages), await world.run(mean, work, timing=shared.like)
 
     async def _secure_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> Aggregate:
         """As `_plain_mean`, but no update is ever unmasked."""

@@ -124,7 +124,7 @@ def assemble(
         scaling=job.run.precision == "float16",
     )
     ordered = with_transfer_order(world, job, plan)
-    mixing = _mixing(ordered, job, plan, blocks, gate, samples=1 if loaded is None else len(loaded.corpus.train))
+    mixing = _mixing(ordered, job, plan, blocks, gate, loaded)
     pipeline = Pipeline(
         ordered,
         job,
@@ -232,7 +232,7 @@ def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
     )
 
 
-def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate, *, samples: int) -> Mixing:
+def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate, loaded: LoadedJob | None) -> Mixing:
     """The synchronisation algorithm for all buckets, or one for each parameter group."""
     parts: list[tuple[str, Mixing, Sequence[Block]]] = []
     for sync in plan.sync:
@@ -249,8 +249,10 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
             topology=None if sync.topology is None else topology.make(sync.topology),
             options=options or registry.NoOptions(),
             idle=tuple(peer for peer in plan.peers if not plan.route_of(peer).share),
-            samples=samples,
+            samples=1 if loaded is None else len(loaded.corpus.train),
             steps=job.run.steps,
+            batch=plan.route_of(world.me).share,
+            loaded=loaded,
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)

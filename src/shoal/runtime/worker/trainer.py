@@ -17,6 +17,7 @@ from shoal.core.world import Key, Task, World
 from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, mixing_of
+from shoal.mixing.federated import Federated
 from shoal.optim import LearningRate
 from shoal.runtime.worker.compute import micro_batches
 from shoal.runtime.worker.evaluate import held_out_loss
@@ -196,7 +197,8 @@ class Trainer:
         """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
         pipeline, me = self.pipeline, self._world.me
         if not pipeline.paths.turns:
-            return micro_batches(self._samples(t), pipeline.micro)
+            limit = self._mixing.batch_limit if isinstance(self._mixing, Federated) else None
+            return micro_batches(self._samples(t)[:limit], pipeline.micro)
         mine = {
             n: micro_batches(self._samples(t, route.name), pipeline.micro)
             for n, route in enumerate(self._plan.routes)
