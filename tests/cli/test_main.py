@@ -63,6 +63,7 @@ def test_the_commands_are_a_decision() -> None:
         "expel",
         "explain",
         "export",
+        "finetune",
         "graph",
         "host",
         "init",
