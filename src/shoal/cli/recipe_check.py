@@ -9,7 +9,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from shoal.errors import Notice
-from shoal.job.model import Model
+from shoal.job.model import CLIP, Model
 from shoal.job.recipes import Recipe
 from shoal.utils.files import Source
 from shoal.utils.units import FILE
@@ -28,6 +28,8 @@ def check_model_is_kept(job: Path, recipe: Recipe, overrides: Sequence[str]) -> 
     problem = f"--recipe {recipe.name} trains its own architecture from scratch ({combined.factory})"
     if own.pretrained is not None:
         hint = "choose another recipe for a pretrained model, such as fusionllm, or remove this key"
+        if combined.factory == CLIP:
+            hint = f'if it is a CLIP model, add factory = "{CLIP}"; otherwise choose another recipe, such as fedavg'
         raise source.error("model.pretrained", problem, hint=hint)
     default = Model()
     replaced = [key for key, value in own if value not in (getattr(default, key), getattr(combined, key))]

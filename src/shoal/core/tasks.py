@@ -13,9 +13,10 @@ from shoal.data.tasks import TEXT_TASKS, fields, load_images, load_sequences
 from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
-from shoal.job.model import NEXT_TOKEN, PRETRAINED, Task
+from shoal.job.model import CLIP, NEXT_TOKEN, PRETRAINED, Task
 from shoal.models import heads, losses
 from shoal.models.build import Loss, load_loss
+from shoal.models.clip.towers import MINIATURE
 from shoal.models.dpo import PreferenceLoss, remove_dropout
 
 _MASKED_TOKEN, _CLASSIFICATION = "shoal.models.losses:masked_token", "shoal.models.losses:classification"
@@ -84,6 +85,8 @@ def corpus_of(job: Job) -> Corpus | None:
         raise UserError("an image classifier needs images", key="data.source", value=data.source, hint=hint)
     if task == "causal-lm":
         raise UserError("this task does not learn from images", key="model.task", value=task, hint="leave it out")
+    if job.model.pretrained is None and job.model.factory == CLIP:
+        return load_images(data.files, data.validation, **how, model=MINIATURE)
     if job.model.pretrained is None:
         hint = 'name an image model, such as "microsoft/resnet-50"'
         raise UserError("images are read with a pretrained model's image processor", key="model.pretrained", hint=hint)

@@ -13,6 +13,7 @@ from shoal.utils.units import WrongValueError
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
 """The default factory when ``model.pretrained`` is set."""
+CLIP = "shoal.models.clip:classifier"
 NEXT_TOKEN = "shoal.models.losses:next_token"
 """The default of ``model.loss``, which stands for the task's own loss."""
 

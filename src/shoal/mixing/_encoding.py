@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Annotated, Self
 
@@ -134,6 +134,21 @@ class Coded:
             yield
         except ValueError as error:
             raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: {error}") from error
+
+
+def tensors_of(message: Message, layout: Sequence[Tensor]) -> list[Tensor]:
+    """The message's tensors, on the CPU.
+
+    Raises:
+        BadMessage: they differ from `layout` in number, shape or dtype, or are not finite.
+    """
+    found, tag = message.body.tensors, message.tag
+    is_, should = ([(tuple(t.shape), t.dtype) for t in tensors] for tensors in (found, layout))
+    if is_ != should:
+        raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: got {is_[:8]}, expected {should}")
+    if not all(finite(t) for t in found if t.is_floating_point()):
+        raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: not finite")
+    return [t.cpu() for t in found]
 
 
 def _packet(body: Payload, like: Tensor) -> Packet:

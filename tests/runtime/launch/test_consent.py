@@ -13,7 +13,7 @@ from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models import games, gpt, hugging_face, local, losses, mixture_gpt, projected, subspace
+from shoal.models import clip, games, gpt, hugging_face, local, losses, mixture_gpt, projected, subspace
 from shoal.planners import planning
 from shoal.runtime.launch.consent import HARMLESS, check, check_plan
 
@@ -44,6 +44,7 @@ def test_all_that_shoal_ships_is_known() -> None:
         if getattr(value, "__module__", "") == module.__name__ and not name.startswith("_")
         if inspect.isfunction(value) or name.endswith("GPT")
     }
+    found |= {f"{clip.__name__}:{function.__name__}" for function in (clip.classifier, clip.loss)}
     helpers = {
         "rotations",
         "turn",

@@ -114,6 +114,10 @@ class Wanted:
     rows: int | None = None
 
 
+ONLY_BY_NAME = ("adaptive", "cg-fedllm", "feddtl", "fedfnn", "wireless-edge")
+"""Algorithms that choose at run time, or are variants of "federated"."""
+
+
 def choices(job: Job, wanted: Wanted | None = None) -> Iterator[Choice]:
     """All requested combinations, including those that turn out to be incompatible with the job.
 
@@ -121,7 +125,7 @@ def choices(job: Job, wanted: Wanted | None = None) -> Iterator[Choice]:
     """
     wanted = wanted or Wanted()
     own = job.mixing.name
-    fixed = [name for name in registry.names("mixing") if name != "adaptive" or name == own]  # it chooses at run time
+    fixed = [name for name in registry.names("mixing") if name not in ONLY_BY_NAME or name == own]
     names = wanted.mixings or [*fixed, *([own] if ":" in own else [])]
     shapes: Sequence[Chosen] = wanted.topologies or registry.names("topology")
     if job.mixing.topology is not None and not wanted.topologies:

@@ -26,6 +26,8 @@ HARMLESS = frozenset(
             "mixture_gpt:MixtureGPT",
             "projected:ProjectedGPT",
             "subspace:SubspaceGPT",
+            "clip:classifier",
+            "clip:loss",
             "local:head",
             "games:adversarial",
             *(f"hugging_face:{made}" for made in ("causal", "masked", "pretrained")),

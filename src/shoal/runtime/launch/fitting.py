@@ -34,9 +34,9 @@ class TooSmall(UserError):
 def check_extras(job: Job) -> None:
     """Raise a `UserError` if an optional library that `job` needs is not installed."""
     needs = {
-        "transformers": job.model.factory.startswith("shoal.models.hugging_face:"),
+        "transformers": job.model.factory.startswith(("shoal.models.hugging_face:", "shoal.models.clip:")),
         "PIL": job.data.source == "images",
-        "peft": job.model.adapt.name == "lora",
+        "peft": job.model.adapt.name == "lora" or job.model.factory.startswith("shoal.models.clip:"),
         "tokenizers": (job.data.source == "tokens" or job.data.private) and job.data.tokenizer != "bytes",
     }
     if job.run.tensorboard and not _is_installed("tensorboard"):

@@ -14,6 +14,7 @@ from typing import Any
 
 from shoal.core import loading
 from shoal.job import Job, published
+from shoal.job.model import CLIP
 from shoal.job.model import PRETRAINED as FACTORY
 from shoal.models import adapter_files, hugging_face, trained, weight_files
 from shoal.models.partial import MANIFEST, Extent, Manifest, Origin, manifest_in
@@ -39,7 +40,8 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
     folder, single = published.model_folder(job, weights=True), hub.WEIGHT_FILES[0]
     if not (sources := hugging_face.sources_in(folder)):
         raise hugging_face.no_weights(folder)
-    settings, files = _there(PRETRAINED, folder, hub.CONFIG_FILES), hub.weight_files(folder)
+    names = [*hub.CONFIG_FILES, *(hub.TOKENIZER_FILES if job.model.factory == CLIP else ())]  # it encodes its prompts
+    settings, files = _there(PRETRAINED, folder, names), hub.weight_files(folder)
     if all(file.suffix == ".safetensors" for file in files):
         listed = [] if files == [folder / single] else [f"{single}.index.json"]
         return settings | _there(PRETRAINED, folder, [*listed, *(file.name for file in files)])
@@ -47,7 +49,7 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
     weight_files.write(aside / PRETRAINED / single, sources, weight_files.read)
     for file in settings.values():
         shutil.copyfile(file, aside / PRETRAINED / file.name)
-    return _there(PRETRAINED, aside / PRETRAINED, [*hub.CONFIG_FILES, single])
+    return _there(PRETRAINED, aside / PRETRAINED, [*names, single])
 
 
 def adapter_of(job: Job, aside: Path) -> dict[str, Path]:

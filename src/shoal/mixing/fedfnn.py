@@ -1,0 +1,168 @@
+"""FedFNN: a small network at the aggregator predicts the updates of the members that were not sampled.
+
+    absent member i    u_i = net(i's last update, the global model's change since then, the present members' mean)
+                       delta = the weighted mean of the received and the predicted updates
+
+The network is applied to each coordinate, and is trained in every round on the members that have returned. Before that
+it is tested on them. Predictions are used only while their error is below `max_error` times that of the best multiple
+of the other members' mean, which is what FedAvg assumes of an absent member. Otherwise the round is one of FedAvg.
+
+The aggregator keeps two vectors for each member, in memory only. After a change of members or a resume it starts
+again without predictions, so a resumed run differs from an uninterrupted one.
+
+Source: Fabbri et al., "FedFNN: Faster Training Convergence Through Update Predictions in Federated Recommender
+Systems", 2023, which predicts the embeddings of users.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple, Self
+
+import torch
+from pydantic import Field, model_validator
+from torch import Generator, Tensor
+
+from shoal.core.world import Peer
+from shoal.mixing import federated
+from shoal.mixing._base import chosen
+from shoal.mixing._merge import weighted_mean
+from shoal.mixing._perceptron import Perceptron, fit
+from shoal.mixing._protocol import Context
+from shoal.utils.units import WrongValueError
+
+HIDDEN, FIT_STEPS, FIT_LR, FIT_BATCH = 16, 20, 3e-3, 512
+COORDINATES = 2048
+"""The most that are drawn from one update, for testing and training."""
+REPLAYED = 16
+"""The network is trained on so many of the latest updates."""
+CHUNK = 1 << 18
+
+
+class Options(federated.Options):
+    max_error: float = Field(
+        default=0.9,
+        gt=0,
+        le=1,
+        description="Predictions are used while their squared error is below this share of the error without them.",
+    )
+
+    @model_validator(mode="after")
+    def _sees_updates(self) -> Self:
+        if self.secure:
+            why = "the predictor learns from single members' updates, which secure aggregation hides"
+            raise WrongValueError(why, 'leave it out, or write mixing.name = "federated"', key="secure")
+        return self
+
+
+class Visit(NamedTuple):
+    """A member's last update, the global model that it started from, and its weight."""
+
+    update: Tensor
+    model: Tensor
+    weight: float
+
+
+class Predictor:
+    """Learns from the updates of each round, and predicts those of absent members."""
+
+    def __init__(self, max_error: float, generator: Generator) -> None:
+        self._max_error, self._generator = max_error, generator
+        self._network: Perceptron | None = None
+        self._examples: list[tuple[Tensor, Tensor]] = []
+        self.visits: dict[Peer, Visit] = {}
+        self.error = math.inf
+        """In the last test, relative to the error without the network."""
+
+    @property
+    def trusted(self) -> bool:
+        return self.error < self._max_error
+
+    def observe(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], model: Tensor) -> None:
+        """Test the network on the members that have returned, train it on them, and remember all `updates`."""
+        drawn = torch.randint(len(model), (COORDINATES,), generator=self._generator).to(model.device)
+        total, weight = sum(weights[peer] * update[drawn] for peer, update in updates.items()), sum(weights.values())
+        examples = list[tuple[Tensor, Tensor]]()
+        for peer in sorted(updates.keys() & self.visits.keys()):
+            visit, update = self.visits[peer], updates[peer][drawn]
+            others = (total - weights[peer] * update) / ((weight - weights[peer]) or math.inf)
+            if scale := _scale(visit):
+                features = _features(visit.update[drawn], model[drawn] - visit.model[drawn], others, scale)
+                examples.append((features, (update / scale).float().cpu()[:, None]))
+        examples = [pair for pair in examples if all(part.isfinite().all() for part in pair)]
+        if examples:
+            self._test(*map(torch.cat, zip(*examples, strict=True)))
+            self._examples = [*self._examples, *examples][-REPLAYED:]
+            self._train(*map(torch.cat, zip(*self._examples, strict=True)))
+        self.visits |= {peer: Visit(update.clone(), model, weights[peer]) for peer, update in updates.items()}
+
+    def predict(self, peer: Peer, model: Tensor, mean: Tensor) -> Tensor:
+        """The update of `peer`, no longer than its last one or `mean`: an extrapolation must not amplify itself."""
+        assert self._network is not None
+        visit = self.visits[peer]
+        if not (scale := _scale(visit)):
+            return mean
+        parts = zip(*(vector.split(CHUNK) for vector in (visit.update, model - visit.model, mean)), strict=True)
+        found = torch.cat([self._network(_features(*part, scale))[:, 0] for part in parts]).to(mean) * scale
+        length, longest = float(found.norm()), float(max(visit.update.norm(), mean.norm()))
+        if not math.isfinite(length):
+            return mean
+        return found * (longest / length) if length > longest else found
+
+    def _test(self, features: Tensor, targets: Tensor) -> None:
+        if self._network is not None:
+            others = features[:, -1:]
+            baseline = float((others @ _least_squares(others, targets) - targets).square().sum())
+            error = float((self._network(features) - targets).square().sum())
+            self.error = error / baseline if baseline else math.inf
+
+    def _train(self, features: Tensor, targets: Tensor) -> None:
+        self._network = network = Perceptron(_least_squares(features, targets), HIDDEN, self._generator)
+        fit([network], features, targets, steps=FIT_STEPS, lr=FIT_LR, batch=FIT_BATCH, generator=self._generator)
+
+
+def _scale(visit: Visit) -> float:
+    return float(visit.update.norm()) / math.sqrt(len(visit.update))
+
+
+def _features(last: Tensor, moved: Tensor, others: Tensor, scale: float) -> Tensor:
+    return (torch.stack([last, moved, others], 1) / scale).float().cpu()
+
+
+def _least_squares(features: Tensor, targets: Tensor) -> Tensor:
+    return torch.linalg.lstsq(features.double(), targets.double(), driver="gelsd").solution.float()
+
+
+class FedFNN(federated.Federated):
+    kind = Options
+    runs_networks = True
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.predictor = Predictor(chosen(context, Options).max_error, self.world.rng("fedfnn"))
+        self._predicting = False
+
+    def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
+        mean, predictor = super().aggregate(updates, weights, t), self.predictor
+        if len(updates) == len(self.peers):
+            return mean
+        model = self.shared.read(federated.GLOBAL)
+        predictor.observe(updates, weights, model)
+        if predictor.trusted != self._predicting:
+            self._predicting = predictor.trusted
+            state = "on" if predictor.trusted else "off"
+            self.notices.append(f"predicted updates are {state}: their relative error is {predictor.error:.2f}")
+        total = sum(weights.values())
+        present = mean
+        for peer in sorted(predictor.visits.keys() - updates.keys()) if predictor.trusted else ():
+            weight = predictor.visits[peer].weight
+            mean, total = (
+                weighted_mean([mean, predictor.predict(peer, model, present)], [total, weight]),
+                total + weight,
+            )
+        return mean
+
+
+rhythm = federated.rhythm
+strategy = FedFNN
