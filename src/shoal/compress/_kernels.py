@@ -179,6 +179,24 @@ def dequantise_and_rotate(
             values[i] = -largest if value < -largest else value
 
 
+def _marks_in_registers(typing_context: Any, array: Any, start: Any, least: Any) -> Any:
+    """Generate one bit for each of the 64 elements from `start` on: whether its magnitude is at least `least`."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        lanes = ir.VectorType(ir.IntType(32), _GROUP)
+        first = builder.gep(context.make_array(array)(context, builder, arguments[0]).data, [arguments[1]])
+        values = builder.load(builder.bitcast(first, lanes.as_pointer()), align=4, typ=lanes)
+        limit = builder.insert_element(lanes(None), arguments[2], ir.IntType(32)(0))
+        limits = builder.shuffle_vector(limit, limit, lanes(None))
+        reached = builder.icmp_signed(">=", builder.and_(values, lanes([_MAGNITUDE] * _GROUP)), limits)
+        return builder.bitcast(reached, ir.IntType(_GROUP))
+
+    return types.uint64(array, types.intp, types.int32), generate
+
+
+_marks: Any = intrinsic(_marks_in_registers)
+
+
 @_kernel
 def at_least(bits: Bits, threshold: int, index: NDArray[np.int64], magnitudes: Bits) -> int:
     """Collect the ascending indices and the magnitudes of the elements whose magnitude is at least `threshold`.
@@ -186,18 +204,18 @@ def at_least(bits: Bits, threshold: int, index: NDArray[np.int64], magnitudes: B
     All are bits of floats, and NaN counts as infinity. Returns their number, or -1 if `index` may be too short.
     """
     found, least = 0, np.int32(threshold)
-    for start in range(0, bits.size, 32):
-        part, marks = bits[start : start + 32], np.uint32(0)
-        if part.size == 32:  # a constant length gives a few vector instructions without a loop
-            for i in range(32):
-                marks |= np.uint32(np.uint32(np.int32(part[i] & _MAGNITUDE) >= least) << np.uint32(i))
+    last = np.zeros(_GROUP, np.int32)
+    for start in range(0, bits.size, _GROUP):
+        left = bits.size - start
+        if left >= _GROUP:
+            marks = _marks(bits, start, least)
         else:
-            for i in range(part.size):
-                marks |= np.uint32(np.uint32(np.int32(part[i] & _MAGNITUDE) >= least) << np.uint32(i))
-        if found + 32 > index.size:
+            last[:left] = bits[start:]
+            marks = _marks(last, 0, least) & ((np.uint64(1) << np.uint64(left)) - np.uint64(1))
+        if found + _GROUP > index.size:
             return -1
         while marks:
-            i = trailing_zeros(marks)  # pyright: ignore[reportCallIssue]
-            index[found], magnitudes[found] = start + i, min(part[i] & _MAGNITUDE, _INFINITY)
-            found, marks = found + 1, np.uint32(marks & (marks - np.uint32(1)))
+            at = start + np.int64(trailing_zeros(marks))  # pyright: ignore[reportCallIssue, reportArgumentType]
+            index[found], magnitudes[found] = at, min(bits[at] & _MAGNITUDE, _INFINITY)
+            found, marks = found + 1, marks & (marks - np.uint64(1))
     return found

@@ -202,7 +202,7 @@ def _largest_in_one_pass(kernels: ModuleType, x: Tensor, k: int) -> Tensor | Non
     stride = max(_STRIDE, k // _SAMPLED_ABOVE) | 1  # odd, so that it does not follow one column of a matrix
     sample = np.minimum(bits[::stride] & 0x7FFFFFFF, 0x7F800000)
     rank = _rank_in_sample(k / stride, sample.size)
-    room = min(bits.size, 2 * rank * stride) + 32
+    room = min(bits.size, 2 * rank * stride) + 64
     index, magnitudes = np.empty(room, np.int64), np.empty(room, np.int32)
     found = kernels.at_least(bits, int(np.partition(sample, -rank)[-rank]), index, magnitudes)
     if found < k:
