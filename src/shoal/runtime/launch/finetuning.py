@@ -111,6 +111,10 @@ def choose(
     tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
     given = Source.parse(toml.dumps(tables), file="", overrides=overrides)
     draft = _Draft(replace(given, lines={}))
+    if private:
+        draft.default("data.private", True, "each member trains on its own data, and sends only updates")
+        if draft.source.value(("data", "private")) is not True:
+            raise UserError("it contradicts --private", key="data.private", hint="leave it out")
     draft.default("data.source", *_source_of(data))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
@@ -120,10 +124,8 @@ def choose(
         job = draft.job(model__adapt__name="lora") if task == "dpo" else draft.job()
         loaded = loading.skeleton(with_checked_model(job), weights=False)  # the check may turn packing off
     parameters = sum(parameter.numel() for parameter in loaded.model.parameters())
-    if private:
-        draft.default("data.private", True, "each member trains on its own data, and sends only updates")
-        if labels := getattr(loaded.corpus, "labels", None):
-            draft.default("data.labels", labels, "sent to all members; add any class that only they have")
+    if private and (labels := getattr(loaded.corpus, "labels", None)):
+        draft.default("data.labels", labels, "sent to all members; add any class that only they have")
     _choose_adapter(draft, task, parameters, pooled=pooled)
     _choose_learning_rate(draft, task, loaded.model)
     _choose_length(draft, task, loaded.corpus)
