@@ -12,6 +12,7 @@ import typer
 ROOT = Path(__file__).parent.parent.parent
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design glossary"
+GUIDES += " federated"
 LINK = re.compile(r"\]\(([^)\s]+)\)|(?:src|srcset|href)=\"([^\"]+)\"")
 
 

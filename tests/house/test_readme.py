@@ -16,6 +16,7 @@ import forks
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design"
+GUIDES += " federated"
 PAGES = {
     name: (ROOT / name).read_text(encoding="utf-8")
     for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))
@@ -30,7 +31,15 @@ JOIN = f"{JOINING}::test_a_friend_joins_with_one_line_and_leaves"
 POOL = f"{POOLING}::test_friends_wait_for_memory_and_finish_without_the_first_host"
 DOCTOR = "cli/test_doctor.py::test_a_machine_with_its_job"
 LISTEN = "cli/test_doctor.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
+SITES = "cli/test_private_sites.py::test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round"
 ELSEWHERE = {
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct a.jsonl --host --private --set data.min_members=3"
+    " --set mixing.secure=true": SITES,
+    "shoal join INVITATION --data b.jsonl": SITES,
+    "shoal export runs/private-open/1 --out adapter": SITES,
+    "shoal join runs/private-open/1": (
+        "cli/test_private_sites.py::test_a_member_returns_with_its_data_and_keeps_the_text_of_its_error"
+    ),
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": (
         "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its_job_file_gives_the_same_run"
     ),
@@ -77,6 +86,7 @@ SETUP = {
     "source .venv/bin/activate": "tests start the same program by its module",
     "pip install -c constraints.txt '.[hf,open]'": "make setup installs these extras in the same way",
     "pip install '.[hf,open]'": "make versions installs a wheel beside other torch releases",
+    "pip install '.[hf,open,privacy]'": "make setup installs these extras",
     "make test": "this run",
     "make lint": "a part of make test",
     "make train": "tests run its job for fewer steps",
