@@ -29,7 +29,7 @@ from torch import Tensor
 
 from shoal.core.world import Message, Payload, Peer, Work, dense
 from shoal.data import samples_at
-from shoal.errors import BadMessage, UserError
+from shoal.errors import BadMessage
 from shoal.mixing import federated
 from shoal.mixing._base import chosen
 from shoal.mixing._encoding import tensors_of
@@ -81,10 +81,6 @@ class FedDTL(federated.Federated):
         self._own = chosen(context, Options)
         self._prepared = -1
         self._embedded: list[tuple[Tensor, Tensor]] = []
-        if self.world.numeric and not isinstance(context.loaded and context.loaded.model, TwoTowers):
-            problem = "it trains only the two towers of shoal.models.clip, which has its own adapters"
-            hint = 'use --recipe feddtl without model.adapt, or write "federated"'
-            raise UserError(problem, key="mixing.name", value="feddtl", hint=hint)
         text = torch.tensor([is_text(name) for name in self.shared.names])
         self._is_image = ~text.repeat_interleave(torch.tensor(self.shared.sizes))
 

@@ -27,6 +27,7 @@ from torch import Generator, Tensor
 from shoal.core.world import Peer
 from shoal.mixing import federated
 from shoal.mixing._base import chosen
+from shoal.mixing._federated_round import Round
 from shoal.mixing._merge import weighted_mean
 from shoal.mixing._perceptron import Perceptron, fit
 from shoal.mixing._protocol import Context
@@ -141,7 +142,7 @@ class FedFNN(federated.Federated):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.predictor = Predictor(chosen(context, Options).max_error, self.world.rng("fedfnn"))
-        self._predicting = False
+        self._announced: set[bool] = set()
 
     def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
         mean, predictor = super().aggregate(updates, weights, t), self.predictor
@@ -149,19 +150,22 @@ class FedFNN(federated.Federated):
             return mean
         model = self.shared.read(federated.GLOBAL)
         predictor.observe(updates, weights, model)
-        if predictor.trusted != self._predicting:
-            self._predicting = predictor.trusted
-            state = "on" if predictor.trusted else "off"
-            self.notices.append(f"predicted updates are {state}: their relative error is {predictor.error:.2f}")
-        total = sum(weights.values())
-        present = mean
+        present, total = mean, sum(weights.values())
         for peer in sorted(predictor.visits.keys() - updates.keys()) if predictor.trusted else ():
             weight = predictor.visits[peer].weight
-            mean, total = (
-                weighted_mean([mean, predictor.predict(peer, model, present)], [total, weight]),
-                total + weight,
-            )
+            mean = weighted_mean([mean, predictor.predict(peer, model, present)], [total, weight])
+            total += weight
         return mean
+
+    async def after_round(self, round_: Round, *, skipped: bool) -> None:
+        """Log the guard's verdict, and tell the user the first time of each kind."""
+        error, trusted = self.predictor.error, self.predictor.trusted
+        if math.isfinite(error):
+            self.world.event("prediction", step=round_.t, error=error, used=trusted)
+            if trusted not in self._announced:
+                self._announced.add(trusted)
+                verdict = "used" if trusted else "not used"
+                self.notices.append(f"predicted updates are {verdict} while their relative error is about {error:.2f}")
 
 
 rhythm = federated.rhythm

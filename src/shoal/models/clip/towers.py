@@ -86,7 +86,7 @@ def classifier(
     """Build the model.
 
     Args:
-        labels: the names of the classes, by default those of the data. Name all if a member's data lacks some.
+        labels: the names of the classes, by default those of the data.
         folder: a saved CLIP model, from ``model.pretrained``.
         rank, adapted_layers: the adapters' rank, and how many of each tower's last layers have them.
         layers, width, heads: the sizes of the miniature.
