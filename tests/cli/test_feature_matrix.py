@@ -101,7 +101,7 @@ def test_the_page_lists_the_planners_that_host_refuses(refusal: Refusal) -> None
 
 def test_the_page_lists_the_synchronisation_algorithms_that_host_refuses(refusal: Refusal) -> None:
     errors: dict[str, str | None] = {}
-    for name in registry.names("mixing"):
+    for name in sorted({*registry.names("mixing")} - {"feddtl"}):  # which has its own model and data
         errors[name] = error = refusal("host", [f"mixing.name={name}"])
         if error is not None and "needs a topology" in error:
             errors[name] = refusal("host", [f"mixing.name={name}", "mixing.topology=complete"])

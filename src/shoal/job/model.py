@@ -13,7 +13,7 @@ from shoal.utils.units import WrongValueError
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
 """The default factory when ``model.pretrained`` is set."""
-CLIP = "shoal.models.clip:classifier"
+CLIP, CLIP_LOSS = "shoal.models.clip:classifier", "shoal.models.clip:loss"
 NEXT_TOKEN = "shoal.models.losses:next_token"
 """The default of ``model.loss``, which stands for the task's own loss."""
 

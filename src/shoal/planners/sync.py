@@ -15,6 +15,7 @@ from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
 from shoal.core.plan import BlockSpec, Route, Sync
 from shoal.job import AUTO, Job
+from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
 from shoal.planners._collectives import HANDLING_S, DirectAllReduce
 from shoal.utils import registry, schema, slices
@@ -87,6 +88,8 @@ def check(job: Job, *, whole: bool, flows: bool = False, experts: bool = False, 
         if not whole and getattr(part.options.get("mixing"), "late", None) == "auto":
             problem = '"auto" is only available for data-parallel plans'
             raise part.error("mixing.late", problem, hint="write a fraction, such as 0.2", shown=False)
+    if job.mixing.name == "feddtl":
+        _check_two_towers(job)
     if split and getattr(registry.load("optim", job.optimizer.name), "matrices", False):
         problem, hint = "it needs whole matrices, but this plan shards some across devices", 'write "adamw"'
         raise job.error("optimizer.name", problem, hint=hint)
@@ -112,6 +115,16 @@ def check(job: Job, *, whole: bool, flows: bool = False, experts: bool = False, 
     if experts and batch.drop_after is not None:
         hint = "leave it out; plan.grace sets how long to wait for late experts"
         raise job.error("batch.drop_after", "with experts, several micro-batches are in flight at once", hint=hint)
+
+
+def _check_two_towers(job: Job) -> None:
+    """FedDTL runs the towers of its own model between steps."""
+    if (job.model.factory, job.model.loss, job.model.adapt.name) != (CLIP, CLIP_LOSS, "none"):
+        problem = "it trains only CLIP, with its own adapters and loss"
+        hint = 'use --recipe feddtl without model.adapt, or write "federated"'
+        raise job.error("mixing.name", problem, hint=hint)
+    if job.memory.name not in (AUTO, "resident"):
+        raise job.error("memory.name", "feddtl runs the model between steps, too", hint='write "resident"')
 
 
 def check_open(job: Job) -> None:
