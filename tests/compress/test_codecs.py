@@ -108,7 +108,9 @@ def tensors(draw: st.DrawFn) -> Tensor:
 
 def test_the_registry_lists_the_codecs_each_with_a_line() -> None:
     entries = {entry.name: entry.summary for entry in registry.entries("compress")}
-    assert " ".join(sorted(entries)) == "fp16 int4 int8 low-rank none random-k rotated sign top-k top-signs"
+    assert (
+        " ".join(sorted(entries)) == "fp16 int4 int8 low-rank ms-top-k none random-k rotated sign top-k top-signs zstd"
+    )
     assert [registry.strategy("compress", name) for name in sorted(entries)] == CLASSES
     assert all(summary.endswith(".") and len(summary) < 120 for summary in entries.values())
 
@@ -156,7 +158,8 @@ def test_what_is_not_finite_stays_visible(
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in NAMES if not name.startswith(("random-k", "rotated", "top-k/0.", "top-signs"))]
+    "name",
+    [name for name in NAMES if not name.startswith(("random-k", "rotated", "top-k/0.", "ms-top-k", "top-signs"))],
 )
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("value", [3.25, -3.25, 0.0, 2.0**-14])
