@@ -1,7 +1,7 @@
 """Coflow scheduling: FIFO, smallest bottleneck first, critical path and the learned policy. All times are simulated.
 
-    python benchmarks/claims/coflow.py           # about 30 s
-    python benchmarks/claims/coflow.py --learn   # trains the policy and writes its weights; about a minute
+    python benchmarks/claims/coflow.py           # about 15 s of CPU
+    python benchmarks/claims/coflow.py --learn   # trains the policy and writes its weights; about 40 s of CPU
 
 First on random DAGs that the policy has not seen, of the size that it was trained on and four times larger: the time
 until the whole DAG is done, relative to FIFO. Then the recipe in the simulator, on a small GPT whose workers have slow
@@ -68,7 +68,7 @@ def learn() -> None:
     for update in range(UPDATES):
         graph = random_graph(update, COFLOWS)
         orders, log_probability = policy(graph, ORDERS, generator)
-        cost = torch.tensor([timeline(graph, order).makespan_s for order in orders.tolist()]) / graph.lower_bound_s
+        cost = torch.tensor([timeline(graph, order).makespan_s for order in orders]) / graph.lower_bound_s
         optimizer.zero_grad()
         ((cost - cost.mean()) * log_probability).mean().backward()
         optimizer.step()

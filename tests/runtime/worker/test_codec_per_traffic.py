@@ -11,11 +11,13 @@ from runtime.worker.exact import check_exact, plan_of
 from runtime.worker.pipelines import BASE, Steps, largest_difference, trained, virtual
 from runtime.worker.test_tensor_parallel import FOUR_HEADS, stages
 from shoal import cluster as clusters
-from shoal.core.world import Payload, Tag
+from shoal.core.world import Payload, Tag, World
 from shoal.errors import UserError
 from shoal.job import load, recipes
 from shoal.planners import Draft
 from shoal.runtime.worker.codec_check import lossy_activation_codecs
+from shoal.runtime.worker.setup import assemble
+from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 
 RECIPE = (*FOUR_HEADS, *recipes.load("mzhybrid").overrides)
@@ -65,3 +67,17 @@ def test_a_lossless_codec_saves_bytes_and_changes_nothing(job_file: Path, sent: 
 def test_zero_refuses_codecs_that_it_cannot_correct(job_file: Path, key: str, codec: str) -> None:
     with pytest.raises(UserError, match=f"mixing.{key}"):
         Steps(job_file, (*BASE, "mixing.name=zero", f'mixing.{key}="{codec}"'), 2).plan()
+
+
+@pytest.mark.parametrize("mixing", ['"hi-top-k-comm"', '"homomorphic"', '"zero", codec="int8", gather_codec="zstd"'])
+def test_timing_mode_counts_the_bytes_that_are_sent_or_their_bound(job_file: Path, mixing: str) -> None:
+    steps = Steps(job_file, (*BASE, "run.steps=1", "plan.name=data-parallel", f"mixing={{name={mixing}}}"), 3)
+    job, plan, totals = steps.loaded(), steps.plan(), list[int]()
+
+    async def program(world: World) -> int:
+        await assemble(world, job, plan).trainer.step(0)
+        return world.sent_bytes
+
+    for numeric in (True, False):
+        totals.append(sum(Simulation(steps.cluster(), numeric=numeric).run(program).values()))
+    assert totals[0] < totals[1] if "zstd" in mixing else totals[0] == totals[1]

@@ -35,16 +35,29 @@ def features(graph: Graph) -> Tensor:
     return (torch.tensor(rows, dtype=torch.float64) / graph.lower_bound_s).float()
 
 
-def prerequisites(graph: Graph) -> Tensor:
-    """[coflows, coflows]: whether the column's coflow waits for the row's, directly or through computations only."""
-    place = {k: n for n, k in enumerate(graph.coflows)}
-    found, nearest = torch.zeros(len(place), len(place), dtype=torch.bool), list[set[int]]()
-    for k, node in enumerate(graph.nodes):
-        above = set[int]().union(*(nearest[before] for before in node.after))
-        if k in place:
-            found[sorted(above), place[k]] = True
-        nearest.append({place[k]} if k in place else above)
-    return found
+class Frontier:
+    """`ready` holds the coflows that have not been picked, but whose ancestors among the coflows all have."""
+
+    def __init__(self, graph: Graph) -> None:
+        self._graph, self._waits = graph, [len(node.after) for node in graph.nodes]
+        self.ready: set[int] = set()
+        self._reach([k for k, count in enumerate(self._waits) if not count])
+
+    def pick(self, k: int) -> None:
+        self.ready.remove(k)
+        self._reach(self._released_by(k))
+
+    def _reach(self, nodes: list[int]) -> None:
+        while nodes:
+            if self._graph.nodes[k := nodes.pop()].loads:
+                self.ready.add(k)
+            else:
+                nodes += self._released_by(k)
+
+    def _released_by(self, k: int) -> list[int]:
+        for later in self._graph.successors[k]:
+            self._waits[later] -= 1
+        return [later for later in self._graph.successors[k] if not self._waits[later]]
 
 
 class Policy(nn.Module):
@@ -55,7 +68,7 @@ class Policy(nn.Module):
         self.score = nn.Sequential(nn.Linear(2 * WIDTH + FEATURES, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
 
     def embed(self, graph: Graph) -> Tensor:
-        """[coflows, WIDTH + FEATURES]. Nodes at the same distance from the end are encoded together."""
+        """[nodes, WIDTH + FEATURES]. Nodes at the same distance from the end are encoded together."""
         inputs, successors = features(graph), graph.successors
         heights, levels = [0] * len(inputs), dict[int, list[int]]()
         for k in reversed(range(len(inputs))):
@@ -69,8 +82,8 @@ class Policy(nn.Module):
                 index = torch.tensor([successors[k] + [-1] * (widest - len(successors[k])) for k in level])
                 weights = self.relevance(states[index]).masked_fill(index[..., None] < 0, -math.inf).softmax(1)
                 below = (weights * states[index]).sum(1)
-            states = states.index_copy(0, torch.tensor(level), self.cell(inputs[level], below))
-        return torch.cat([states, inputs], 1)[graph.coflows]
+            states[level] = self.cell(inputs[level], below)
+        return torch.cat([states, inputs], 1)
 
     def scores(self, embeddings: Tensor, ready: Tensor) -> Tensor:
         """[orders, n] logits of the coflows with these [n, ·] `embeddings`; -inf where they are not `ready`."""
@@ -79,20 +92,24 @@ class Policy(nn.Module):
         inputs = torch.cat([embeddings.expand(len(ready), -1, -1), affinity.softmax(-1) @ value], -1)
         return torch.where(ready, 4 * self.score(inputs)[..., 0], -math.inf)
 
-    def forward(self, graph: Graph, count: int = 1, generator: Generator | None = None) -> tuple[Tensor, Tensor]:
-        """`count` orders [count, coflows] and their log-probabilities: drawn with `generator`, or else greedy."""
-        embeddings, blocks = self.embed(graph), prerequisites(graph)
-        waits, rows = blocks.sum(0).repeat(count, 1), torch.arange(count)
-        picks, log_probability = [], embeddings.new_zeros(count)
+    def forward(
+        self, graph: Graph, count: int = 1, generator: Generator | None = None
+    ) -> tuple[list[list[int]], Tensor]:
+        """`count` orders and their log-probabilities: drawn with `generator`, or else greedy."""
+        embeddings, frontiers = self.embed(graph), [Frontier(graph) for _ in range(count)]
+        orders, log_probability = [list[int]() for _ in frontiers], embeddings.new_zeros(count)
         for _ in graph.coflows:
-            columns = (waits == 0).any(0).nonzero()[:, 0]
-            logs = self.scores(embeddings[columns], waits[:, columns] == 0).log_softmax(1)
-            drawn = logs.argmax(1) if generator is None else logs.exp().multinomial(1, generator=generator)[:, 0]
-            log_probability = log_probability + logs[rows, drawn]
-            picks.append(columns[drawn])
-            waits -= blocks[picks[-1]].long()
-            waits[rows, picks[-1]] = -1
-        return torch.tensor(graph.coflows)[torch.stack(picks, 1)], log_probability
+            columns = sorted({k for frontier in frontiers for k in frontier.ready})
+            ready = torch.tensor([[k in frontier.ready for k in columns] for frontier in frontiers])
+            logs = self.scores(embeddings[columns], ready).log_softmax(1)
+            drawn = (
+                logs.argmax(1, keepdim=True) if generator is None else logs.exp().multinomial(1, generator=generator)
+            )
+            log_probability = log_probability + logs.gather(1, drawn)[:, 0]
+            for order, frontier, (column,) in zip(orders, frontiers, drawn.tolist(), strict=True):
+                order.append(columns[column])
+                frontier.pick(columns[column])
+        return orders, log_probability
 
 
 @cache
@@ -105,4 +122,4 @@ def trained() -> Policy:
 
 def learned(graph: Graph) -> list[int]:
     """The trained policy's greedy order."""
-    return trained()(graph)[0][0].tolist()
+    return trained()(graph)[0][0]
