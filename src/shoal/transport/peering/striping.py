@@ -31,7 +31,7 @@ class StripedStream:
         """Returns when `piece` may be written again."""
         while piece:
             turn, done = divmod(self._written, BLOCK_BYTES)
-            part = piece[: BLOCK_BYTES - done]
+            part = piece[: BLOCK_BYTES - done] if len(self._into) > 1 else piece  # fewer calls into iroh
             await self._into[turn % len(self._into)].write_all(part)
             self._written += len(part)
             piece = piece[len(part) :]
