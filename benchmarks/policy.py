@@ -12,14 +12,16 @@ from __future__ import annotations
 
 import sys
 import time
+from dataclasses import replace
 
 from _timing_jobs import gpt, machines
 
 from shoal import cluster as clusters
 from shoal.analysis.predict import step_time
 from shoal.analysis.predict.buckets._groups import Groups
-from shoal.analysis.predict.policy import EXACT, LOSSY, Policy, bucket_sizes, search_of
+from shoal.analysis.predict.policy import EXACT, LOSSY, Policy, Search, bucket_sizes, search_of
 from shoal.cluster import Cluster
+from shoal.core.plan import Plan, Route, Segment, split
 from shoal.job import Job
 
 JOBS = {
@@ -55,9 +57,16 @@ CLUSTERS = {
 SIZES = (1 << 20, 4 << 20, 16 << 20)
 
 
-def compare(job: Job, cluster: Cluster) -> list[tuple[float, Policy, Policy]]:
+def moved(plan: Plan, batch: int, cluster: Cluster) -> Plan:
+    """The data-parallel `plan` on `cluster`, without measuring the model again."""
+    shares = split(batch, cluster.peers)
+    routes = tuple(Route(name=p, segments=(Segment(name="all", device=p),), share=n) for p, n in shares.items())
+    return replace(plan, routes=routes, island={peer: cluster.island_of(peer) for peer in cluster.peers})
+
+
+def compare(job: Job, cluster: Cluster, plan: Plan) -> list[tuple[float, Policy, Policy]]:
     """For "lossless" and "fastest": the policy's cost over the best single choice's, and the two."""
-    search, known = search_of(job, cluster), dict[object, float]()
+    search, known = Search(job, cluster, moved(plan, job.batch.size, cluster)), dict[object, float]()
 
     def cost_s(policy: Policy) -> float:
         plan = search.plan_of(policy)
@@ -79,11 +88,11 @@ def compare(job: Job, cluster: Cluster) -> list[tuple[float, Policy, Policy]]:
 
 def main() -> None:
     ratios, began = [], time.process_time()
-    for name, settings in JOBS.items():
-        for where, cluster in CLUSTERS.items() if name in (sys.argv[1:] or JOBS) else ():
-            for kind, (ratio, chosen, best) in zip(
-                ("lossless", "fastest"), compare(gpt(**settings), cluster), strict=True
-            ):
+    for name in sys.argv[1:] or JOBS:
+        job = gpt(**JOBS[name])
+        plan = search_of(job, CLUSTERS["2 x 100 Mbit/s"]).plan
+        for where, cluster in CLUSTERS.items():
+            for kind, (ratio, chosen, best) in zip(("lossless", "fastest"), compare(job, cluster, plan), strict=True):
                 apart = f", {len(chosen.apart)} tensors apart" * bool(chosen.apart)
                 print(
                     f"{name:17} {where:15} {kind:8} {ratio:5.3f}  {chosen.method}{apart}, {chosen.bucket >> 10} KiB",

@@ -21,10 +21,12 @@ from shoal.analysis.predict.choices import Choice, plan_of
 from shoal.core.world import Payload, Peer, Tag, World
 from shoal.job import load
 from shoal.mixing.caramel import MAX_DEPTH, depth
+from shoal.planners import planning
 from shoal.runtime.worker import Outcome
 from shoal.runtime.worker.windows import BeforeFirstUse
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.jobs.evaluator import rehearsed
+from shoal.simulation.virtual.faults import Crash
 
 CARAMEL, DIRECT = (f'mixing={{name={name}, bucket="2 KiB"}}' for name in ('"caramel", unit=512', '"direct-all-reduce"'))
 UNCLIPPED = 'optimizer={name="adamw", lr=1e-2}'
@@ -129,3 +131,17 @@ def test_real_processes_and_their_checkpoints_equal_an_all_reduce(crowd: Crowd, 
     next(tmp_path.glob("checkpoints/step-*5")).rename(tmp_path / "last")
     resumed = in_virtual_time(Train(job_file, caramel, 2, folder=tmp_path, resume=True))["worker-0"]
     assert resumed.digest == expected.digest and resumed.sent_bytes < real["worker-0"].sent_bytes / 2
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", ["caramel", "poseidon"])
+def test_survivors_of_a_failure_hold_the_same_model(job_file: Path, name: str) -> None:
+    sizes = ("model.args={layers=1, width=32, heads=2}", "data.sequence=4", "run.steps=5", "run.sample=0")
+    job, cluster = load(job_file, (*BASE, *sizes, UNCLIPPED, f'mixing={{name="{name}"}}')), clusters.local(3)
+    plan = planning.plan(job, cluster)
+    whole, broken = (
+        rehearse(job, cluster, plan, open=True, faults=faults).or_raise().outcomes
+        for faults in ([], [Crash("worker-1", step=2)])
+    )
+    assert broken["worker-0"].step == 5 and broken["worker-0"].digest == broken["worker-2"].digest
+    assert broken["worker-0"].eval_loss == pytest.approx(whole["worker-0"].eval_loss, rel=1e-9)
