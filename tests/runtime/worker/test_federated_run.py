@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 
 import numpy as np
 import pytest
@@ -243,3 +244,23 @@ def test_a_joiner_is_told_of_the_missing_extra(
     fitting.check_extras(make_job(federated()))
     with pytest.raises(UserError, match=r"shoal\[privacy\]"):
         fitting.check_extras(make_job(federated(options)))
+
+
+@pytest.mark.parametrize("seed", some(range(20), 1))
+@pytest.mark.system
+def test_secure_rounds_survive_any_mix_of_faults(make_job: MakeJob, seed: int) -> None:
+    random = Random(seed)
+    first, second = random.sample(["p0000", "p0001", "p0002", "p0003"], 2)
+    faults = [
+        Crash(first, random.uniform(0.1, 0.9), silent=random.random() < 0.5),
+        Arrive("p0004", random.uniform(0.1, 0.6)),
+        random.choice([Part(second, random.uniform(0.1, 0.9)), Partition(((second,),), random.uniform(0.1, 0.4), 0.3)]),
+    ]
+    options = random.choice(["secure=true", 'secure=true, clients=3, server="adam", broadcast_codec="int8"'])
+    outcomes, told = train(make_job(*RUN, "run.steps=30", federated(options)), 5, *faults, first=4, seed=seed)
+    last_members = {peer: report.fields["peers"] for peer, report in told if report.kind in ("start", "members")}
+    together = max(last_members.values(), key=lambda peers: sum(peers == last_members[peer] for peer in outcomes))
+    stayed = [outcomes[peer] for peer in together]  # the run may end before a partitioned member is back
+    assert len(stayed) >= 3 and {(outcome.step, outcome.digest) for outcome in stayed} == {(30, stayed[0].digest)}
+    assert stayed[0].eval_loss is not None and stayed[0].eval_loss < 5.4
+    assert max(outcome.seconds for outcome in stayed) < 10  # nobody has waited for a deadline
