@@ -2,6 +2,7 @@
 
 Each stream of the launcher and its forked workers goes to a file in the folder ``$WIRETAP``. With ``$KILL_FROM_STEP``,
 both are killed in the first secure round from that step on, after sharing their keys and before sending the update.
+The modules in ``$PRELOAD`` are imported once for both.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +44,8 @@ def main() -> None:
     from shoal.cli.main import main as shoal
     from shoal.transport.peering.connection import Connection
 
+    for module in os.environ.get("PRELOAD", "").split():
+        import_module(module)
     folder, launcher = Path(os.environ["WIRETAP"]), os.getpid()
     folder.mkdir(parents=True, exist_ok=True)
     write, send = iroh.SendStream.write_all, Connection.send

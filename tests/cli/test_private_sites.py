@@ -5,18 +5,19 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import transformers
 from peft import PeftModel
 
-import forks
 from cli.test_joining import started, until
 from forks import Program
 from shoal.core import loading
 from shoal.job.stored import load_stored
+from shoal.runtime.launch.forkserver import pretrained_modules
 from shoal.runtime.launch.logs import read_events
 from shoal.simulation import lab as labs
 from simulation.lab.conftest import own_labs
@@ -33,6 +34,11 @@ PLANTED = {
     "c": "film grows fish dull very tree oak was",
 }
 RUN = "runs/private-open/1"
+TINY = """
+name = "private"
+model.args = { vocab = 256, width = 8, layers = 1, heads = 1 }
+run = { steps = 1000000, threads = 1, checkpoint_every = 10 }
+"""
 
 
 class Sites:
@@ -59,12 +65,11 @@ class Sites:
         self._started.append(Program(argv, cwd=self.root / site, environment=self.environment(site) | variables))
         return self._started[-1]
 
-    def leaks(self, site: str, model: str) -> set[tuple[str, str]]:
+    def leaks(self, site: str) -> set[tuple[str, str]]:
         """Where, and in which form, the site's text, file name or digest is in a message or at another site."""
-        text = f" {PLANTED[site]}"
-        ids = transformers.AutoTokenizer.from_pretrained(model).encode(text, add_special_tokens=False)
         (stored,) = (self.root / site).glob("runs/*/1/job.toml")
         corpus = loading.load_corpus(load_stored(stored))
+        ids = corpus.encode(text := f" {PLANTED[site]}")
         assert " ".join(map(str, ids)) in " ".join(map(str, corpus.train.batch([0])[0][0].tolist()))
         names = {"name": f"clinic-{site}", "digest": corpus.digest(), "digest of tokens": corpus.rows.digest}
         wanted = forms(text, ids) | {key: name.encode() for key, name in names.items()}
@@ -85,7 +90,9 @@ def settings(**values: object) -> list[str]:
 
 
 @pytest.mark.parametrize("model", [SMOL, pytest.param("miniature", marks=pytest.mark.slow)])
-def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(sites: Sites, model: str) -> None:
+def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(
+    sites: Sites, shoal: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, model: str
+) -> None:
     if model == SMOL:
         from huggingface_hub import snapshot_download
 
@@ -93,6 +100,7 @@ def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(sites: Sites,
     else:
         model = str(save_model(sites.root / "model", "llama"))
     chosen = settings(mixing__secure="true", mixing__period=3, data__min_members=3, run__steps=9)
+    monkeypatch.setenv("PRELOAD", " ".join(pretrained_modules()))
     host = sites.start("a", "finetune", model, sites.file("a"), "--host", "--private", *chosen)
     invitation = until(host, "invitation")["invitation"]
     assert until(host, "waiting")["text"] == "waiting for members: 1 of 3 are in the run"
@@ -115,11 +123,10 @@ def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(sites: Sites,
 
     for site in PLANTED:
         assert any(found_in([sites.root / "sent" / site], {"the worker's messages": b"standing"}))
-        assert sites.leaks(site, model) == set()
+        assert sites.leaks(site) == set()
 
-    export = [sys.executable, "-m", "shoal", "export", RUN, "--out", "adapter"]
-    done = forks.run(export, cwd=sites.root / "b", environment=sites.environment("b"))
-    assert done.returncode == 0, done.stderr
+    monkeypatch.chdir(sites.root / "b")
+    assert shoal("export", RUN, "--out", "adapter").status == 0
     loaded = PeftModel.from_pretrained(
         transformers.AutoModelForCausalLM.from_pretrained(model), sites.root / "b/adapter"
     )
@@ -127,14 +134,15 @@ def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(sites: Sites,
 
 
 def test_the_inspection_finds_data_that_is_not_private(sites: Sites) -> None:
-    model = str(save_model(sites.root / "model", "llama"))
-    host = sites.start("a", "finetune", model, sites.file("a"), "--host", *settings(run__steps=10**6))
+    data = f'source = "records", files = ["{sites.file("a")}"], sequence = 64'
+    (sites.root / "a/job.toml").write_text(f"{TINY}data = {{ {data} }}\n")
+    host = sites.start("a", "host", "job.toml")
     until(sites.start("b", "join", until(host, "invitation")["invitation"]), "start")
-    assert {(place, form) for place in ("sent", "b") for form in ("ids as <u1", "digest")} <= sites.leaks("a", model)
+    assert {(place, form) for place in ("sent", "b") for form in ("ids as <u2", "digest")} <= sites.leaks("a")
 
 
 def test_a_member_returns_with_its_data_and_keeps_the_text_of_its_error(sites: Sites) -> None:
-    """The member's data source quotes a record in its error."""
+    """The member's data source quotes a record in its error. The host waits whenever it is alone."""
     source = """
 import os, torch
 class Notes(torch.utils.data.Dataset):
@@ -147,11 +155,8 @@ class Notes(torch.utils.data.Dataset):
 """
     for site in "ab":
         (sites.root / site / "notes.py").write_text(source)
-    (sites.root / "a/job.toml").write_text(
-        'name = "private"\nmodel.args = { vocab = 256, width = 8, layers = 1, heads = 1 }\nmixing.period = 2\n'
-        f'data = {{ source = "notes:Notes", files = ["{sites.file("a")}"], private = true, sequence = 8 }}\n'
-        "run = { steps = 1000000, threads = 1, checkpoint_every = 10 }\n"
-    )
+    data = f'source = "notes:Notes", files = ["{sites.file("a")}"], private = true, sequence = 8'
+    (sites.root / "a/job.toml").write_text(f"{TINY}mixing = {{ period = 2, min_clients = 2 }}\ndata = {{ {data} }}\n")
     host = sites.start("a", "host", "job.toml")
     join = ["join", until(host, "invitation")["invitation"], "--allow", "notes:Notes"]
     refused = sites.start("b", *join)
@@ -161,7 +166,16 @@ class Notes(torch.utils.data.Dataset):
     (fail := sites.root / "b/fail").touch()
     assert PLANTED["b"] in member.communicate()[1]
     fail.unlink()
-    assert len(until(sites.start("b", "join", RUN, "--allow", "notes:Notes"), "start")["peers"]) == 2
+    until(host, "checkpoint")
+    paused = until(host, "waiting")["step"]
+    member = sites.start("b", "join", RUN, "--allow", "notes:Notes")
+    assert paused <= until(member, "start")["first_step"] <= paused + 1
+    until(member, "step")
+    member.send_signal(signal.SIGINT)
+    assert until(member, "summary")["status"] == "stopped"
+    until(host, "waiting")
+    host.send_signal(signal.SIGINT)
+    assert until(host, "summary")["status"] == "stopped"
     places = [sites.root / "sent", sites.root / "a"]
     wanted = {"text": PLANTED["b"].encode(), "name": b"clinic-b", "notice": b"its own log says why"}
     assert {form for _, form in found_in(places, wanted)} == {"notice"}
