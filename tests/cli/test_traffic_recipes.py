@@ -44,8 +44,9 @@ def test_two_members_train(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], recipe: str
 ) -> None:
     job = JOB.replace("size = 8", "size = 16").replace("log_every = 20", "log_every = 5")
-    (node_a.home / "job.toml").write_text(job)
-    started.append(host := node_a.start("host", "job.toml", "--recipe", recipe, "--name", "a", "--json"))
+    (node_a.home / "job.toml").write_text(job.replace("layers = 1", "layers = 2"))
+    stages = ["--set", "plan.pipeline=2"] if recipe == "mzhybrid" else []  # or its planner would use one machine
+    started.append(host := node_a.start("host", "job.toml", "--recipe", recipe, *stages, "--name", "a", "--json"))
     invitation = until(host, "invitation")["invitation"]
     started.append(friend := machines("b").start("join", invitation, "--name", "b", "--json"))
     first, second = until(friend, "step"), until(friend, "step")
