@@ -271,9 +271,9 @@ def _submitter(log: Path) -> Iterator[Channel]:
     try:
         with closing(Channel(ours)) as channel:
             yield channel
-    finally:
-        with suppress(subprocess.TimeoutExpired):
+        with suppress(subprocess.TimeoutExpired):  # after an error it may still be connecting, and would not notice
             process.wait(EXIT_SECONDS)
+    finally:
         for number in (signal.SIGTERM, signal.SIGKILL):
             with suppress(OSError):
                 os.killpg(process.pid, number)

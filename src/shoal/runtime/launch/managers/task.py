@@ -34,7 +34,7 @@ def run_rank(assignment: Assignment, variables: Mapping[str, str] | None = None)
     Raises:
         ConnectionError: the driver cannot be reached.
     """
-    environment = {**os.environ, **(variables or {})}
+    environment = {"TORCH_CPP_LOG_LEVEL": "ERROR", **os.environ, **(variables or {})}  # it warns of nameless nodes
     rank, node = int(environment["RANK"]), socket.gethostname()
     environment |= {STARTED_ON: assignment.manager, KEEPER: str(rank == 0)}  # as under srun, they share one terminal
     environment |= {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
@@ -61,7 +61,7 @@ def _missing(assignment: Assignment) -> str | None:
 
 
 def _supervise(assignment: Assignment, environment: Mapping[str, str], driver: Channel) -> int:
-    with subprocess.Popen(
+    process = subprocess.Popen(
         [sys.executable, "-m", "shoal", *assignment.arguments],
         cwd=assignment.folder,
         env=environment,
@@ -69,15 +69,15 @@ def _supervise(assignment: Assignment, environment: Mapping[str, str], driver: C
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         preexec_fn=_prepare_child,  # noqa: PLW1509 - it takes no locks
-    ) as process:
-        streams = {"stdout": process.stdout, "stderr": process.stderr}
-        relays = [threading.Thread(target=_relay, args=(*stream, driver), daemon=True) for stream in streams.items()]
-        for thread in (*relays, threading.Thread(target=_forward_signals, args=(driver, process), daemon=True)):
-            thread.start()
-        status = process.wait()
-        for thread in relays:
-            thread.join(DRAIN_SECONDS)
-        return status
+    )
+    streams = {"stdout": process.stdout, "stderr": process.stderr}
+    relays = [threading.Thread(target=_relay, args=(*stream, driver), daemon=True) for stream in streams.items()]
+    for thread in (*relays, threading.Thread(target=_forward_signals, args=(driver, process), daemon=True)):
+        thread.start()
+    status = process.wait()
+    for thread in relays:
+        thread.join(DRAIN_SECONDS)
+    return status
 
 
 def _prepare_child() -> None:
@@ -89,8 +89,9 @@ def _prepare_child() -> None:
 
 
 def _relay(name: str, stream: IO[bytes], driver: Channel) -> None:
-    while line := stream.readline(_LONGEST_LINE):
-        driver.send(stream=name, text=line.decode(errors="replace"))
+    with stream:
+        while line := stream.readline(_LONGEST_LINE):
+            driver.send(stream=name, text=line.decode(errors="replace"))
 
 
 def _forward_signals(driver: Channel, process: subprocess.Popen[bytes]) -> None:
