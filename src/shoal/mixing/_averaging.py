@@ -18,6 +18,7 @@ from shoal.mixing._base import Base, topology_of
 from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import rounds_met
 from shoal.mixing._two_hops import CodedSum
+from shoal.mixing.fit import GLOBAL_CODEC
 from shoal.topology import Topology, tree
 from shoal.utils.finite import finite
 
@@ -74,9 +75,7 @@ class Averaging(Base):
             problem = "a robust mean needs each worker's contribution, but with a codec only sums are sent"
             raise UserError(problem, key="mixing.codec", value=codec.name, hint='write mixing.name = "sparse-loco"')
         if self.topology is not None:
-            problem = "compressed deltas can only be averaged over all workers: neighbours start from different points"
-            hint = 'leave mixing.topology out, or write mixing.name = "choco"'
-            raise UserError(problem, key="mixing.codec", value=codec.name, hint=hint)
+            raise UserError(GLOBAL_CODEC.why, key=GLOBAL_CODEC.key, value=codec.name, hint=GLOBAL_CODEC.mend)
         return CodedSum(self.world, codec, feedback=True, number=rounds_met)
 
     def row(self, owners: Owners, t: int) -> Row:

@@ -38,6 +38,7 @@ class Traits:
     owns_optimizer: bool = False  # implements AdamW itself, with the job's or loop's options; refuses other optimizers
     topology: bool = False  # requires `mixing.topology`
     topology_optional: bool = False  # accepts a topology; without one it averages globally
+    global_codec: bool = False  # has a codec that works only under global averaging, without a topology
     constant_weights: bool = False  # W must be the same at every step
     push_sum: bool = False  # only the columns of W(t) must sum to 1
     plain_sgd: bool = False  # has its own momentum, so the local optimizer must be SGD without momentum

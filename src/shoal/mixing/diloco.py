@@ -251,7 +251,8 @@ def _delta(block: Block) -> Tensor:
 
 def traits(options: Options | None) -> Traits:
     chosen = options or Options()
-    return replace(DiLoCo.traits, outer=Outer(chosen.outer_lr, chosen.outer_momentum, chosen.nesterov))
+    outer = Outer(chosen.outer_lr, chosen.outer_momentum, chosen.nesterov)
+    return replace(DiLoCo.traits, outer=outer, global_codec=chosen.codec != "none")
 
 
 def rhythm(options: Options) -> tuple[int, int]:

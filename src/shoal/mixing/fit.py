@@ -72,6 +72,13 @@ class Reason:
     mend: str
 
 
+GLOBAL_CODEC = Reason(
+    "mixing.codec",
+    "compressed deltas can only be averaged over all workers: neighbours start from different points",
+    'leave mixing.topology out, or write mixing.name = "choco"',
+)
+
+
 def unfit(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
     """Every reason why the algorithm `name`, with these traits, cannot run in the setting `to`."""
     if to.loop:
@@ -109,6 +116,8 @@ def _with_topology(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
         yield Reason(key, f"{name} needs a topology", f"write one of {', '.join(registry.names('topology'))}")
     if to.topology and not traits.topology and not traits.topology_optional:
         yield Reason(key, f"{name} has no topology", "leave it out")
+    if to.topology and traits.global_codec:
+        yield GLOBAL_CODEC
     if traits.constant_weights and to.period > 1:
         why = f"it changes from step to step, and {name} requires a constant topology"
         yield Reason(key, why, 'write a constant one, such as "complete"')

@@ -21,6 +21,7 @@ with the optimizer's state).
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Literal
 
@@ -121,6 +122,10 @@ def _apply_mean(block: Block, mean: Tensor) -> None:
 
 def rhythm(options: Options) -> tuple[int, int]:
     return 0, options.period
+
+
+def traits(options: Options | None) -> Traits:
+    return replace(LocalSGD.traits, global_codec=options is not None and options.codec != "none")
 
 
 strategy = LocalSGD
