@@ -5,6 +5,12 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 # The tests of GGUF exports need llama.cpp. Without micromamba they use the one on the PATH, or are skipped.
 LLAMA := $(if $(shell command -v micromamba),.llama/bin/llama-completion)
+# The tests of `shoal train --on` need Spark and Ray, and Spark needs Java.
+MANAGERS := $(VENV)/.managers
+JAVA := $(if $(or $(JAVA_HOME),$(shell command -v java)),,$(if $(shell command -v micromamba),$(VENV)/java/lib/jvm/bin/java))
+ifneq ($(JAVA),)
+test-system test-all: export JAVA_HOME := $(abspath $(VENV)/java/lib/jvm)
+endif
 
 # Cache bytecode even where a container has turned that off, because setup does not precompile the libraries.
 export PYTHONDONTWRITEBYTECODE :=
@@ -28,6 +34,16 @@ $(READY): pyproject.toml constraints.txt
 	@echo "Installing llama.cpp from conda-forge into .llama"
 	@micromamba create --quiet --yes --prefix $(abspath .llama) --override-channels --channel conda-forge 'llama.cpp>=9222=cpu*'
 
+$(MANAGERS): $(READY)
+	@echo "Installing Spark and Ray into $(VENV)"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
+		--editable '.[spark,ray]'
+	@touch $@
+
+$(VENV)/java/lib/jvm/bin/java: | $(READY)
+	@echo "Installing Java from conda-forge into $(VENV)/java"
+	@micromamba create --quiet --yes --prefix $(abspath $(VENV)/java) --override-channels --channel conda-forge 'openjdk=17'
+
 setup: $(READY) ## create the virtual environment
 
 train: $(READY) ## train a small GPT on four local workers that gossip
@@ -47,10 +63,10 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
 
-test-system: $(READY) $(LLAMA) ## whole runs, real processes and networks, published models; CI runs it after make test
+test-system: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
 	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not slow and not gpu' $(ARGS),2100)
 
-test-all: $(READY) $(LLAMA) style ## both tiers and the slow checks
+test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
 
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.

@@ -1,0 +1,130 @@
+"""The parts of ``shoal train --on`` that need neither Spark nor Ray; tests/cli/test_managers.py starts both."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from shoal import job as jobs
+from shoal.cli.managers import Manager, check_options
+from shoal.data.splits import find_files
+from shoal.errors import UserError
+from shoal.runtime.launch.managers import ray, spark, task
+from shoal.runtime.launch.managers.driver import Driver, exit_status, launch
+from shoal.runtime.launch.managers.protocol import LOOPBACK, Assignment, Channel, Request
+from shoal.runtime.launch.managers.submitter import root_cause
+from shoal.runtime.launch.ranks import RankInfo
+from shoal.runtime.launch.signals import StopSignals
+
+
+def request_for(manager: str, address: str | None = None) -> Request:
+    return Request(manager=manager, address=address, workers=2, threads=1, gpus=False)
+
+
+@pytest.fixture
+def job(tmp_path: Path) -> jobs.Job:
+    (tmp_path / "job.toml").write_text("run.steps = 1")
+    return jobs.load(tmp_path / "job.toml")
+
+
+@contextmanager
+def on_threads() -> Iterator[Driver]:
+    """A driver whose manager runs the two tasks in threads."""
+    ours, theirs = map(Channel, socket.socketpair())
+
+    def manager() -> None:
+        theirs.receive()
+        theirs.send(host=LOOPBACK, description="threads")
+        assignment = Assignment(**theirs.receive())
+        ranks = [{"RANK": rank, "LOCAL_RANK": "0", "WORLD_SIZE": "2"} for rank in "01"]
+        tasks = [threading.Thread(target=task.run_rank, args=(assignment, variables)) for variables in ranks]
+        for each in tasks:
+            each.start()
+        for each in tasks:
+            each.join()
+        theirs.close()
+
+    threading.Thread(target=manager, daemon=True).start()
+    with closing(ours), closing(Driver(request_for("ray"), ours, StopSignals(), lambda text: None)) as driver:
+        yield driver
+
+
+@pytest.mark.parametrize(
+    ("statuses", "tolerant", "expected"),
+    [((0, 0), False, 0), ((3, 2), False, 2), ((3, -9), False, 3), ((0, -9), True, 0), ((4, 4), True, 4)],
+)
+def test_the_exit_status_is_that_of_the_root_cause(statuses: Sequence[int], tolerant: bool, expected: int) -> None:
+    assert exit_status(dict(enumerate(statuses)), tolerant=tolerant) == expected
+
+
+def test_a_node_without_the_shared_disk_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(task, "APPEAR_SECONDS", 0.0)
+    with on_threads() as driver, pytest.raises(UserError, match=f"node {socket.gethostname()} does not share") as error:
+        driver.place(["--version"], shared=[tmp_path / "marker"])
+    assert error.value.file == str(tmp_path)
+
+
+@pytest.mark.system
+def test_a_usage_error_of_all_ranks_is_shown_once(job: jobs.Job, capsys: pytest.CaptureFixture[str]) -> None:
+    with on_threads() as driver:
+        driver.place(["train", "--steps", "0", "job.toml"], shared=[])
+        assert driver.supervise(job) == 2
+    assert capsys.readouterr().err.count("--steps") == 1
+
+
+def test_a_missing_library_names_the_extra(job: jobs.Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    with pytest.raises(UserError, match=r"pip install 'shoal\[spark\]'"):
+        launch(request_for("spark"), [], job=job, job_file=tmp_path, runs=tmp_path, note=print)
+
+
+@pytest.mark.parametrize(("home", "problem"), [("", "Spark needs Java"), ("absent", "JAVA_HOME: this folder has no")])
+def test_spark_without_java(home: str, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("JAVA_HOME", home)
+    monkeypatch.setitem(sys.modules, "pyspark", None)  # it must never start outside a network namespace
+    with pytest.raises(UserError, match=problem), spark.connect(request_for("spark"), tmp_path):
+        pass
+
+
+def test_ray_client_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "ray", None)
+    with pytest.raises(UserError, match="on a node"), ray.connect(request_for("ray", "ray://head:10001"), tmp_path):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("on", "address", "world", "here", "key"),
+    [
+        (None, "auto", "processes", None, "--address"),
+        (Manager.ray, None, "lab", None, "--world"),
+        (Manager.spark, None, "processes", RankInfo(rank=0, size=2, local=0), "--on"),
+    ],
+)
+def test_contradictory_options(on: Manager, address: str, world: str, here: RankInfo, key: str) -> None:
+    with pytest.raises(UserError, match=f"^{key}: "):
+        check_options(on, address, world, here)
+
+
+def test_nested_tracebacks_become_their_root_cause() -> None:
+    text = (
+        "Py4JJavaError: An error occurred while calling o1.collectToPython.\n"
+        ": org.apache.spark.SparkException: Job aborted due to stage failure\n"
+        "\x1b[36mModuleNotFoundError: No module named 'shoal'\x1b[39m\n"
+        "\tat org.apache.spark.api.python.PythonRunner.handlePythonException(PythonRunner.scala:572)\n"
+    )
+    assert root_cause(text) == "ModuleNotFoundError: No module named 'shoal'"
+
+
+def test_only_the_part_files_of_a_spark_folder_are_data(tmp_path: Path) -> None:
+    data = ["_notes.json", "lang=en/part-00000.json", "part-00001.json"]
+    for name in (*data, "_SUCCESS", "._SUCCESS.crc", "_committed_17", "_metadata", "_temporary/0/part-00002.json"):
+        (tmp_path / "out" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "out" / name).touch()
+    assert find_files(["out"], tmp_path) == [tmp_path.resolve() / "out" / name for name in data]
