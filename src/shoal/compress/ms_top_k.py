@@ -2,7 +2,7 @@
 
 A bisection finds two close thresholds: fewer than k magnitudes reach the upper one, and at least k reach the lower. The
 former are kept, and elements between the thresholds fill the packet to exactly k. Packets are those of `top-k`. It
-avoids the sort that `top-k` needs on a GPU; on a CPU, `top-k` is faster.
+avoids the sort that `top-k` needs on a GPU; on a CPU, `top-k` is many times faster.
 
 The paper bisects the range of the magnitudes. Shoal bisects their bit patterns, so that outliers cost no precision, and
 fills from the lowest index instead of a random one.
@@ -60,19 +60,20 @@ def search_largest(x: Tensor, k: int, samplings: int) -> Tensor:
     high = bits.new_full((), infinity)
     low = high * ((bits >= high).sum() >= k)
     high += low == high
-    candidates = bits
+    index = None  # of the elements that remain in `bits`, once a CPU has dropped some
     for _ in range(samplings):  # at least k elements reach `low`, and fewer reach `high`
         middle = low + (high - low) // 2
-        reach = candidates >= middle
+        reach = bits >= middle
         count = reach.count_nonzero()
         low, high = torch.where(count >= k, middle, low), torch.where(count >= k, high, middle)
-        if at_hand(x) and k <= count < len(candidates) // 2:
-            candidates = candidates[reach]
+        if at_hand(x) and k <= count < len(bits) // 4:
+            rest = reach.nonzero().view(-1)
+            bits, index = bits[rest], rest if index is None else index[rest]
     certain = bits >= high
     between = (bits >= low) & ~certain
     keep = certain | (between & (between.cumsum(0) <= k - certain.sum()))
     if at_hand(x):
-        return keep.nonzero().view(-1)
+        return keep.nonzero().view(-1) if index is None else index[keep]
     return torch.searchsorted(keep.cumsum(0), torch.arange(1, k + 1, device=x.device))
 
 
