@@ -52,8 +52,10 @@ MIXINGS = {
     "rounds": 'mixing={name="oldsgd", topology="ring", period=3, bucket="4 KiB"}',
     "estimates": 'mixing={name="choco", topology="ring", codec="top-k/0.2", bucket="4 KiB"}',
     "squeeze": 'mixing={name="deep-squeeze", topology="ring", codec="int8", bucket="4 KiB"}',
+    "shards": 'mixing={name="hi-top-k-comm", bucket="4 KiB"}',
+    "integers": 'mixing={name="homomorphic", bucket="4 KiB"}',
 }
-EQUAL = ("all-reduce", "coded", "direct", "power")
+EQUAL = ("all-reduce", "coded", "direct", "power", "shards", "integers")
 APART = ("gossip", "local", "rounds", "estimates", "squeeze")
 PLANS: dict[int, Plan] = {}
 Told = list[tuple[Peer, Report]]
