@@ -243,9 +243,12 @@ def test_the_kernel_does_not_take_a_message_long_before_it_leaves() -> None:
             while before != (before := _unacknowledged(sock)) or not before:  # noqa: ASYNC110 (the kernel tells nobody)
                 await asyncio.sleep(0.05)
             assert not sending.done() and _unsent(sock) <= 2 * 65536  # the limit, and the piece that reached it
-            loop = asyncio.get_running_loop()
-            while not sending.done():
-                assert await loop.sock_recv(peer, 1 << 20)
+            loop, left = asyncio.get_running_loop(), 64_000_000
+            while left > 0:  # all may have arrived before `sending` is done
+                piece = await loop.sock_recv(peer, 1 << 20)
+                assert piece
+                left -= len(piece)
+            await sending
 
     run(test())
 

@@ -193,7 +193,7 @@ def test_what_is_not_a_readable_file_is_one_clear_line(tmp_path: Path, monkeypat
     def forbidden(*args: object, **kwargs: object) -> str:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(Path, "read_text", forbidden)
+    monkeypatch.setattr(Path, "open", forbidden)
     with pytest.raises(UserError, match="cannot be read: Permission denied; check the path and its permissions"):
         read_toml(tmp_path / "f.toml", File)
 
