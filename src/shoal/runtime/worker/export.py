@@ -238,7 +238,8 @@ def _hugging_face(job: Job, model: nn.Module, out: Path, about: Mapping[str, str
         problem = f"{type(model).__name__} is not a Hugging Face model: it has no save_pretrained"
         raise UserError(problem, key="--layout", value="huggingface", hint="write --layout plain")
     if inner.save_pretrained.__module__ == "transformers.modeling_utils":
-        as_published = dtype is None and job.model.pretrained is not None and job.run.precision != "float64"
+        exact = job.run.precision == "float64" or job.model.kernels == "legacy"  # earlier versions wrote float32
+        as_published = dtype is None and job.model.pretrained is not None and not exact
         sources = hugging_face.sources_in(published.model_folder(job)) if as_published else {}
         saving.save_transformers(inner, out, about, dtype=dtype, like=sources)
         export_files.keep_spelling(job, out)
