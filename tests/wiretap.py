@@ -33,7 +33,7 @@ def found_in(folders: Iterable[Path], wanted: dict[str, bytes]) -> Iterator[tupl
     for folder in folders:
         for path in folder.rglob("*"):
             content = os.fsencode(path.relative_to(folder))
-            if path.is_file() and not path.is_symlink() and path.stat().st_nlink == 1:  # links are published weights
+            if path.is_file() and not path.is_symlink():  # a link to the published weights
                 content += path.read_bytes()
             yield from ((path, name) for name, pattern in wanted.items() if pattern in content)
 

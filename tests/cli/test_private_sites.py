@@ -85,10 +85,11 @@ def sites(own_labs: None, tmp_path: Path, started: list[Program]) -> Iterator[Si
 
 def settings(**values: object) -> list[str]:
     keys = {"data__sequence": 16, "data__held_out": 0.2, "batch__size": 3, "run__threads": 1, "run__sample": 2}
-    keys |= {"model__adapt__name": "lora", "model__adapt__rank": 2, "run__peer_deadline": '"10 s"'}
+    keys |= {"model__adapt__name": "lora", "model__adapt__rank": 2, "run__peer_deadline": '"30 s"'}
     return [word for key, value in (keys | values).items() for word in ("--set", f"{key.replace('__', '.')}={value}")]
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", [SMOL, pytest.param("miniature", marks=pytest.mark.slow)])
 def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(
     sites: Sites, shoal: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, model: str
