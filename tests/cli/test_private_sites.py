@@ -28,6 +28,7 @@ from wiretap import forms, found_in
 __all__ = ["own_labs", "started"]
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MODELS = [SMOL, pytest.param("miniature", marks=pytest.mark.slow)]
 PLANTED = {
     "a": "cod swims very dull oak film grows fish",
     "b": "tree was fine cod name oak swims the",
@@ -90,7 +91,7 @@ def settings(**values: object) -> list[str]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("model", [SMOL, pytest.param("miniature", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("model", MODELS)
 def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(
     sites: Sites, shoal: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, model: str
 ) -> None:

@@ -81,14 +81,14 @@ class Watching:
 
     def _show_clients(self) -> None:
         job = self._prepared.job
-        if job.data.clients is None:
+        if job.data.split is None:
             return
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", Notice)  # planning has shown them
             clients = private.overview(job, loading.load_corpus(job), self._prepared.plan.peers)
         if self._shown.as_json:
             json_line({"kind": "clients", "clients": [asdict(client) for client in clients]})
-        self._display.note("\n".join(client_lines(job.data.clients, clients)))
+        self._display.note("\n".join(client_lines(job.data.split, clients)))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self._stack.close()

@@ -26,7 +26,7 @@ def with_steps(job: Job) -> Job:
         hint = "write run.steps instead"
         raise UserError("an iterable dataset has no length", key="run.epochs", value=job.run.epochs, hint=hint)
     steps = math.ceil(Fraction(str(job.run.epochs)) * len(train) / job.batch.size)
-    if job.data.private and job.data.clients is None:
+    if job.data.private and job.data.split is None:
         problem = "members with private data have different amounts of it, but all take the same steps"
         hint = f"write run.steps; {steps:,} steps draw that many times the samples of your own data"
         raise UserError(problem, key="run.epochs", value=job.run.epochs, hint=hint)

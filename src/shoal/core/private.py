@@ -47,7 +47,7 @@ def terms_of(job: Job, corpus: Corpus) -> str:
 
 def own_corpus(job: Job, whole: Corpus, peers: Sequence[str], me: str) -> Any:
     """The corpus of the worker `me`, as an `OwnCorpus`. With ``data.clients``, `whole` is split among `peers`."""
-    if job.data.clients is None:
+    if job.data.split is None:
         return OwnCorpus(job, whole, whole.train, whole.held_out)
     return OwnCorpus(job, whole, *_split(job, whole, len(peers)).of(whole, sorted(peers).index(me)))
 
@@ -96,7 +96,7 @@ def _split(job: Job, whole: Corpus, count: int) -> clients.Split:
 
 
 def _new_split(job: Job, whole: Corpus, count: int) -> clients.Split:
-    data, how = job.data, job.data.clients
+    data, how = job.data, job.data.split
     assert how is not None
     if getattr(whole.train, "in_order", False):
         raise UserError("an iterable dataset cannot be split", key="data.clients", hint="give it a length and indices")

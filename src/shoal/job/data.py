@@ -14,9 +14,11 @@ from shoal.utils.units import Share, WrongValueError
 class Clients(Table):
     """How `shoal simulate` and `shoal train` split one dataset into the private data of their workers."""
 
-    by: Literal["random", "label", "field", "shards"] = Field(
-        default="random",
-        description='"random": equal parts with the same distribution. "label": each class is divided in proportions'
+    by: Literal["random", "label", "field", "shards"] | None = Field(
+        default=None,
+        examples=["label"],
+        description='Setting it makes the data private. "random" (the default with data.private): equal parts with the'
+        ' same distribution. "label": each class is divided in proportions'
         ' drawn from a Dirichlet distribution. "field": records with the same value stay together. "shards": equal,'
         " contiguous parts.",
     )
@@ -30,6 +32,11 @@ class Clients(Table):
         default=None, min_length=1, examples=["author"], description='For "field": the name of the records\' field.'
     )
 
+    @model_validator(mode="before")
+    @classmethod
+    def _a_field_is_used(cls, given: Any) -> Any:
+        return {"by": "field", **given} if isinstance(given, dict) and given.get("field") else given
+
     @model_validator(mode="after")
     def _fits(self) -> Clients:
         if self.by == "field" and self.field is None:
@@ -39,6 +46,13 @@ class Clients(Table):
         if self.by != "label" and self.alpha != Clients.model_fields["alpha"].default:
             raise WrongValueError('only used with by = "label"', "set that, or leave this key out", key="alpha")
         return self
+
+
+def is_private(table: Any) -> bool:
+    """Whether a ``[data]`` table, validated or not, declares private data or splits it among clients."""
+    keys = dict(table) if isinstance(table, dict | Data) else {}
+    clients = dict(keys["clients"]) if isinstance(keys.get("clients"), dict | Clients) else {}
+    return keys.get("private") is True or bool(clients.get("by") or clients.get("field"))
 
 
 class Data(Table):
@@ -137,22 +151,20 @@ class Data(Table):
         ge=1,
         description="A hosted run with private data waits for this many members, the host included, before it trains.",
     )
-    clients: Clients | None = Field(
-        default=None,
-        examples=[{"by": "label", "alpha": 0.5}],
-        description="Split the data among the workers of `shoal simulate` or `shoal train`; implies private. `by` is"
-        ' "random" (the default), "label" (with the Dirichlet parameter `alpha`), "field" (with `field`) or "shards".',
-    )
+    clients: Clients = Field(default_factory=Clients)
 
     @model_validator(mode="before")
     @classmethod
     def _clients_are_private(cls, given: Any) -> Any:
-        return {"private": True, **given} if isinstance(given, dict) and given.get("clients") is not None else given
+        return {**given, "private": True} if isinstance(given, dict) and is_private(given) else given
+
+    @property
+    def split(self) -> Clients | None:
+        """`clients`, if the data is split."""
+        return self.clients if self.clients.by else None
 
     @model_validator(mode="after")
     def _privacy_fits(self) -> Data:
-        if self.clients is not None and not self.private:
-            raise WrongValueError("the data of data.clients is private", "leave it out", key="private")
         if not self.private and self.min_members != Data.model_fields["min_members"].default:
             raise WrongValueError("only used with private = true", "set that, or leave it out", key="min_members")
         if self.labels is not None and len({*self.labels}) < len(self.labels):

@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field, PrivateAttr, ValidationError, model_valid
 
 from shoal.errors import UserError
 from shoal.job.adapters import continuing, is_adapter
-from shoal.job.data import Data
+from shoal.job.data import Data, is_private
 from shoal.job.model import Model
 from shoal.job.tables import (
     AUTO,
@@ -99,8 +99,7 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
     def _default_mixing(cls, given: Any) -> Any:
         """Private data is trained on with federated averaging."""
         data, mixing = (given.get(name, {}) for name in ("data", "mixing")) if isinstance(given, dict) else ({}, {})
-        private = data.get("private", "clients" in data) if isinstance(data, dict) else getattr(data, "private", False)
-        if private is not True or not isinstance(mixing, dict):
+        if not is_private(data) or not isinstance(mixing, dict):
             return given
         return {**given, "mixing": {"name": "federated", **mixing}}
 

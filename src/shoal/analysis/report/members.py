@@ -17,7 +17,7 @@ Results = Mapping[str, Mapping[str, float]]
 def client_lines(how: Clients, clients: Sequence[Client]) -> list[str]:
     """The overview of a split dataset."""
     ways = {"random": "at random", "shards": "into contiguous shards", "field": f"by the field {how.field!r}"}
-    way = ways.get(how.by, f"by label (Dirichlet, alpha = {how.alpha:g})")
+    way = ways.get(how.by or "random", f"by label (Dirichlet, alpha = {how.alpha:g})")
     sizes, shown = sorted(client.training for client in clients), clients[:MOST_LISTED]
     width, digits = max(len(client.name) for client in shown), len(f"{sizes[-1]:,}")
     lines = [f"data: split {way} among {plural(len(clients), 'client')}"]

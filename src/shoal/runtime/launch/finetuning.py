@@ -225,7 +225,7 @@ def _choose_length(draft: _Draft, task: str, corpus: Corpus) -> None:
     if not draft.has("run.steps"):
         epochs = 3 if records < 2_000 else 2 if records < 20_000 else 1
         passes = f"passes over {plural(records, 'record' if counted else 'sample')}"
-        if (job := draft.job()).data.private and job.data.clients is None:
+        if (job := draft.job()).data.private and job.data.split is None:
             steps = max(PRIVATE_STEPS, math.ceil(epochs * job.data.min_members * samples / job.batch.size))
             draft.default("run.steps", steps, f"at least {epochs} {passes} at each member")
         else:

@@ -35,17 +35,17 @@ def checked(job: Job, peers: Sequence[str], *, hosted: bool, launched: bool) -> 
     if hosted:
         _check_hosted(job)
         return job
-    if job.data.clients is None:
+    if job.data.split is None:
         if launched:
             hint = "use `shoal host` and `shoal join --data`; to split one dataset instead, set data.clients"
             raise job.error("data.private", "workers of an external launcher have no data of their own", hint=hint)
-        job = _with_data(job, clients=Clients())
+        job = _with_data(job, clients=Clients(by="random"))
     private.overview(job, loading.load_corpus(job), peers)
     return job
 
 
 def _check_hosted(job: Job) -> None:
-    if job.data.clients is not None:
+    if job.data.split is not None:
         problem, hint = "each member of a hosted run brings its own data", "write data.private = true instead"
         raise job.error("data.clients", problem, hint=hint, shown=False)
     if job.data.source == "stdlib":

@@ -240,7 +240,7 @@ def trained_by(job: Job) -> dict[str, Any]:
     job = with_task(job)
     tables = job.model_dump(mode="json", include={"model", "data", "batch", "optimizer", "mixing"})
     del tables["data"]["min_members"]
-    if job.data.private and job.data.clients is None:  # a member may return with other files
+    if job.data.private and job.data.split is None:  # a member may return with other files
         tables["data"] |= {"files": [], "validation": None}
     if job.model.task != "dpo":
         del tables["model"]["dpo_beta"]

@@ -82,7 +82,7 @@ def members_needed(job: Job, t: int) -> int:
     """The members that a hosted run with private data needs for step `t`: enough for a round to count, and during the
     first round ``data.min_members``. Each of those joins a step after the one before."""
     options, data = job.options.get("mixing"), job.data
-    if not data.private or data.clients is not None or not isinstance(options, Options):
+    if not data.private or data.split is not None or not isinstance(options, Options):
         return 1
     return max(options.fewest, data.min_members if t < max(options.period, data.min_members) else 1)
 

@@ -78,7 +78,7 @@ class Training:
         if self._federation is not None:
             await self._federation.enter(done, self.stopping)
         baseline = epoch.baseline and done == 0
-        if self._federation is not None and self._job.data.private and self._job.data.clients is None:
+        if self._federation is not None and self._job.data.private and self._job.data.split is None:
             # The global model is unchanged during the first round, in which the members bring their held-out data.
             first_round = done < min(self._federation.mixing.options.period, self._job.run.steps)
             if baseline := first_round and len(self.peers) >= members_needed(self._job, done):
