@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from shoal.core.graph.fusion import NO_COMPILER, allows_fusion, can_compile
+from shoal.core.fusion import NO_COMPILER, allows_fusion, can_compile
 from shoal.core.plan import Plan
 from shoal.core.state.layout import FORWARD_SHARE
 from shoal.job import AUTO, Job

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+import miniature
 from analysis.predict import made
 from runtime.worker.exact import check_exact
 from runtime.worker.pipelines import BASE, Steps, virtual
@@ -145,3 +146,16 @@ def test_survivors_of_a_failure_hold_the_same_model(job_file: Path, name: str) -
     )
     assert broken["worker-0"].step == 5 and broken["worker-0"].digest == broken["worker-2"].digest
     assert broken["worker-0"].eval_loss == pytest.approx(whole["worker-0"].eval_loss, rel=1e-9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [('mixing={name="caramel", bucket="2 KiB"}',), ('mixing={name="poseidon"}', "model.adapt.name=none")],
+    ids=["caramel with LoRA", "poseidon"],
+)
+def test_a_pretrained_model_in_real_processes(crowd: Crowd, tmp_path: Path, settings: tuple[str, ...]) -> None:
+    settings = ("plan.name=data-parallel", "data.sequence=8", "run.steps=3", f"run.seed={SEED}", *settings)
+    train = Delayed(miniature.write_job(tmp_path), settings, 2)
+    expected = in_virtual_time(Train(train.job, (*settings, DIRECT), 2))["worker-0"]
+    assert in_processes(crowd, train)["worker-0"].eval_loss == pytest.approx(expected.eval_loss, rel=1e-6)

@@ -21,7 +21,7 @@ from shoal.analysis.predict import settle
 from shoal.analysis.predict.buckets._groups import Groups
 from shoal.analysis.predict.buckets.fusion import JointSearch
 from shoal.analysis.predict.choices import Choice, plan_of
-from shoal.core.graph.fusion import Fusion, can_compile, regions_of
+from shoal.core.fusion import Fusion, can_compile, regions_of
 from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
 from shoal.job import Job, dump, load, recipes

@@ -12,8 +12,8 @@ import torch
 from torch import Generator, Tensor
 
 from shoal.core import link_codecs
+from shoal.core.fusion import Fusion, fused_patterns
 from shoal.core.graph.capture import Captured
-from shoal.core.graph.fusion import Fusion, fused_patterns
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block

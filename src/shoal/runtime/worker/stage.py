@@ -17,10 +17,10 @@ from itertools import accumulate, chain
 import torch
 from torch import Tensor, nn
 
+from shoal.core.fusion import Fusion
 from shoal.core.graph.capture import Captured
 from shoal.core.graph.deferred import Weights
 from shoal.core.graph.factors import recording
-from shoal.core.graph.fusion import Fusion
 from shoal.core.graph.program import Pass, Program
 from shoal.core.graph.recomputing import recomputing
 from shoal.core.loading import LoadedJob

@@ -26,7 +26,7 @@ from shoal.analysis.predict.traffic import TransferModel
 from shoal.analysis.predict.workload import Workload
 from shoal.cluster import Cluster
 from shoal.core import loading
-from shoal.core.graph.fusion import allows_fusion, can_compile
+from shoal.core.fusion import allows_fusion, can_compile
 from shoal.core.graph.layers import repeated
 from shoal.core.plan import Plan
 from shoal.job import AUTO, Job
