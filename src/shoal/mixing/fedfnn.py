@@ -104,7 +104,7 @@ class Predictor:
         visit = self.visits[peer]
         if not (scale := _scale(visit)):
             return mean
-        parts = zip(*(vector.split(CHUNK) for vector in (visit.update, model - visit.model, mean)), strict=True)
+        parts = zip(visit.update.split(CHUNK), (model - visit.model).split(CHUNK), mean.split(CHUNK), strict=True)
         found = torch.cat([self._network(_features(*part, scale))[:, 0] for part in parts]).to(mean) * scale
         length, longest = float(found.norm()), float(max(visit.update.norm(), mean.norm()))
         if not math.isfinite(length):

@@ -4,9 +4,10 @@
     subject to  f_i + c_i b_i + u_i / s_i <= T,   sum_i s_i <= 1,   min_batch <= b_i <= i's part of batch.size
 
 b_i is member i's batch size, s_i its share of a channel that all uploads use, and u_i the time of its upload with the
-whole channel. Updates are weighted by b_i. At the start of every `replan_every` rounds each member times two batch
-sizes, which gives f_i and c_i, and the aggregator solves the problem. u_i follows from the cluster file's links. Where
-a bandwidth is unknown, u_i is 0 and the upload counts towards the overhead, which is measured.
+whole channel. At the start of every `replan_every` rounds each member times two batch sizes, which gives f_i and c_i,
+and the aggregator solves the problem. u_i follows from the cluster file's links. Where a bandwidth is unknown, u_i is 0
+and the upload counts towards the overhead, which is measured. Updates are weighted by b_i, so the data of a slow member
+counts for little.
 
 The batch sizes are used: a member skips the rest of its samples. The shares are logged but NOT enforced, because Shoal
 controls no radio. Each member uploads as soon as it has computed, and the network divides its bandwidth as it will.
