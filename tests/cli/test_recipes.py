@@ -14,9 +14,10 @@ from cli.conftest import Ran
 from shoal.core.plan import Plan
 from shoal.errors import Notice
 from shoal.job import load, recipes
+from task_jobs import write_images
 
 Shoal = Callable[..., Ran]
-OWN_MODEL = ["learning-at-home", "mapl", "protocol-models"]
+OWN_MODEL = ["feddtl", "learning-at-home", "mapl", "protocol-models"]
 DIVERGES = {"zero-one-adam": pytest.mark.xfail(strict=True, reason="signs are divided by a variance near zero")}
 SIZES = "model.args={layers=4, width=32, heads=4}"
 JOB = """
@@ -31,6 +32,7 @@ run = { steps = 2, log_every = 1, eval_batches = 1, threads = 1, sample = 0 }
 def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("recipes")
     (folder / "text.txt").write_text(miniature.TEXT * 100)
+    write_images(folder / "pictures", 6)
     miniature.write_cluster(folder, "50 Mbps", count=4, speed="0.1 GFLOP/s")
     (folder / "job.toml").write_text(JOB)
     return folder / "job.toml"
@@ -45,7 +47,8 @@ def arguments(shoal: Shoal, job: Path, name: str) -> tuple[object, ...]:
     if name == "operator-times" and not (job.parent / "profile.json").exists():
         ran = shoal("plan", job, "--measure", "--set", SIZES, "--out", job.parent / "profile.json")
         assert ran.status == 0, ran.err
-    return job, "--recipe", name, "--set", SIZES
+    images = ("--set", 'data={source="images", files=["pictures"], held_out=0.2}') if name == "feddtl" else ()
+    return job, "--recipe", name, "--set", SIZES, *images
 
 
 @pytest.mark.parametrize("name", recipes.names())
@@ -66,7 +69,8 @@ def test_every_recipe_trains_two_steps(shoal: Shoal, job: Path, tmp_path: Path, 
     reports = [json.loads(line) for line in ran.out.splitlines()]
     losses = {kind: [r["loss"] for r in reports if r["kind"] == kind] for kind in ("step", "eval")}
     assert (len(losses["step"]), len(losses["eval"])) == (2, 1)
-    assert all(abs(loss - math.log(256)) < 1 for loss in [*losses["step"], *losses["eval"]])
+    classes = 2 if name == "feddtl" else 256
+    assert all(abs(loss - math.log(classes)) < 1 for loss in [*losses["step"], *losses["eval"]])
 
 
 def test_no_recipe_changes_the_batch_size(job: Path) -> None:

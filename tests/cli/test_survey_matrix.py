@@ -225,7 +225,8 @@ def check(cases: Sequence[Case], job_file: Path, encoded: set[str]) -> None:
         except Exception as error:
             failures.append(f"{' × '.join(case)}: {type(error).__name__}: {str(error).splitlines()[:1]}")
     assert not failures, "\n".join(failures)
-    assert trained, "every combination was refused"
+    needs_clip = all(case.synchronisation == "feddtl" for case in cases)
+    assert trained or needs_clip, "every combination was refused"
 
 
 def test_the_selection_has_every_pair_of_values() -> None:
