@@ -105,6 +105,14 @@ def test_what_would_defeat_privacy_is_refused(job_of: MakeJob, name: str, settin
         simulate(job_of(name, f"mixing.{setting}"), 2)
 
 
+@pytest.mark.parametrize("name", ["wireless-edge", "fedfnn", "cg-fedllm"])
+def test_every_released_update_spends_the_privacy_budget(job_of: MakeJob, sent: Sent, name: str) -> None:
+    done, reports = simulate(job_of(name, "mixing.privacy={clip=0.1, noise=2.0, epsilon=3.5}"), 2)  # for two rounds
+    done.or_raise()
+    assert "the run ends: 2 of 2 members have spent their privacy budget" in notes(reports)
+    assert sum(tag.part[-1:] == ("update",) for _, tag, _ in sent) == 2
+
+
 @pytest.mark.parametrize("secure", [False, True])
 def test_devices_compute_the_allocated_batches_and_are_weighted_by_them(
     job_of: MakeJob, sent: Sent, secure: bool
@@ -174,6 +182,14 @@ def test_feddtl_resumes_within_a_reinforced_round(job_of: MakeJob, tmp_path: Pat
     assert simulate(job, 2, tmp_path, resume=True)[0].outcomes["p0001"].digest == whole.digest
     supervised = job_of("feddtl", "run.steps=8", "mixing.supervised_rounds=4")
     assert simulate(supervised, 2)[0].outcomes["p0001"].digest != whole.digest
+
+
+def test_feddtl_trains_under_autocast(job_of: MakeJob) -> None:
+    outcomes = [
+        simulate(job_of("feddtl", "run.steps=4", f"run.precision={precision}"), 2)[0].or_raise().outcomes["p0000"]
+        for precision in ("float32", "bfloat16")
+    ]
+    assert outcomes[0].eval_loss is not None and outcomes[1].eval_loss == pytest.approx(outcomes[0].eval_loss, abs=0.2)
 
 
 def test_feddtl_refuses_other_models_and_other_data(make_job: MakeJob) -> None:
