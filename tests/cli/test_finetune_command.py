@@ -65,6 +65,7 @@ def test_given_values_are_kept_and_the_others_adapt(home):
     usual, full = chosen(), chosen("model.adapt.name=none", "run.steps=400", "batch.micro=16")
     assert usual["model.adapt.name"] == "lora" and usual["run.epochs"] == 3
     assert full["optimizer.lr"] == pytest.approx(usual["optimizer.lr"] / 10)
+    assert chosen("model.adapt.rank=4").items() >= {"model.adapt.name": "lora", "model.adapt.rank": 4}.items()
     assert not {"model.adapt.rank", "run.epochs"} & full.keys()
     assert (full["schedule.warmup"], full["batch.size"]) == (20, 16)
 

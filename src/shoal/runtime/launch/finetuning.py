@@ -116,6 +116,8 @@ def choose(
         if draft.source.value(("data", "private")) is not True:
             raise UserError("it contradicts --private", key="data.private", hint="leave it out")
     draft.default("data.source", *_source_of(data))
+    if draft.has("model.adapt"):
+        draft.default("model.adapt.name", "lora", "its settings are given")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
         task = task_of(draft.job())
@@ -178,7 +180,7 @@ def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool) 
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
         small_encoder = task in ("classification", "masked-lm") and parameters < SMALL_MODEL
-        if small_encoder and not pooled and not draft.has("model.adapt"):
+        if small_encoder and not pooled:
             draft.default("model.adapt.name", "none", f"all {amount} are trained")
         draft.default("model.adapt.name", "lora", f"the {amount} stay frozen")
         if draft.job().model.adapt.name == "lora":
