@@ -30,6 +30,7 @@ def test_shoals_own_may_run(tmp_path: Path) -> None:
 
 def test_the_options_of_a_codec_are_not_a_path(tmp_path: Path) -> None:
     check(job(mixing={"codec": "top-k/1e-05/int8"}, compress={"gradients": "int4/64/random"}), (), tmp_path)
+    check(job(mixing={"mean": "trimmed-mean/0.2"}), (), tmp_path)
     foreign = [{"mixing": {"codec": name}} for name in ("mine:Codec/64", "mine/64", "int8/../x", "int8/mine:Codec")]
     for tables in (*foreign, {"model": {"args": {"codec": "int8/256"}}}):
         with pytest.raises(UserError, match="not part of Shoal"):

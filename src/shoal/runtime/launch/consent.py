@@ -41,6 +41,7 @@ HARMLESS = frozenset(
 """Callables of Shoal that a job may name."""
 _OPTIMIZER = re.compile(r"torch\.optim:[A-Z]\w*")
 _CODEC_KEY = re.compile(r"mixing(\.group|\.between)*\.\w*codec|compress\.(gradients|tensor_parallel)")
+_MEAN_KEY, _MEAN = re.compile(r"mixing(\.group|\.between)*\.mean"), re.compile(r"[a-z-]+/\d[\d.e+-]*")
 _CODEC = re.compile(r"([\w-]+)(/\w[\w.+-]*)+")
 
 
@@ -100,11 +101,15 @@ def _names(table: Any, key: str = "") -> Iterator[tuple[str, str]]:
         for value in table:
             yield from _names(value, key)
     elif isinstance(table, str) and key != "model.add_tokens" and re.search(r"[:/\\]", table):
-        yield from () if table in HARMLESS or _OPTIMIZER.fullmatch(table) or _is_codec(table, key) else [(table, key)]
+        yield from (
+            () if table in HARMLESS or _OPTIMIZER.fullmatch(table) or _has_options(table, key) else [(table, key)]
+        )
 
 
-def _is_codec(name: str, key: str) -> bool:
-    """Whether `name` is one of Shoal's codecs with its options, such as ``int8/256``, under a key that takes one."""
+def _has_options(name: str, key: str) -> bool:
+    """Whether `name` is a built-in codec or mean with options, such as ``int8/256``, under a key that takes one."""
+    if _MEAN_KEY.fullmatch(key):
+        return _MEAN.fullmatch(name) is not None
     found = _CODEC.fullmatch(name)
     return bool(found and _CODEC_KEY.fullmatch(key) and found[1] in registry.names("compress"))
 
