@@ -46,7 +46,7 @@ def connect(request: Request, scratch: Path) -> Iterator[Session]:
         hint = 'run the command on a node of the cluster, with "auto" or the head\'s HOST:PORT'
         raise UserError("the nodes must be able to reach this machine", key="--address", value=address, hint=hint)
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    os.environ.setdefault("RAY_worker_niceness", "0")
+    os.environ.setdefault("RAY_worker_niceness", "0")  # at the default of 15, a busy machine starves the ranks
     import ray
 
     local: dict[str, Any] = {
