@@ -87,7 +87,7 @@ def peer(method: str, setting: Sequence[float], target: float) -> None:
     dist.init_process_group("gloo", timeout=timedelta(minutes=10))
 
     def loss_of(module: nn.Module, dataset: Any, samples: Sequence[int]) -> torch.Tensor:
-        inputs, targets = dataset.batch(samples)[:2]
+        inputs, targets = (part.contiguous() for part in dataset.batch(samples)[:2])
         with torch.autocast("cpu", torch.bfloat16, enabled=job.run.precision == "bfloat16"):
             return module(input_ids=inputs, labels=targets, shift_labels=targets).loss
 
