@@ -78,7 +78,13 @@ def expected(folder: Path) -> dict[str, dict[int, float]]:
     return losses
 
 
-@pytest.fixture(params=list(LIBRARIES))
+def managers(*, slow: str) -> pytest.MarkDecorator:
+    """Run a test on both managers. Each start is costly, so the system tier has one for each."""
+    cases = [pytest.param(name, marks=[pytest.mark.slow] * (name == slow)) for name in LIBRARIES]
+    return pytest.mark.parametrize("manager", cases, indirect=True)
+
+
+@pytest.fixture
 def manager(request: pytest.FixtureRequest) -> str:
     if importlib.util.find_spec(LIBRARIES[request.param]) is None:
         unavailable(f"needs shoal[{request.param}]")
@@ -134,6 +140,7 @@ def read_until(process: subprocess.Popen[str], text: str) -> None:
     assert any(text in line for line in process.stdout), process.stderr.read()
 
 
+@managers(slow="spark")
 def test_a_data_parallel_job_has_the_same_losses_and_ctrl_c_saves_it(
     manager: str, folder: Path, expected: dict[str, dict[int, float]], tmp_path: Path
 ) -> None:
@@ -150,6 +157,7 @@ def test_a_data_parallel_job_has_the_same_losses_and_ctrl_c_saves_it(
     assert [path.name for path in tmp_path.iterdir()] == ["tiny"]
 
 
+@managers(slow="ray")
 def test_a_pipeline_resumes_with_the_same_losses(
     manager: str, folder: Path, expected: dict[str, dict[int, float]], tmp_path: Path
 ) -> None:
@@ -164,6 +172,7 @@ def test_a_pipeline_resumes_with_the_same_losses(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("manager", LIBRARIES, indirect=True)
 def test_an_error_of_the_ranks_is_one_line(manager: str, folder: Path, tmp_path: Path) -> None:
     with training(manager, folder, "--runs", tmp_path, "--json", "--set", 'data.files=["absent"]') as process:
         output, errors = process.communicate()
