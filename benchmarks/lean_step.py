@@ -120,10 +120,10 @@ def with_peft(s: Setting) -> None:
 
 
 def with_trl(s: Setting) -> None:
-    import datasets  # pyright: ignore[reportMissingImports]
+    import datasets
     import peft
     import transformers
-    import trl  # pyright: ignore[reportMissingImports]
+    import trl
 
     class Steps(transformers.TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **named: Any) -> None:
@@ -137,7 +137,7 @@ def with_trl(s: Setting) -> None:
         }
         for row in rows
     ]
-    config = trl.SFTConfig(
+    config = trl.SFTConfig(  # pyright: ignore[reportPrivateImportUsage]
         output_dir="out",
         max_steps=s.steps,
         per_device_train_batch_size=1,
@@ -150,7 +150,7 @@ def with_trl(s: Setting) -> None:
         report_to="none",
         disable_tqdm=True,
     )
-    trainer = trl.SFTTrainer(
+    trainer = trl.SFTTrainer(  # pyright: ignore[reportPrivateImportUsage]
         load(s),
         config,
         train_dataset=datasets.Dataset.from_list(chats),

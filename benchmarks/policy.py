@@ -94,11 +94,9 @@ def main() -> None:
         for where, cluster in CLUSTERS.items():
             for kind, (ratio, chosen, best) in zip(("lossless", "fastest"), compare(job, cluster, plan), strict=True):
                 apart = f", {len(chosen.apart)} tensors apart" * bool(chosen.apart)
-                print(
-                    f"{name:17} {where:15} {kind:8} {ratio:5.3f}  {chosen.method}{apart}, {chosen.bucket >> 10} KiB",
-                    end="",
-                )
-                print(f"  (best: {best.method}, {best.bucket >> 10} KiB)" * (ratio > 1.005), flush=True)
+                better = f"  (best: {best.method}, buckets of {best.bucket} B)" * (ratio > 1.005)
+                choice = f"{chosen.method}{apart}, buckets of {chosen.bucket} B"
+                print(f"{name:17} {where:15} {kind:8} {ratio:5.3f}  {choice}{better}", flush=True)
                 ratios.append(ratio)
     print(f"policy / best choice: {min(ratios):.3f} to {max(ratios):.3f}; {time.process_time() - began:.0f} s of CPU")
 

@@ -1,6 +1,6 @@
 """Wall-clock time to one held-out loss: all weights of distilgpt2 on two distant machines, against other methods.
 
-    pip install torchft
+    pip install torchft 'opentelemetry-sdk==1.39.*'
     python benchmarks/two_machines.py RECORDS.jsonl            # as root; about a quarter of an hour
     python benchmarks/two_machines.py RECORDS.jsonl --tune     # also tries more settings of PowerSGD and DiLoCo
 
@@ -162,7 +162,7 @@ def _diloco(
         stack.callback(LighthouseServer(bind=f"{address}:{port}", min_replicas=2).shutdown)
     stack.callback(dist.barrier)
     dist.barrier()
-    store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+    store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)  # pyright: ignore[reportPrivateImportUsage]
     manager = Manager(
         pg=ProcessGroupGloo(timeout=patience),
         load_state_dict=None,

@@ -29,6 +29,7 @@ def main() -> None:
             more = [*overrides, f"plan.fuse_gain={gain}", f"run.steps={steps}"]
             job, plan = simulated(gpt(**SIZES, more=more), cluster)
             seconds = step_s(plan) + bool(job.plan.fuse) * job.plan.fuse_time / steps
+            assert plan.prediction is not None
             bound_s = max(max(load.compute_s, load.send_s) for load in plan.prediction.loads.values())
             print(
                 f"gain {gain:5.1%}, {steps:7,} steps, {kind:12} {seconds:.4f} s, {step_s(plan) / bound_s:.2f} x full"

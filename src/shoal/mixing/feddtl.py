@@ -12,7 +12,7 @@ No image is sent, but the embeddings are NOT private. The aggregator learns each
 whether a member has a given image or a similar one, and can query the content with any text. Published attacks
 reconstruct a recognisable likeness from a CLIP embedding. `secure` and `privacy` are therefore refused.
 
-Source: FedDTL, ICML 2026.
+Source: Ma, Cheng and Xu, "Decoupled Training with Local Reinforcement Fine-Tuning in Federated Learning", ICML 2026.
 """
 
 from __future__ import annotations
