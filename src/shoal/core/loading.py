@@ -217,6 +217,8 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
         plain_float = not _has_placeholders(job) or job.run.precision == "float64" or _may_slice(job)
         if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
+            if job.model.kernels == "legacy" and adapt.frozen != "published":
+                lora.round_to_base(model)
             model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
     if job.model.local.wanted:
         _make_heads(job, corpus, model)

@@ -99,6 +99,15 @@ def adapt(
     return adapted
 
 
+def round_to_base(model: nn.Module) -> None:
+    """Round new adapters to the dtype of their layers, as runs of earlier versions with compact weights began."""
+    layers: list[Any] = [module for module in model.modules() if hasattr(module, "lora_A")]
+    for layer in layers:
+        if isinstance(weight := getattr(layer.get_base_layer(), "weight", None), torch.Tensor):
+            for factor in layer.lora_A.parameters():
+                factor.data = factor.data.to(weight.dtype).to(factor.dtype)
+
+
 def _train_rows(model: Any, config: Any, tokens: Sequence[int]) -> None:
     """Add `tokens` to the rows that the `peft` configuration trains, unless it trains the whole embedding."""
     if not tokens or not hasattr(model, "get_input_embeddings"):
