@@ -261,7 +261,7 @@ def summarize(
                 status, folder, world, command, progress.steps, kept, alone=len(progress.peers) <= len(ends)
             )
             if world in ("open", "joined")
-            else _next(status, folder, world, command, progress.steps, kept)
+            else _next(status, folder, world, command, progress.steps, kept, pretrained=progress.pretrained)
         ),
         pace_debt=pace_debt or {},
         memory_above_plan=memory_above_plan or {},
@@ -294,12 +294,14 @@ def verdict(loss: float | None, table: Mapping[str, float]) -> str:
 
 
 def _next(
-    status: str, folder: RunFolder, world: World, command: str, steps: int, checkpoint: str | None
+    status: str, folder: RunFolder, world: World, command: str, steps: int, checkpoint: str | None, *, pretrained: bool
 ) -> tuple[str, ...]:
-    replay = f"shoal replay {shlex.quote(str(folder.root))}"
+    replay, chat, export = (f"shoal {name} {shlex.quote(str(folder.root))}" for name in ("replay", "chat", "export"))
     if world == "timing":
         return (command.replace(" --timing", ""),)
     resume = f"{command} --resume"
+    if status == "done" and pretrained and checkpoint and steps:
+        return chat, export, f"{resume} --steps {2 * steps}"
     if status == "done":
         return (f"{resume} --steps {2 * steps}", replay) if checkpoint and steps else (replay,)
     return (resume, replay) if checkpoint else (replay,)
