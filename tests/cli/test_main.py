@@ -114,15 +114,16 @@ def test_help_of_every_command_has_an_example_of_it(shoal: Shoal, words: list[st
 
 @pytest.mark.system
 def test_no_command_shows_where_to_start(shoal: Shoal) -> None:
-    """One sentence, three commands, and each command once with all that is said of it; no old name."""
+    """One sentence, four commands, and each command once with all that is said of it; no old name."""
     ran = shoal()
     assert ran.status == 0 and ran.err == ""
-    assert ran.out.splitlines()[2:5] == [
+    assert ran.out.splitlines()[2:6] == [
+        "  shoal finetune MODEL DATA    fine-tune a published model",
         "  shoal init my-job            write a job",
         "  shoal train my-job/job.toml  train it",
         "  shoal doctor                 diagnose this machine",
     ]
-    listed = [line.split()[0] for line in ran.out.splitlines()[6:] if line[:2] == "  " and line[2] != " "]
+    listed = [line.split()[0] for line in ran.out.splitlines()[7:] if line[:2] == "  " and line[2] != " "]
     known = {words[0] for words in COMMANDS} - {name.split()[0] for name in ALIASES}
     assert sorted(listed) == sorted(known) and "..." not in ran.out
     assert ran.out.rstrip() in shoal("--help").out
