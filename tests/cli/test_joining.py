@@ -61,7 +61,13 @@ class Machine:
         }
 
     def start(self, *words: object, prelude: str = "") -> Program:
-        """Start a command, after the Python statements in `prelude`."""
+        """Start a command, after the Python statements in `prelude`.
+
+        Joiners get one thread, like the host: all share these cores, and one whose threads wait for each other is
+        measured as so slow that planners leave it out.
+        """
+        if words[:1] == ("join",) and "--threads" not in words:
+            words = (*words, "--threads", 1)
         argv = [
             sys.executable,
             "-c",
