@@ -1,6 +1,6 @@
 """`shoal finetune` with its defaults against TRL's SFTTrainer with LoRA: held-out loss and time after equal samples.
 
-    python benchmarks/finetune_defaults.py RECORDS.jsonl [--train 320] [--held-out 64]
+    python benchmarks/finetune_defaults.py RECORDS.jsonl [--train 128] [--held-out 24]
 
 RECORDS has a "question" and an "answer" in each line, as GSM8K does. Both sides train SmolLM2-135M-Instruct for one
 epoch in a process of their own with all cores, and evaluate before and after. TRL gets the adapter, learning rate,
@@ -99,8 +99,8 @@ def timed(command: list[str], work: Path) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("records", type=Path)
-    parser.add_argument("--train", type=int, default=320)
-    parser.add_argument("--held-out", type=int, default=64)
+    parser.add_argument("--train", type=int, default=128)
+    parser.add_argument("--held-out", type=int, default=24)
     parser.add_argument("--modes", nargs="*", choices=["padded", "packed"], default=["padded", "packed"])
     asked = parser.parse_args()
     lines = asked.records.read_text(encoding="utf-8").splitlines(keepends=True)

@@ -64,7 +64,7 @@ TIMED_STEPS = 2
 LONGER = 1.5
 """An inexact method may take this many times the steps of one machine."""
 POWER_SGD_RANKS = (32, 4, 128)
-DILOCO = ((8, 1.0, 0.0), (8, 0.7, 0.9), (16, 1.0, 0.0), (4, 0.7, 0.9))
+DILOCO = ((6, 1.0, 0.0), (6, 0.7, 0.9), (18, 1.0, 0.0), (3, 0.7, 0.9))
 """Steps per round, and the outer learning rate and momentum. Without --tune, the first setting of each is used."""
 
 Curve = list[tuple[int, float, float]]
@@ -243,8 +243,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("records", type=Path)
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--steps", type=int, default=16, help="of one machine")
-    parser.add_argument("--batch", type=int, default=32)
+    parser.add_argument("--steps", type=int, default=12, help="of one machine")
+    parser.add_argument("--batch", type=int, default=16)
     parser.add_argument("--sequence", type=int, default=128)
     parser.add_argument("--tune", action="store_true")
     parser.add_argument("--only", nargs="*", choices=["shoal", "ddp", "fp16", "power-sgd", "diloco"])
