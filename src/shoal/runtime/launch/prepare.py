@@ -142,7 +142,8 @@ def prepare(
             cluster = priced(asked, cluster, shared_gpus=True)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
     asked = located(asked, partial(with_task, asked))
-    progress("checking the model")
+    if asked.model.pretrained is not None:
+        progress("checking the model")
     earlier = _resumed_job(asked, runs=runs, world=world) if resume else None
     job = located(asked, partial(with_checked_model, asked, stored=earlier))
     job = located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
