@@ -284,3 +284,13 @@ def test_the_default_store_is_the_default_groups(monkeypatch: pytest.MonkeyPatch
         assert store.num_keys() == before + 1
     finally:
         dist.destroy_process_group()
+
+
+@pytest.mark.system
+def test_a_failure_of_the_compiler_is_told_from_one_of_the_code() -> None:
+    def broken(graph: object, inputs: object) -> None:
+        raise ValueError("no compiler")
+
+    with pytest.raises(Exception, match="no compiler") as caught:
+        torch.compile(lambda x: x + 1, backend=broken)(torch.ones(2))
+    assert private.is_compiler_error(caught.value) and not private.is_compiler_error(RuntimeError("shapes differ"))

@@ -21,6 +21,7 @@ from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.utils import schema
+from shoal.utils.torch_private import is_compiler_error
 
 COMPILERS = ("g++", "clang++", "c++", "cl")
 NO_COMPILER = "no operator fusion: torch.compile needs a C++ compiler, and none was found; install g++ or set CXX"
@@ -89,7 +90,7 @@ class Fusion:
             try:
                 return self._compiled[module](*args, **named)
             except Exception as error:
-                if not type(error).__module__.startswith(("torch._dynamo", "torch._inductor")):
+                if not is_compiler_error(error):
                     raise
                 self._failed, why = True, str(error).strip().partition("\n")[0]
                 warnings.warn(f"no operator fusion: torch.compile failed: {why}", Notice, stacklevel=2)

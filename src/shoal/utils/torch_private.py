@@ -217,6 +217,11 @@ def import_compiler() -> None:
     importlib.import_module("torch._dynamo")
 
 
+def is_compiler_error(error: BaseException) -> bool:
+    """Whether ``torch.compile`` itself has failed, rather than the compiled code."""
+    return type(error).__module__.startswith(("torch._dynamo", "torch._inductor"))
+
+
 # --------------------------------------------------------------------------------------------------------- autograd
 
 
