@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from shoal import data
+from shoal import data, job
 from shoal.data.text import Windows
 from shoal.errors import UserError
 
@@ -142,3 +142,10 @@ def test_a_torch_dataset_is_a_source(folder: Path) -> None:
     assert joined.train.batch([4])[0].tolist() == [8.0]
     with pytest.raises(UserError, match=r"data.collate: there is no dataset to collate"):
         load("own_source_for_tests:make", folder, args={"count": 5}, collate="own_source_for_tests:doubled")
+
+
+def test_a_jobs_whole_table_can_be_passed(tmp_path: Path) -> None:
+    (tmp_path / "text.txt").write_text("a shoal of herring\n" * 100)
+    (tmp_path / "job.toml").write_text('data = { source = "files", files = ["text.txt"], sequence = 8 }\n')
+    loaded = job.load(tmp_path / "job.toml")
+    assert data.load(**dict(loaded.data), base=loaded.base).tokens_per_sample == 8

@@ -352,8 +352,6 @@ def load_corpus(job: Job) -> data.Corpus:
         UserError: the corpus cannot be loaded or has no samples.
     """
     settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
-    for key in ("labels", "private", "min_members", "clients"):
-        del settings[key]
     with explained(job.data.source, key="data.source"):
         corpus = tasks.corpus_of(job) or data.load(**settings, base=job.base)
     if len(corpus.train) == 0:

@@ -35,6 +35,10 @@ def load(
     pack: bool = True,
     validation: Sequence[str] | None = None,
     rendering: int = RENDERING,
+    labels: Sequence[str] | None = None,
+    private: bool = False,
+    min_members: int | None = None,
+    clients: object = None,
 ) -> Corpus:
     """Load the corpus that a job's ``[data]`` table describes. Paths are relative to `base`, the job's folder.
 
@@ -52,6 +56,8 @@ def load(
         fields, template, pack: for ``"records"``; see `shoal.data.records`.
         validation: paths and globs of files that are held out, instead of a share of `files`.
         rendering: the version of the rules by which data becomes tokens.
+        labels, private, min_members, clients: concern the task and the run, not the corpus. They are accepted so that
+            a whole table can be passed, as in ``load(**dict(job.data), base=job.base)``.
 
     Warns:
         Notice: fields were ignored, or records or files were truncated, dropped or changed.
