@@ -139,7 +139,8 @@ def test_adapters_and_fresh_parameters_are_drawn_as_with_peft(tmp_path: Path, fr
     mine = dict(loading.load(job).model.named_parameters())
     torch.manual_seed(job.run.seed)
     base = transformers.LlamaForCausalLM.from_pretrained(folder, dtype=torch.float32, num_hidden_layers=3)
-    theirs = peft.get_peft_model(base, peft.LoraConfig(target_modules="all-linear"))
+    fresh = [path for path, module in base.named_modules() if ".layers.2." in path and hasattr(module, "weight")]
+    theirs = peft.get_peft_model(base, peft.LoraConfig(target_modules="all-linear", modules_to_save=fresh))
     for name, parameter in theirs.named_parameters():
         assert torch.equal(mine[name], parameter.to(mine[name].dtype)), name
         assert mine[name].dtype == torch.float32 or not parameter.requires_grad
