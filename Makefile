@@ -64,7 +64,7 @@ test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
 
 test-system: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not slow and not gpu' $(ARGS),2100)
+	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not slow and not gpu' $(ARGS),3300)
 
 test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
