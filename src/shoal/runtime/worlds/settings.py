@@ -63,3 +63,4 @@ class WorldKeywords(TypedDict, total=False):
     wait_deadline: float
     start_deadline: float
     network: str
+    private: bool
