@@ -55,7 +55,7 @@ def test_a_friend_with_less_memory_takes_smaller_micro_batches_or_is_told_its_ne
     assert re.search(
         r"this run needs up to [\d.]+ [MG]B of memory, more than the 20 MB of a worker here; .*`shoal join`", said
     )
-    assert refused.returncode == 2
+    assert refused.returncode == 2, said
 
 
 def test_a_friend_without_a_library_is_told_to_install_it_and_join_again(

@@ -89,7 +89,13 @@ def download_run(
             return await guest.take(home, allowed, progress, fit=fit, data=private_data.absolute(data, home))
 
     refuse_twice(invitation.admits.run)
-    return asyncio.run(go())
+    try:
+        return asyncio.run(go())
+    except RuntimeError as error:
+        # Closing the loop starts a thread, which fails if this machine was just found to lack memory.
+        if isinstance(error.__context__, UserError):
+            raise error.__context__ from None
+        raise
 
 
 def prepare_joined(
