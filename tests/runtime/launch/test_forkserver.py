@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import forks
 from shoal.runtime.launch.forkserver import ForkServer
 
 pytestmark = pytest.mark.system
@@ -72,3 +73,17 @@ def test_a_process_that_has_computed_with_torch_does_not_fork() -> None:
     import torch  # noqa: F401 - what it is about
 
     assert ForkServer.start() is None
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="workers are forked on Linux only")
+def test_a_server_started_early_is_closed_if_the_command_launches_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    import torch  # noqa: F401 - so that no other server is started
+
+    server = forks.server()
+    assert server is not None
+    with monkeypatch.context() as patch:
+        patch.setattr(ForkServer, "start", lambda *_: server)
+        with pytest.raises(KeyError), ForkServer.started_early(None, ()):
+            raise KeyError
+    assert ForkServer.start() is None
+    assert server.fork([sys.executable, "-m", "site"], environment={}, stderr=2) is None

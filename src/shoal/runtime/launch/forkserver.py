@@ -18,8 +18,8 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -80,10 +80,19 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         return cls.begin()
 
     @classmethod
-    def start_early(cls, importing: AbstractContextManager[object] | None, preload: Sequence[str]) -> None:
-        """`start`, for a command that needs torch before it launches. The next `start` returns this server."""
+    @contextmanager
+    def started_early(cls, importing: AbstractContextManager[object] | None, preload: Sequence[str]) -> Iterator[None]:
+        """`start`, for a command that needs torch before it launches.
+
+        The next `start` within the block returns this server. If there is none, the server is closed at the end.
+        """
         if (server := cls.start(importing, preload)) is not None:
             _started_early.append(server)
+        try:
+            yield
+        finally:
+            while _started_early:
+                _started_early.pop().close()
 
     @classmethod
     def begin(cls) -> ForkServer:
