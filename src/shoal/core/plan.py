@@ -296,6 +296,10 @@ class Plan:
 
     def digest(self) -> str:
         """A hash that peers compare before their first exchange. It excludes measured memory, which may differ."""
+        return self._digest
+
+    @cached_property  # a plan grows with its workers, and each simulated worker asks for it
+    def _digest(self) -> str:
         same = replace(self, costs=replace(self.costs, memory_bytes=0.0, smaller={}))
         return hashlib.sha256(same.to_json().encode()).hexdigest()[:16]
 
