@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,12 +21,13 @@ from architectures.sweep import (
     write_job,
 )
 from shoal import job as jobs
-from shoal.core.checks import trials, with_checked_execution, with_checked_model
+from shoal.core.checks import trials, verdicts, with_checked_execution, with_checked_model
 from shoal.core.graph import eager
 from shoal.errors import Notice, UserError
 from shoal.models import miniature
 from shoal.models.lean import gated
 from shoal.models.losses import IGNORE
+from task_jobs import CASES, FILMS, write_records
 
 pytestmark = pytest.mark.system
 
@@ -51,6 +53,30 @@ def test_a_large_model_is_checked_in_miniature_and_only_once(tmp_path: Path, mon
     assert with_checked_model(job) is job
     assert with_checked_model(job_of("llama", tmp_path, {"hidden_act": "gelu"}, **LORA)).data.pack
     assert len(sizes) == 3
+
+
+@pytest.mark.filterwarnings("error::shoal.errors.Notice")
+@pytest.mark.parametrize("case", ["few positions", "a long text", "few channels"])
+def test_the_miniature_takes_the_inputs_of_its_trials(tmp_path: Path, case: str) -> None:
+    if case == "few positions":
+        job = job_of("gpt2", tmp_path, {"n_positions": 16}, data__sequence=16, **LORA)
+    elif case == "a long text":
+        job = jobs.load(CASES["texts"].write(tmp_path, data__sequence=256))
+        write_records(tmp_path / "data.csv", [film | {"text": "very " * 200 + film["text"]} for film in FILMS])
+    else:
+        job = jobs.load(CASES["convolutions"].write(tmp_path, **LORA))
+    assert with_checked_model(job) is job
+
+
+def test_a_verdict_does_not_outlive_the_code_that_reached_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job, source = job_of("gpt2", tmp_path), tmp_path / "shoal" / "models" / "miniature.py"
+    source.parent.mkdir(parents=True)
+    monkeypatch.setattr("shoal.__file__", str(tmp_path / "shoal" / "__init__.py"))
+    monkeypatch.setattr(verdicts, "_versions", verdicts._versions.__wrapped__)
+    for code in ("wrong", "corrected"):
+        source.write_text(code)
+        monkeypatch.setattr(verdicts, "Trials", lambda job, code=code: SimpleNamespace(packing=lambda: code))
+        assert verdicts.Verdicts(job).failure("packing") == code
 
 
 @pytest.mark.parametrize(
@@ -115,6 +141,8 @@ def test_without_a_miniature_the_safe_settings_are_used(tmp_path: Path, monkeypa
     with pytest.warns(Notice, match="no miniature of it could be built"):
         job = with_checked_model(job_of("llama", tmp_path))
     assert (job.data.pack, job.model.kernels) == (False, "plain")
+    monkeypatch.setattr(miniature, "MOST_PARAMETERS", 10**7)  # a check that could not run is not cached
+    assert with_checked_model(job_of("llama", tmp_path)).data.pack
 
 
 def test_the_balancing_loss_follows_the_configuration(shoal: Shoal, tmp_path: Path) -> None:

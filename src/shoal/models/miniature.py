@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import re
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
@@ -23,6 +24,10 @@ WINDOW = 8
 """The length of local attention windows and of the chunks of recurrent layers."""
 MOST_PARAMETERS = 40_000_000
 _HEADS, _EXPERTS, _WIDTH, _FEED_FORWARD, _POSITIONS = 2, 4, 128, 48, 128
+_CHANNELS = 16
+"""Convolutions keep a multiple of this many channels, because bottlenecks and groups divide them."""
+_RESERVED_POSITIONS = 2
+"""Some tables of positions, such as RoBERTa's, leave their first rows unused."""
 
 _SHORT_DEPTHS = (3, 6, 10)
 _HIDDEN = ("hidden_size", "d_model", "n_embd", "emb_dim", "embed_dim")
@@ -34,7 +39,8 @@ _RULES = {
     "random": r".*(dropout|pdrop|layerdrop|drop_path|jitter).*",
     "token": r".*token_(id|index)",
     "vocabulary": r".*vocab(_size.*)?|vocab_offset",
-    "proportional": r"mamba_(n_heads|num_heads|headdim|d_ssm)|hidden_sizes",
+    "proportional": r"mamba_(n_heads|num_heads|headdim|d_ssm)",
+    "channels": r"hidden_sizes",
     "fixed": r"n_mamba_heads|mamba_d_head|index(er)?_n_heads",
     "state_groups": r"(mamba_)?n_?groups",
     "key_heads": r".*(key_value|kv|key)_(n_)?heads|num_query_groups",
@@ -57,17 +63,18 @@ class NoMiniature(Exception):
     """The architecture cannot be built in miniature; the message says why."""
 
 
-def configuration(real: Any, build: Build, *, sequence: int) -> Any:
+def configuration(real: Any, build: Build, *, sequence: int, longest: int = 0) -> Any:
     """The miniature's configuration, without dropout. Nothing is allocated.
 
     Args:
         sequence: the job's sequence length. Attention windows that it does not exceed keep their length.
+        longest: the length of the longest input that the miniature must take, even if the real model would not.
 
     Raises:
         NoMiniature: the library refuses the smaller sizes, or they are still large.
     """
     settings = real.to_dict()
-    narrow = _narrowed(settings, _widths(settings), sequence, itertools.count(TOKENS))
+    narrow = _narrowed(settings, _widths(settings), sequence, longest, itertools.count(TOKENS))
     try:
         config, model = _on_meta(real, narrow, build)
     except Exception as error:
@@ -128,13 +135,15 @@ def _widths(settings: dict[str, Any]) -> dict[int, int]:
     return found
 
 
-def _narrowed(settings: dict[str, Any], widths: dict[int, int], sequence: int, ids: Iterator[int]) -> dict[str, Any]:
+def _narrowed(
+    settings: dict[str, Any], widths: dict[int, int], sequence: int, longest: int, ids: Iterator[int]
+) -> dict[str, Any]:
     hidden, heads = _first(settings, _HIDDEN), _first(settings, _QUERY_HEADS)
     share = widths[hidden] / hidden if hidden else 1 / 16
 
     def shrunk(name: str, role: str | None, value: Any) -> Any:
         if isinstance(value, dict):
-            return value if name.startswith("rope") else _narrowed(value, widths, sequence, ids)
+            return value if name.startswith("rope") else _narrowed(value, widths, sequence, longest, ids)
         if isinstance(value, list | tuple):
             return [shrunk(name, role, item) for item in value] if role else value
         if role == "random" and isinstance(value, float):
@@ -144,6 +153,7 @@ def _narrowed(settings: dict[str, Any], widths: dict[int, int], sequence: int, i
         sizes = {
             "vocabulary": VOCAB,
             "proportional": max(1, round(value * share)),
+            "channels": _CHANNELS * math.ceil(value * share / _CHANNELS),
             "fixed": value,
             "state_groups": 1,
             "key_heads": _HEADS if heads is not None and value >= heads else 1,
@@ -158,6 +168,8 @@ def _narrowed(settings: dict[str, Any], widths: dict[int, int], sequence: int, i
         }
         if role == "token":
             return value if value < TOKENS else min(next(ids), VOCAB - 1)
+        if role == "positions":
+            return max(min(value, sizes[role]), longest + _RESERVED_POSITIONS)
         if role in sizes:
             return min(value, sizes[role])
         if re.search("size|dim|width|embd|d_model", name) and not re.search("head_?(dim|size)", name):

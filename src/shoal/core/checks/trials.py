@@ -46,7 +46,9 @@ class Trials:
         self._results: dict[bool, Result] = {}
         real, self._loss, self._data = _architecture(job)
         build = partial(hugging_face.from_config, type(real))
-        config = miniature.configuration(real.config, build, sequence=job.data.sequence)
+        lengths = [t.shape[-1] for t in self._data or () if not t.is_floating_point() and t.dim() > 1]
+        longest = max(lengths, default=sum(LENGTHS))
+        config = miniature.configuration(real.config, build, sequence=job.data.sequence, longest=longest)
         self._tokens = min(TOKENS, getattr(config.get_text_config(), "vocab_size", None) or TOKENS)
         self._ids = torch.randint(min(4, self._tokens - 1), self._tokens, (1, sum(LENGTHS)))
         try:

@@ -1,4 +1,4 @@
-"""The results of the trials of one architecture, cached on disk by its configuration and the libraries' versions."""
+"""The results of the trials of one architecture, cached on disk by its configuration and the code that ran them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property
 from importlib import metadata
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -23,8 +24,8 @@ from shoal.models.miniature import NoMiniature, describe
 from shoal.utils.cache import cache_folder
 from shoal.utils.files import write_whole
 
-_FORMAT = 1
-"""Raise it when a trial changes."""
+_TESTED = ("core/checks", "core/graph", "models")
+"""The packages that a trial runs. Their source identifies them, because it can change within a version."""
 
 
 class Verdicts:
@@ -56,9 +57,9 @@ class Verdicts:
                     raise
                 except Exception as error:  # the real model may still train, and reports its own failures
                     self._known[question] = False, describe(error)
-            with suppress(OSError):
+            with suppress(OSError):  # a trial that could not run, perhaps for lack of memory, is tried again next time
                 self._file.parent.mkdir(parents=True, exist_ok=True)
-                write_whole(self._file, json.dumps(self._known))
+                write_whole(self._file, json.dumps({q: known for q, known in self._known.items() if known[0]}))
         ran, cause = self._known[question]
         if not ran:
             raise NoMiniature(cause)
@@ -87,13 +88,17 @@ def _key(job: Job) -> str:
     model = job.model.model_dump(
         mode="json", include={"factory": True, "args": True, "adapt": {"name", "targets", "routers"}}
     )
-    described = [_FORMAT, _versions(), published.configuration(job), model, task_of(job), job.data.sequence]
+    described = [_versions(), published.configuration(job), model, task_of(job), job.data.sequence]
     return hashlib.sha256(json.dumps(described, sort_keys=True, default=str).encode()).hexdigest()[:32]
 
 
 @cache
 def _versions() -> list[str]:
-    found = [shoal.__version__, str(torch.__version__)]
+    source = hashlib.sha256()
+    for package in _TESTED:
+        for file in sorted((Path(shoal.__file__).parent / package).rglob("*.py")):
+            source.update(file.read_bytes())
+    found = [shoal.__version__, source.hexdigest(), str(torch.__version__)]
     for library in ("transformers", "peft"):
         with suppress(metadata.PackageNotFoundError):
             found.append(metadata.version(library))
