@@ -1,0 +1,24 @@
+"""The tables of a job file. ``shoal init`` writes the keys' descriptions as comments."""
+
+from shoal.job.tables.base import ATTRIBUTE, AUTO, Table
+from shoal.job.tables.mixing import USUAL_BUCKET, Group, Mix
+from shoal.job.tables.optimization import Batch, Optim, Schedule
+from shoal.job.tables.placement import Compression, Keep, Planning
+from shoal.job.tables.running import Run, Simulate
+
+__all__ = [
+    "ATTRIBUTE",
+    "AUTO",
+    "USUAL_BUCKET",
+    "Batch",
+    "Compression",
+    "Group",
+    "Keep",
+    "Mix",
+    "Optim",
+    "Planning",
+    "Run",
+    "Schedule",
+    "Simulate",
+    "Table",
+]

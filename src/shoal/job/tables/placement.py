@@ -1,0 +1,171 @@
+"""The tables that place a model on its devices and links: ``[plan]``, ``[memory]`` and ``[compress]``."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from pydantic import Field, model_validator
+
+from shoal.job.tables.base import AUTO, StrategyTable
+from shoal.utils.units import Seconds, WrongValueError
+
+
+class Planning(StrategyTable):
+    """How the model and the batch are divided among devices. The planner's options go in the same table."""
+
+    name: str = Field(
+        default="data-parallel",
+        min_length=1,
+        description='The planner: one of `shoal list planners`. "data-parallel" puts the whole model on every device.'
+        " The others can split it into pipeline stages, for models that fit on no single device and for slow links.",
+    )
+    schedule: str = Field(
+        default="1f1b",
+        min_length=1,
+        description="Pipeline schedule, which orders the micro-batches: one of `shoal list schedule`.",
+    )
+    objective: Literal["time", "dollars"] = Field(
+        default="time",
+        description='What mixing.name = "auto" minimises: step time, or cost per step at the cluster file\'s prices.',
+    )
+    layers: list[str] | None = Field(
+        default=None,
+        min_length=1,
+        examples=[["embed", "blocks.*", "head"]],
+        description="Names of the modules that the model applies in sequence; * is a wildcard. Set it if the model"
+        " cannot be captured as a graph; it is then split only between these modules.",
+    )
+    execution: Literal["auto", "modules", "graph"] = Field(
+        default="auto",
+        description='How pipeline stages run. "modules" runs the model\'s own code at any sequence length and splits'
+        ' between layers. "graph" runs a captured operator graph, which can also be split inside layers. "auto" uses'
+        " modules wherever the split allows.",
+    )
+    transfer_order: Literal["fifo", "smallest-bottleneck", "critical-path", "learned"] | None = Field(
+        default=None,
+        examples=["critical-path"],
+        description="Coflow scheduling: a worker holds back activations and gradients while it sends more urgent ones,"
+        " ranked by this policy. By default all are sent at once and share the links. It can help where a worker's"
+        " uplink is the bottleneck; results do not depend on the policy.",
+    )
+    queue: int = Field(
+        default=8,
+        ge=1,
+        description="With model.local: micro-batches that may queue for the next device. Raise it if devices idle"
+        " behind high-latency links; lower it if memory runs out.",
+    )
+    recompute: bool = Field(
+        default=False,
+        description="Activation checkpointing: recompute activations in the backward pass. Set it if memory runs out.",
+    )
+    fuse: list[str] | Literal["auto"] | None = Field(
+        default=None,
+        examples=[["blocks.*"]],
+        description="Operator fusion, for data-parallel plans: names of modules to compile with torch.compile; * is a"
+        ' wildcard. "auto" chooses among the repeated blocks, together with mixing.bucket = "auto", and compiles none'
+        " if the run is too short to repay it.",
+    )
+    fuse_backend: Literal["inductor", "aot_eager", "eager"] = Field(
+        default="inductor",
+        description='The backend of torch.compile. "inductor" needs a C++ compiler; the others are for debugging.',
+    )
+    fuse_gain: float = Field(
+        default=0.045,
+        ge=0,
+        lt=1,
+        description="The share of a compiled module's time that planning expects to save. The default was measured on"
+        " a CPU; GPUs usually gain more.",
+    )
+    fuse_time: Seconds = Field(
+        default=60.0, ge=0, description="The time that planning allows for compiling one kind of module."
+    )
+    profile: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["profile.json"],
+        description="File of layer timings from `shoal plan --measure`, relative to the job's folder. Planning and"
+        " simulation use it instead of estimates. Set it if steps take longer than predicted.",
+    )
+
+
+class Keep(StrategyTable):
+    """Offloading of parameters and activations. The strategy's options go in the same table."""
+
+    name: str = Field(
+        default=AUTO,
+        min_length=1,
+        description='The offloading strategy: one of `shoal list memory`, or "auto" for the fastest that fits on the'
+        ' devices. Name one if memory runs out with "auto".',
+    )
+
+    @model_validator(mode="after")
+    def _auto_has_no_options(self) -> Keep:
+        for key in self.extra if self.name == AUTO else ():
+            raise WrongValueError('"auto" takes no options', 'name a strategy, as in name = "window"', key=key)
+        return self
+
+
+class Compression(StrategyTable):
+    """Compression of activations and their gradients between stages. The codec's options go in the same table."""
+
+    name: str = Field(
+        default="none",
+        min_length=1,
+        description='The codec: one of `shoal list compress`. "none" is lossless. "auto", the default with'
+        ' model.pretrained, uses "rotated" on links that are slow compared with the computation, and "none" elsewhere.',
+    )
+    gradients: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["int4/64/random"],
+        description="A separate codec for gradients, with its options after slashes (default: the activations' codec).",
+    )
+    tensor_parallel: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["zstd"],
+        description="A codec for the inputs and partial sums within tensor-parallel groups (default: none). Planning"
+        " assumes that they are uncompressed.",
+    )
+    policy: Literal["uniform", "adaptive"] = Field(
+        default="uniform",
+        description='"uniform" uses one codec on all links. "adaptive" compresses slower links more, with "top-k" or,'
+        ' for model.pretrained, "rotated". With top-k, `values = "int8"` loses far less for the same number of bytes.',
+    )
+    factor: float = Field(
+        default=100.0,
+        ge=1,
+        description='For policy = "adaptive": compression ratio on the slowest link. Lower it if the loss suffers.',
+    )
+    every: int = Field(
+        default=0,
+        ge=0,
+        description='For policy = "adaptive": steps between adjusting the ratios to measured link speeds; 0 keeps the'
+        " planned ratios. A run that adjusts them depends on timing and cannot be replayed.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _adaptive_defaults_to_top_k(cls, data: Any) -> Any:
+        adaptive = isinstance(data, dict) and data.get("policy") == "adaptive"
+        return {"name": "top-k", **data} if adaptive else data
+
+    @model_validator(mode="after")
+    def _policy_fits(self) -> Compression:
+        if self.policy == "adaptive" and self.name not in ("top-k", "rotated"):
+            raise WrongValueError(
+                f'policy = "adaptive" needs top-k or rotated, not {self.name}', "leave the key out", key="name"
+            )
+        for key in ("ratio", "bits"):
+            if self.policy == "adaptive" and key in self.extra:
+                raise WrongValueError("the policy chooses it", "write factor instead", key=key)
+        for key in self.extra if self.name == AUTO else ():
+            raise WrongValueError('"auto" takes no options', "name the codec in compress.name", key=key)
+        if self.gradients is not None and self.name == "top-k":
+            problem = "top-k returns gradients only for the elements that were sent"
+            raise WrongValueError(problem, "leave it out, or name another codec", key="gradients")
+        if self.gradients is not None and self.policy == "adaptive":
+            raise WrongValueError("the policy chooses it", "leave it out", key="gradients")
+        if self.every and self.policy != "adaptive":
+            raise WrongValueError("nothing to adapt", 'write policy = "adaptive"', key="every")
+        return self

@@ -1,0 +1,146 @@
+"""The tables that control a real or a simulated run: ``[run]`` and ``[simulate]``."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from pydantic import Field, field_validator, model_validator
+
+from shoal.job.tables.base import Table
+from shoal.utils import limits, registry
+from shoal.utils.units import Seconds, Share
+
+
+class Run(Table):
+    """Length, precision, logging, checkpoints and timeouts of a run."""
+
+    steps: int = Field(default=100, ge=1, le=limits.STEPS, description="Total number of optimizer steps.")
+    epochs: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e6,
+        examples=[3],
+        description="Passes over the training data, such as 3 or 0.5. It replaces steps, unless --steps is given.",
+    )
+    seed: int = Field(default=0, ge=0, description="Seeds everything random: initial weights, data order and dropout.")
+    precision: Literal["float32", "bfloat16", "float16", "float64"] = Field(
+        default="float32",
+        description='Compute precision. "bfloat16" keeps float32 parameters and computes under autocast; it is the'
+        " default for a pretrained model if all devices support it natively."
+        ' "float16" also scales the loss, and skips steps that overflow; it is that default if all devices are GPUs and'
+        " some lack bfloat16.",
+    )
+    threads: int | None = Field(
+        default=None,
+        ge=1,
+        le=limits.THREADS,
+        examples=[2],
+        description="CPU threads per worker (default: the machine's cores divided by its workers)."
+        " Set it for bitwise-identical results on different machines.",
+    )
+    fast_links: Literal["auto", "always", "never"] = Field(
+        default="auto",
+        description="Whether torch.distributed carries the tensors between the devices of a host, or of an island whose"
+        ' links have at least 1 GB/s and at most 2 ms. "auto" uses NCCL between GPUs, if each worker has its own and'
+        ' on_failure is "stop". "always" also uses Gloo between CPUs, where it is rarely faster. Encrypted and elastic'
+        " runs, labs and runs with a port range use it only within a host.",
+    )
+    collective: Literal["auto", "ring", "engine"] = Field(
+        default="auto",
+        description='Implementation of sums. "ring" is Shoal\'s own, and is bitwise identical in real and simulated'
+        ' runs. "engine" uses torch.distributed (NCCL or Gloo) between all workers, without encryption. "auto" uses it'
+        " on fast links, and the ring elsewhere.",
+    )
+    transport: str = Field(
+        default="streams", min_length=1, description="Network transport between workers: one of `shoal list transport`."
+    )
+    on_failure: Literal["stop", "continue"] = Field(
+        default="stop",
+        description='What `shoal train` does when a worker fails. With "continue", the remaining workers take over its'
+        " samples and finish the run.",
+    )
+    log_every: int = Field(default=10, ge=1, description="Steps between progress lines.")
+    eval_every: int = Field(
+        default=0, ge=0, description="Steps between evaluations on held-out data; 0 evaluates only at the end."
+    )
+    eval_batches: int = Field(
+        default=8, ge=1, description="Micro-batches per evaluation. Raise it if the held-out loss is noisy."
+    )
+    checkpoint_interval: Seconds = Field(
+        default=600.0,
+        ge=0,
+        description='Time between checkpoints. Lower it if machines fail often. "0 s" turns timed checkpoints off, and'
+        " is the default if checkpoint_every is set. A run also saves when it ends or is stopped.",
+    )
+    checkpoint_every: int = Field(default=0, ge=0, description="Steps between checkpoints; 0 saves by time only.")
+    keep: int = Field(default=3, ge=1, description="Number of checkpoints to keep; older ones are deleted.")
+    peer_deadline: Seconds = Field(
+        default=15.0,
+        gt=0,
+        examples=["15 s"],
+        description="Time without any message after which a peer counts as failed. Raise it if slow but healthy peers"
+        " are dropped. The default of `shoal host` is 4 s.",
+    )
+    wait_deadline: Seconds = Field(
+        default=600.0,
+        gt=0,
+        description="Longest wait for an expected message from a live peer. Raise it if the slowest worker needs more.",
+    )
+    stop_grace: Seconds = Field(
+        default=30.0, gt=0, description="Time that workers get after Ctrl-C to save a checkpoint before being killed."
+    )
+    sample: int = Field(
+        default=0,
+        ge=0,
+        le=limits.TOKENS,
+        description="Tokens of text to generate with the trained model at the end; 0 generates none.",
+    )
+    serve: bool = Field(
+        default=False,
+        description="Keep the workers of a model in stages up after the last step, so that `shoal chat` can use them,"
+        " until Ctrl-C. A finished run can be resumed for this.",
+    )
+    drift_alarm: Share = Field(
+        default=0.1,
+        gt=0,
+        description="Warn at an evaluation if the workers' parameters differ by more than this fraction of their norm.",
+    )
+    tensorboard: bool = Field(default=False, description="Also write TensorBoard logs (needs shoal[tensorboard]).")
+    max_bad_steps: int = Field(
+        default=10,
+        ge=1,
+        description="Consecutive steps with NaN or infinite gradients before the run fails. Such steps are skipped.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _steps_replace_interval(cls, data: Any) -> Any:
+        steps = isinstance(data, dict) and "checkpoint_every" in data
+        return {"checkpoint_interval": "0 s", **data} if steps else data
+
+    @field_validator("transport")
+    @classmethod
+    def _current_transport(cls, name: str) -> str:
+        return registry.current("transport", name)
+
+
+class Simulate(Table):
+    """Timing noise, stragglers and the network model of `shoal simulate`."""
+
+    jitter: Literal["none", "normal", "log-normal", "exponential"] = Field(
+        default="none", description="Distribution of the random variation in compute times."
+    )
+    spread: Share = Field(
+        default=0.1, ge=0, le=1, description="Standard deviation of the jitter, as a fraction of the compute time."
+    )
+    straggler: str | None = Field(
+        default=None, examples=["worker-3"], description="Name of a device that is slow for the whole run."
+    )
+    slowdown: float = Field(default=4.0, ge=1, description="Factor by which the straggler computes more slowly.")
+    seed: int = Field(default=0, ge=0, description="Seed of the jitter, independent of run.seed.")
+    network: Literal["fluid", "packets", "adaptive"] = Field(
+        default="fluid",
+        description='Network model. "fluid" gives each transfer its fair share of bandwidth at once; "packets"'
+        ' simulates TCP packets, slowly; "adaptive" simulates packets only until a transfer is steady. Use "adaptive"'
+        " for pipelines, many small messages and high latency.",
+    )
