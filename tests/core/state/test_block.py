@@ -410,8 +410,12 @@ def accum(params: Sequence[nn.Parameter], decay: bool) -> torch.optim.Optimizer:
 
 @pytest.mark.parametrize("factory", [sgd, adamw, accum])
 @pytest.mark.parametrize("unused", [False, True])
-def test_a_step_on_trial_moves_the_parameters_and_is_forgotten(factory: Factory, unused: bool) -> None:
+@pytest.mark.parametrize("tile", [16, 1 << 19])
+def test_a_step_on_trial_moves_the_parameters_and_is_forgotten(
+    factory: Factory, unused: bool, tile: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As a plain optimizer does whose copy takes the step; the first step may be one on trial, too."""
+    monkeypatch.setattr("shoal.core.state.local_optimizer.TILE", tile)
     torch.manual_seed(2)
     model = nn.Sequential(nn.Linear(3, 5, bias=False), nn.Linear(5, 4, bias=False)).double()
     plain = copy.deepcopy(model)

@@ -23,6 +23,9 @@ OptimizerFactory = Callable[[nn.Parameter], torch.optim.Optimizer]
 Value = Tensor | int | float
 """One entry of an optimizer's state: a vector of the parameter's length, a 0-dimensional tensor, or a number."""
 
+TILE = 1 << 19
+"""Elements per trial step on a CPU, where a copy of a large vector costs more in page faults than the step itself."""
+
 
 class LocalOptimizer:
     """An elementwise `torch.optim.Optimizer` over the flat vector `x`, whose parameters lie as `layout` says.
@@ -114,13 +117,34 @@ class LocalOptimizer:
 
     def try_step(self, g: Tensor, used: Sequence[bool]) -> None:
         """Update the parameters as `step` would, but leave the optimizer state unchanged."""
-        parts, state = [self._flat] if self._parts is None and all(used) else self._split(), self._optimizer.state
+        whole, state = self._parts is None and all(used), self._optimizer.state
+        if whole and self._x.is_cpu and len(self._x) > TILE and not hasattr(self._optimizer, "lay_out"):
+            self._try_step_in_tiles(g)
+            return
+        parts = [self._flat] if whole else self._split()
         before: dict[Tensor, Any] = {part: state[part] for part in parts if part in state}
         state.update({part: copy.deepcopy(held) for part, held in before.items()})
         self.step(g, used)
         for part in parts:
             state.pop(part, None)
         state.update(before)
+
+    def _try_step_in_tiles(self, g: Tensor) -> None:
+        """Step with copies of the state that are small enough to stay in the cache."""
+        state = self._optimizer.state
+        try:
+            for start in range(0, len(self._x), TILE):
+                cut = slice(start, start + TILE)
+                tile = nn.Parameter(self._x[cut])
+                tile.grad, self.group["params"] = g[cut].to(tile.dtype), [tile]
+                state[tile] = {
+                    name: value[cut].clone() if isinstance(value, Tensor) and value.ndim else copy.deepcopy(value)
+                    for name, value in state.get(self._flat, {}).items()
+                }
+                self._optimizer.step()
+                del state[tile]
+        finally:
+            self.group["params"] = [self._flat]
 
     def export(self) -> list[dict[str, Value]]:
         """The state of each parameter: vectors in the parameter's memory order, scalars. Tensors are not copied."""
