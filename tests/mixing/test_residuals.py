@@ -97,7 +97,7 @@ def _owed(block: Block) -> Tensor:
 
 @pytest.mark.parametrize("elastic", [False, True])
 def test_every_piece_of_an_exchange_keeps_its_residual(elastic: bool) -> None:
-    block: Any = SimpleNamespace(g=torch.zeros(4), mixing_state={})
+    block: Any = SimpleNamespace(key=("b",), g=torch.zeros(4), mixing_state={})
     residuals = Residuals(cast(World, SimpleNamespace(open=elastic)), step_number)
     residuals.begin(block, 0)
     residuals.keep(block, "error", torch.tensor([1.0, 2.0]), slice(0, 2))

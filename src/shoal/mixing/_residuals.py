@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.core.world import World
+from shoal.core.world import Key, World
 
 WAITS, NUMBER = "waits.", "waits-of"
 """State keys: the prefix of a pending residual, and the number of the exchange that produced it."""
@@ -37,15 +37,18 @@ class Residuals:
 
     def __init__(self, world: World, number: Callable[[Block, int], int]) -> None:
         self._world, self._number = world, number
+        self._retired: dict[tuple[Key, str], Tensor] = {}
+        """The memory of residuals that were replaced or discarded, for the next pending ones."""
 
     def begin(self, block: Block, t: int) -> None:
         """Start an exchange: commit the pending residuals, or discard them if this is a retry."""
         state, number = block.mixing_state, self._number(block, t)
         last = state.pop(NUMBER, None)
         for name in [name for name in state if name.startswith(WAITS)]:
-            waiting = state.pop(name)
+            retired, plain = state.pop(name), name.removeprefix(WAITS)
             if last is not None and int(last) != number:
-                state[name.removeprefix(WAITS)] = waiting
+                state[plain], retired = retired, self.of(block, plain)
+            self._retired[block.key, plain] = retired
         if self._world.open:
             state[NUMBER] = torch.tensor(number)
 
@@ -58,14 +61,13 @@ class Residuals:
     def keep(self, block: Block, name: str, left: Tensor, cut: slice = slice(None)) -> Tensor:
         """Record `left` as this exchange's residual for the elements `cut`; return the whole new residual.
 
-        An exchange may record several cuts. If `cut` is everything, `left` itself may be kept.
+        An exchange may record several cuts. `left` is copied.
         """
         old, state = self.of(block, name), block.mixing_state
         key = WAITS + name if self._world.open else name
-        if key not in state and cut == slice(None):
-            state[key] = left.to(old.dtype)
-            return state[key]
         if key not in state:
-            state[key] = old.clone()
+            retired = self._retired.pop((block.key, name), None)
+            pending = torch.empty_like(old) if retired is None else retired
+            state[key] = pending if cut == slice(None) else pending.copy_(old)
         state[key][cut] = left
         return state[key]

@@ -156,6 +156,7 @@ class CodedSum:
         self._residuals = Residuals(world, number)
         self._feedback = feedback and not codec.lossless
         self._reassigned: set[Key] = set()
+        self._scratch = torch.empty(0)
 
     async def __call__(self, block: Block, vector: Tensor, t: int, *, kind: str, tail: Tensor | None = None) -> None:
         """Replace `vector` [numel], in the dtype of `block.g`, by its sum over the bucket's owners, in place.
@@ -241,11 +242,8 @@ class CodedSum:
             self._reassign_residual(block, chunks(block.numel, len(peers))[peers.index(self._world.me)])
         self._reassigned.add(block.key)
         if self._feedback:
-            carried, left, pack = (
-                self._residuals.of(block, WORKER),
-                torch.empty_like(vector),
-                self._coded.pack_with_error,
-            )
+            carried, left = self._residuals.of(block, WORKER), self._scratch_like(vector)
+            pack = self._coded.pack_with_error
             bodies = [[pack(block, vector[c], carried[c], left[c], t, 0, k) for k, c in enumerate(row)] for row in cuts]
             self._keep_residual(block, WORKER, slice(None), left)
         else:
@@ -289,6 +287,14 @@ class CodedSum:
         if owed.any():
             self._residuals.of(block, WORKER).add_(owed)
             self._residuals.of(block, SERVER).sub_(owed)
+
+    def _scratch_like(self, vector: Tensor) -> Tensor:
+        """Uninitialised memory for one computation. On a CPU it is reused, since page faults cost more than a codec."""
+        if not vector.is_cpu:
+            return torch.empty_like(vector)
+        if self._scratch.dtype != vector.dtype or len(self._scratch) < len(vector):
+            self._scratch = torch.empty_like(vector)
+        return self._scratch[: len(vector)]
 
     def _keep_residual(self, block: Block, name: str, cut: slice, missing: Tensor) -> None:
         if finite(missing):
