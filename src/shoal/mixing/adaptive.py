@@ -71,8 +71,10 @@ class Adaptive(Base):
         """y, while the bucket's parameters are one step ahead of it."""
         self._rate: dict[Key, float] = {}
         """The learning rate of the step whose sum is not applied yet."""
-        self._arrived: dict[Key, int] = {}
-        """Bucket → the step whose sum is now in its gradient buffer."""
+        self._arrived: dict[Key, tuple[int, Tensor]] = {}
+        """Bucket → a step, and its sum that is not applied yet."""
+        self._free: dict[Key, Tensor] = {}
+        """Buffers of applied sums. They are reused, because on a CPU new memory costs more than a copy."""
         self._first: int | None = None
         self._last = 0
         self._scale = 0.0
@@ -89,13 +91,11 @@ class Adaptive(Base):
             return
         flight = self._flight.pop(block.key, None)
         total = None if flight is None else await flight
-        swap, nothing = partial(self._swap, block, total), (block.wire, block.wire)
-        mine, own = await self.compute("swap", swap, 6.0 * block.wire_nbytes, timing=nothing)
+        mine = await self.compute("swap", partial(self._copy, block), 2.0 * block.wire_nbytes, timing=block.wire)
         self._flight[block.key] = self.world.spawn(self._reduce(block, mine, t), "reduce")
-        if flight is not None:
-            self._scale = await self.gate.scale(block, t - 1)
-        ahead = partial(self._step_ahead, block, own)
-        await self.compute("update", ahead, 2.0 * block.update_bytes + 4.0 * block.nbytes)
+        if total is not None:
+            await self._clip(block, total, t - 1)
+        await self.compute("update", partial(self._step_ahead, block), 2.0 * block.update_bytes + 4.0 * block.nbytes)
 
     async def end(self, t: int) -> None:
         await self._spares.end(t)
@@ -104,6 +104,7 @@ class Adaptive(Base):
         """Apply the sums in flight."""
         for task in [self.world.spawn(self._drain(block), "update") for block in self.blocks if self._flight]:
             await task
+        self._free.clear()
 
     async def leave(self) -> None:
         await self.settle()
@@ -114,7 +115,7 @@ class Adaptive(Base):
         done = decided[0] + 1 if decided else t if self._first is None else self._first
 
         def back(block: Block) -> None:
-            if decided is not None and self._arrived.get(block.key) == decided[0]:
+            if decided is not None and block.key in self._arrived and self._arrived[block.key][0] == decided[0]:
                 self._apply(block, decided[1])
             block.drop()
             block.step(self._agreed.pop(block.key, None), 0.0)
@@ -128,36 +129,32 @@ class Adaptive(Base):
         return wire
 
     async def _drain(self, block: Block) -> None:
-        total = await self._flight.pop(block.key)
-        await self.compute("swap", partial(self._put, block, total, self._last), 2.0 * block.wire_nbytes)
-        self._scale = await self.gate.scale(block, self._last)
+        await self._clip(block, await self._flight.pop(block.key), self._last)
         await self.compute("update", partial(self._apply, block, self._scale), block.update_bytes)
 
-    def _swap(self, block: Block, total: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Two copies of the local gradient, to sum and to step ahead with. The previous sum takes its place."""
-        mine = block.wire.clone()
-        if total is not None:
-            self._put(block, total, self._last - 1)
-        return mine, mine.clone()
+    async def _clip(self, block: Block, total: Tensor, t: int) -> None:
+        """Record the sum of step `t`, and wait for its clipping factor."""
+        self._arrived[block.key] = t, total
+        self._scale = await self.gate.scale(block, t, wire=total)
 
-    def _put(self, block: Block, total: Tensor, t: int) -> None:
-        block.wire.copy_(total)
-        self._arrived[block.key] = t
+    def _copy(self, block: Block) -> Tensor:
+        """A copy of the local gradient, to be summed in place."""
+        buffer = self._free.pop(block.key, None)
+        return block.wire.clone() if buffer is None else buffer.copy_(block.wire)
 
-    def _apply(self, block: Block, scale: float) -> None:
-        """Step from y(t) to y(t + 1) with the sum in the gradient buffer."""
-        del self._arrived[block.key]
+    def _apply(self, block: Block, scale: float) -> Tensor:
+        """Step from y(t) to y(t + 1) with the sum that has arrived. Returns the memory that held y(t)."""
+        (_, total), agreed = self._arrived.pop(block.key), self._agreed.pop(block.key)
         rate, block.lr = block.lr, self._rate.pop(block.key)
-        block.step(self._agreed.pop(block.key), scale)
-        block.lr = rate
+        block.step_with(total, agreed, scale)
+        block.lr, self._free[block.key] = rate, total
+        return agreed
 
-    def _step_ahead(self, block: Block, own: Tensor) -> None:
-        if block.key in self._arrived:
-            self._apply(block, self._scale)
+    def _step_ahead(self, block: Block) -> None:
+        agreed = self._apply(block, self._scale) if block.key in self._arrived else torch.empty_like(block.x)
         with torch.no_grad():
-            self._agreed[block.key], self._rate[block.key] = block.x.clone(), block.lr
-        block.wire.copy_(own)
-        block.try_step(self._scale if finite(own) else 0.0)
+            self._agreed[block.key], self._rate[block.key] = agreed.copy_(block.x), block.lr
+        block.try_step(self._scale if finite(block.wire) else 0.0)
 
 
 strategy = Adaptive

@@ -211,13 +211,19 @@ class Block:
         """The weight in `wire`: this worker's after `seal`, the sum over peers after a reduction."""
         return float(self.wire[self.numel])
 
-    def square_norm(self) -> float:
-        """Sum of squares of the mean gradient ``g / weight()``; NaN or infinite exactly if the gradient is."""
-        weight, norm = torch.stack([self.wire[self.numel], torch.linalg.vector_norm(self.g)]).tolist()  # one wait
+    def square_norm(self, wire: Tensor | None = None) -> float:
+        """Sum of squares of the mean gradient ``g / weight()``; NaN or infinite exactly if the gradient is.
+
+        Args:
+            wire: a vector to read instead of the bucket's own `wire`.
+        """
+        wire = self.wire if wire is None else wire
+        g = wire[: self.numel]
+        weight, norm = torch.stack([wire[self.numel], torch.linalg.vector_norm(g)]).tolist()  # one wait
         if weight == 0.0:
             return 0.0
         if norm == float("inf"):  # the squares may have overflowed in float32
-            norm = norm_in_float64(self.g)
+            norm = norm_in_float64(g)
         mean = norm / weight
         return mean * mean
 
@@ -245,7 +251,21 @@ class Block:
         """
         self._step(None, scale, None if self.stepper is None else self.stepper.try_step)
 
-    def _step(self, base: Tensor | None, scale: float, move: Callable[[Tensor, list[bool]], None] | None) -> None:
+    def step_with(self, wire: Tensor, base: Tensor, scale: float) -> None:
+        """`step` with the gradient in `wire`, which is overwritten. The bucket's own gradient is kept.
+
+        Raises:
+            Race: the bucket is closed.
+        """
+        self._step(base, scale, None if self.stepper is None else self.stepper.step, wire)
+
+    def _step(
+        self,
+        base: Tensor | None,
+        scale: float,
+        move: Callable[[Tensor, list[bool]], None] | None,
+        other: Tensor | None = None,
+    ) -> None:
         if not self._open:
             raise Race(f"{self.spec.name}: stepped while a forward or backward pass may read it")
         if base is None and move is None:
@@ -254,13 +274,15 @@ class Block:
             if base is not None:
                 self.x.copy_(base)
             if move is not None:
-                weight, *uses = self.wire[self.numel :].tolist()
+                wire, g = (self.wire, self.g) if other is None else (other, other[: self.numel])
+                weight, *uses = wire[self.numel :].tolist()
                 if scale != 0.0 and any(uses):
                     factor = scale / weight
                     if factor != 1.0:
-                        self.g.mul_(factor)
-                    move(self.g, [use > 0.0 for use in uses])
-                self.wire.zero_()
+                        g.mul_(factor)
+                    move(g, [use > 0.0 for use in uses])
+                if other is None:
+                    wire.zero_()
             self._home.store(self._places)
 
     def drop(self) -> None:

@@ -112,7 +112,9 @@ class Gate:
         for block in self._blocks:
             block.loss_scale = scale
 
-    async def scale(self, block: Block, t: int, *, square: float | None = None) -> float:
+    async def scale(
+        self, block: Block, t: int, *, square: float | None = None, wire: torch.Tensor | None = None
+    ) -> float:
         """The factor for `block`'s gradient at step `t`: 1.0, a clipping factor, or 0.0 if the step must be skipped.
 
         Waits for all buckets of the step, unless both checks are off. An algorithm that steps with the summed gradient
@@ -120,6 +122,7 @@ class Gate:
 
         Args:
             square: that gradient's `Block.square_norm`, if it is already known or only another peer has the sum.
+            wire: holds that gradient, if the bucket does not.
 
         Raises:
             Diverged: too many steps in a row were skipped.
@@ -129,7 +132,7 @@ class Gate:
             return 1.0
         if square is None:
             work = Work("norm", touched_bytes=float(block.wire_nbytes), lane="update")
-            square = await self._world.run(block.square_norm, work, timing=0.0)
+            square = await self._world.run(partial(block.square_norm, wire), work, timing=0.0)
         round_ = self._rounds.setdefault(t, _Round())
         if block.key in round_.squares:
             raise ValueError(f"{block.spec.name} asked twice at step {t}")
