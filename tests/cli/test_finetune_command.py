@@ -61,6 +61,12 @@ def test_the_sequence_holds_the_records_but_not_an_outlier(home):
     assert chosen(data="prose.txt").items() >= {"data.source": "files", "data.sequence": 16}.items()
 
 
+def test_a_step_has_at_most_eight_records_unless_more_workers_need_samples(home):
+    packed = "data.sequence=128"
+    assert [chosen(packed, **options)["batch.size"] for options in ({}, {"workers": 3}, {"pooled": True})] == [1, 3, 4]
+    assert chosen("data.pack=false")["batch.size"] == 8
+
+
 def test_given_values_are_kept_and_the_others_adapt(home):
     usual, full = chosen(), chosen("model.adapt.name=none", "run.steps=400", "batch.micro=16")
     assert usual["model.adapt.name"] == "lora" and usual["run.epochs"] == 3

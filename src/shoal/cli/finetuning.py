@@ -74,30 +74,23 @@ def finetune(
     given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
     flags = [f"{key}={toml.inline(value)}" for key, value in given.items() if value is not None]
     with ForkServer.started_early(starting(silent=as_json), pretrained_modules()):
-        file, suggested = _write_job(
-            model, data, [*flags, *(overrides or ())], pooled=host and not private, private=private, as_json=as_json
-        )
+        with starting(silent=as_json):
+            from shoal.analysis.report.progress import json_line
+            from shoal.runtime.launch import finetuning
+
+        with waiting("reading the data and the model's configuration", silent=as_json):
+            settings = finetuning.choose(
+                model, data, [*flags, *(overrides or ())], pooled=host and not private, private=private, workers=workers
+            )
+        file = finetuning.write_job(settings)
+        if as_json:
+            json_line({"kind": "job", "file": str(file), "settings": [asdict(setting) for setting in settings]})
+        else:
+            typer.echo("\n".join(finetuning.describe(settings, file)))
         if dry_run:
             return
         if host:
             joining.host(file, resume=resume, workers=workers, port=port, relays=relays, runs=runs, as_json=as_json)
         else:
-            training.train(file, resume=resume, workers=workers or suggested, runs=runs, as_json=as_json)
-
-
-def _write_job(
-    model: str, data: list[str], overrides: list[str], *, pooled: bool, private: bool, as_json: bool
-) -> tuple[Path, int | None]:
-    """Choose the settings, write and print them. Returns the job file and the default number of workers."""
-    with starting(silent=as_json):
-        from shoal.analysis.report.progress import json_line
-        from shoal.runtime.launch import finetuning
-
-    with waiting("reading the data and the model's configuration", silent=as_json):
-        settings = finetuning.choose(model, data, overrides, pooled=pooled, private=private)
-    file = finetuning.write_job(settings)
-    if as_json:
-        json_line({"kind": "job", "file": str(file), "settings": [asdict(setting) for setting in settings]})
-    else:
-        typer.echo("\n".join(finetuning.describe(settings, file)))
-    return file, finetuning.default_workers(settings)
+            workers = workers or finetuning.default_workers(settings)
+            training.train(file, resume=resume, workers=workers, runs=runs, as_json=as_json)

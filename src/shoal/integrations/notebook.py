@@ -113,7 +113,7 @@ def finetune(
     held_out = None if validation is None else _paths(validation, runs)
     given = {"data.validation": held_out, "model.task": task, "run.epochs": epochs, "run.steps": steps}
     overrides = [_override(key, value) for key, value in {**given, **(settings or {})}.items() if value is not None]
-    chosen = finetuning.choose(os.fspath(model), _paths(data, runs), overrides, pooled=host)
+    chosen = finetuning.choose(os.fspath(model), _paths(data, runs), overrides, pooled=host, workers=workers)
     file = finetuning.write_job(chosen)
     _show("\n".join(finetuning.describe(chosen, file)) + "\n")
     workers = workers or (None if host else finetuning.default_workers(chosen))

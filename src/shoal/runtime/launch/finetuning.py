@@ -40,6 +40,9 @@ WEIGHT_SHARE = 0.7
 """The share of the memory that frozen weights may take; the rest is for activations, adapters and the runtime."""
 EVALUATED = 128
 """Held-out samples per evaluation."""
+FRIENDS = 4
+"""If other machines take part, a batch has at least a sample for each of this many. Otherwise it may be smaller, since
+on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
 """The fewest steps with private data: the first ones pass while the members join."""
 
@@ -91,7 +94,13 @@ class _Draft:
 
 
 def choose(
-    model: str, data: Sequence[str], overrides: Sequence[str] = (), *, pooled: bool = False, private: bool = False
+    model: str,
+    data: Sequence[str],
+    overrides: Sequence[str] = (),
+    *,
+    pooled: bool = False,
+    private: bool = False,
+    workers: int | None = None,
 ) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
@@ -103,6 +112,7 @@ def choose(
         overrides: ``"optimizer.lr=1e-4"``, as given to ``--set``. The other values adapt to them.
         pooled: other machines will help to hold the model.
         private: other machines will train on their own data, and receive nothing of `data`.
+        workers: on this machine, if the user has asked for a number.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
@@ -130,7 +140,8 @@ def choose(
         draft.default("data.labels", labels, "sent to all members; add any class that only they have")
     _choose_adapter(draft, task, parameters, pooled=pooled)
     _choose_learning_rate(draft, task, loaded.model)
-    _choose_length(draft, task, loaded.corpus)
+    sharing = max(workers or len(Slot.here().gpus), FRIENDS if pooled or private or draft.has("cluster") else 1)
+    _choose_length(draft, task, loaded.corpus, least_batch=sharing)
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
 
@@ -214,14 +225,12 @@ def _choose_learning_rate(draft: _Draft, task: str, model: Any) -> None:
     draft.default("optimizer.clip", 1.0, "limits the effect of an unusual batch")
 
 
-def _choose_length(draft: _Draft, task: str, corpus: Corpus) -> None:
+def _choose_length(draft: _Draft, task: str, corpus: Corpus, *, least_batch: int) -> None:
     samples, accounting = len(corpus.train), accounting_of(corpus)
     counted = accounting is not None and accounting.unit == "record" and TRAINING in accounting.kept
     records = max(samples, accounting.kept[TRAINING].count) if accounting and counted else samples
     per_step = (8 if records < 2_000 else 16) * (1 if task in _GENERATING else 2)
-    batch = max(
-        4, round(per_step * samples / records), draft.source.value(("batch", "micro")) or 1
-    )  # one each for four
+    batch = max(least_batch, per_step * samples // records, draft.source.value(("batch", "micro")) or 1)
     about = f"about {batch * records / samples:.0f} records" if records > samples else "samples"
     draft.default("batch.size", batch, f"{about} per step")
     if not draft.has("run.steps"):
