@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import warnings
+from math import nan
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +58,12 @@ READ = {
     "history as a string": ({"history": json.dumps([Q, B]), "query": "Q", "response": "A"}, TWICE),
     "context": ({"context": "C", "question": "Q", "answer": "A"}, "user: C Q assistant: [A]"),
     "dolly": ({"instruction": "Q", "context": "C", "response": "A"}, "user: Q C assistant: [A]"),
+    "empty cells of pandas": ({"instruction": "Q", "input": nan, "system": nan, "tools": nan, "output": "A"}, QA),
+    "JSON that resembles messages": (
+        {"prompt": '[{"speaker": "Ann", "text": "Q"}]', "completion": '[{"from": "Rome"}, {"role": "user"}]'},
+        'user: [{"speaker": "Ann", "text": "Q"}] assistant: [[{"from": "Rome"}, {"role": "user"}]]',
+    ),
+    "messages as strings": ({"prompt": json.dumps([Q]), "completion": repr([A])}, QA),
     "input alone": ({"instruction": "", "input": "Q", "output": "A"}, QA),
     "capitals": ({"Messages": [{"Role": "USER", "Content": "Q"}, turn("Assistant", "A")]}, QA),
     "any name": ({"dialog": [Q, A]}, QA),
@@ -189,6 +196,27 @@ def test_a_folder_with_splits(tmp_path: Path, name: str) -> None:
     assert notices == [f"skipped 1 file: the validation split ({name.format('validation')})"]
     corpus, notices = load(tmp_path, files=[name.format("train"), name.format("test")])
     assert (shown(corpus), notices) == (train + test, [])
+
+
+def test_a_dataset_in_the_cache_of_the_hub(tmp_path: Path) -> None:
+    """Its files are links to blobs, whose names say neither the format nor the split."""
+    (tmp_path / "snapshot").mkdir()
+    for number, split in enumerate(("train", "validation", "test")):
+        write(tmp_path / "blobs" / f"b{number}", [{"text": split}])
+        (tmp_path / "snapshot" / f"{split}.jsonl").symlink_to(f"../blobs/b{number}")
+    corpus, notices = load(tmp_path, files=["snapshot"], held_out=0.1)
+    assert (shown(corpus), shown(corpus, held_out=True)) == (["t[rain]"], ["v[alidation]"])
+    assert notices == ["skipped 1 file: the test split (test.jsonl)"]
+    named, _ = load(tmp_path, files=["snapshot/train.jsonl", "snapshot/test.jsonl"])
+    assert shown(named) == ["t[rain]", "t[est]"]
+
+
+def test_not_a_number_is_not_an_answer(tmp_path: Path) -> None:
+    rows = [{"prompt": "Q", "completion": "A"}, {"prompt": "Q", "completion": nan}]
+    corpus, notices = load(tmp_path, [*rows, {"messages": [turn("system", nan), Q, A]}])
+    assert shown(corpus) == [QA, f"system: {QA}"]
+    assert notices == ['dropped 1 record: "completion" is missing or empty (a.jsonl, record 2)']
+    assert shown(load(tmp_path, rows, rendering=1)[0])[1] == "user: Q assistant: [nan]"
 
 
 def test_texts_have_splits_only_if_every_file_is_one(tmp_path: Path) -> None:

@@ -195,6 +195,17 @@ def test_what_cannot_be_read_is_named(tmp_path: Path, name: str, content: str, m
         load(tmp_path, name)
 
 
+@pytest.mark.parametrize("last", ["the end", 'the "end"'])
+def test_a_stray_quote_does_not_swallow_the_following_rows(tmp_path: Path, last: str) -> None:
+    texts = ["one", '"two', "three", last, '"five', 'six"']
+    for name, separator in (("a.tsv", "\t"), ("a.csv", ",")):
+        rows = [f"{number}{separator}{text}\n" for number, text in enumerate(texts)]
+        (tmp_path / name).write_text(f"id{separator}text\n" + "".join(rows))
+    assert said(load(tmp_path, "a.tsv")) == [text + "\0" for text in texts]
+    with pytest.raises(UserError, match=r"a\.csv:3 has a quote that is not closed"):
+        load(tmp_path, "a.csv")
+
+
 def test_equal_records_are_held_out_together(tmp_path: Path) -> None:
     rows = [{"text": f"text number {n % 50}"} for n in range(100)]
     (tmp_path / "a.jsonl").write_text(in_lines(rows))

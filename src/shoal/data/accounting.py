@@ -5,6 +5,7 @@ A corpus may carry an `Accounting` as ``corpus.accounting``. Every run reports i
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -178,7 +179,9 @@ def accounting_of(corpus: object) -> Accounting | None:
 
 
 def is_empty(value: Any) -> bool:
-    """Whether a field holds nothing: null, white space, or an empty list or table."""
+    """Whether a field holds nothing: null, NaN (an empty cell of pandas), white space, or an empty list or table."""
+    if isinstance(value, float):
+        return math.isnan(value)
     if isinstance(value, str):
         return not value or value.isspace()
     return value is None or (isinstance(value, list | dict) and not value)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -92,7 +92,7 @@ def find_splits(
     splits = {path: _split_of(path.relative_to(root)) for path in readable}
     if "train" not in splits.values() or (not records and None in splits.values()):
         return Splits(train=train, validation=held)
-    named = {Path(os.path.realpath(base / os.path.expanduser(pattern))) for pattern in files}
+    named = {Path(_resolved(str(base / os.path.expanduser(pattern)), os.path.realpath)) for pattern in files}
     others = {path: split for path, split in splits.items() if split in ("validation", "test") and path not in named}
     if held_out and not held:
         held = [path for path, split in others.items() if split == "validation"]
@@ -113,7 +113,7 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
     """
     if not patterns:
         raise UserError("no files are named", key=key, hint='write e.g. files = ["texts/**/*.txt"]')
-    found: dict[str, None] = {}
+    found: dict[str, str] = {}
     place, left_behind = lru_cache(os.path.realpath), lru_cache(_is_in_run)  # computed per folder, not per file
     for pattern in patterns:
         wanted = _literal(os.path.expanduser(pattern), base)
@@ -127,9 +127,18 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
             raise UserError("no file matches", key=key, value=pattern, hint=hint)
         data = [path for path in paths if not left_behind(os.path.dirname(path))] or paths
         for path in sorted(data, key=lambda path: path.split(os.sep)):
-            folder, name = os.path.split(path)
-            found[os.path.realpath(path) if os.path.islink(path) else os.path.join(place(folder), name)] = None
-    return [Path(path) for path in found]
+            resolved = _resolved(path, place)
+            found.setdefault(os.path.realpath(path) if os.path.islink(path) else resolved, resolved)
+    return [Path(path) for path in found.values()]
+
+
+def _resolved(path: str, real_folder: Callable[[str], str]) -> str:
+    """`path` without links. A link to a file without an extension stays, because only its name tells the format and
+    the split: the caches of the Hugging Face Hub and of DVC name files by their hashes."""
+    if os.path.islink(path) and os.path.splitext(target := os.path.realpath(path))[1]:
+        return target
+    folder, name = os.path.split(path)
+    return os.path.join(real_folder(folder), name)
 
 
 def _is_in_run(folder: str) -> bool:

@@ -177,6 +177,18 @@ def unpacked(value: Any) -> Any:
     return value
 
 
+def messages_or_text(value: Any) -> Any:
+    """As `unpacked`, for a prompt or an answer. Its text may be other JSON with keys such as "from" or "role"."""
+    found = unpacked(value)
+    return found if found is value or any(map(_is_known_message, found)) else value
+
+
+def _is_known_message(message: Mapping[Any, Any]) -> bool:
+    given = {_plain(key): value for key, value in message.items()}
+    has_content = not given.keys().isdisjoint((*_CONTENT_KEYS, "tool_calls", "function_call"))
+    return has_content and _plain(_first(given, _ROLE_KEYS)) in _ROLES
+
+
 def parsed(value: Any) -> Any:
     """The list or table that a string holds as JSON or as a Python literal; otherwise `value`.
 
@@ -209,7 +221,7 @@ def text_of(value: Any) -> str:
     if value is None or isinstance(value, str):
         return value or ""
     if isinstance(value, int | float):
-        return str(value)
+        return "" if is_empty(value) else str(value)
     raise ValueError(f"has a {type(value).__name__} where text is expected")
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
-from collections.abc import Collection, Iterator
-from itertools import islice
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain, islice
 
 from shoal.data.documents import Document, opened
 from shoal.data.formats import json_values
@@ -28,24 +28,57 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
     with opened(document, newline="") as file:
         separator = _separator(file.read(_HEAD))
     with opened(document, newline="") as file:
-        rows = csv.reader(file, delimiter=separator, skipinitialspace=True)
         names: list[str] | None = None
-        try:
-            for row in rows:
-                if not any(row) or (names is None and _is_above(row, separator)):
-                    continue
-                if names is None:
-                    names = [cell.strip() for cell in row]
-                    continue
-                if any(row[len(names) :]):
-                    problem = f"{name}:{rows.line_num} has {len(row)} cells, and the first row {len(names)}"
-                    hint = f'put cells that hold a {separator!r} into double quotes, as in "one, two"'
-                    raise UserError(problem, key="data.files", hint=hint)
-                yield dict(zip(names, row, strict=False))
-        except csv.Error as error:
-            if "field limit" in str(error):
-                raise json_values.too_long(name, rows.line_num) from None
-            raise UserError(f"{name}:{rows.line_num} is not valid CSV ({error})", key="data.files") from None
+        for line, row in _rows(file, separator, name):
+            if not any(row) or (names is None and _is_above(row, separator)):
+                continue
+            if names is None:
+                names = [cell.strip() for cell in row]
+                continue
+            if any(row[len(names) :]):
+                problem = f"{name}:{line} has {len(row)} cells, and the first row {len(names)}"
+                hint = f'put cells that hold a {separator!r} into double quotes, as in "one, two"'
+                raise UserError(problem, key="data.files", hint=hint)
+            yield dict(zip(names, row, strict=False))
+
+
+def _rows(file: Iterator[str], separator: str, name: str) -> Iterator[tuple[int, list[str]]]:
+    """The first line and the cells of each row.
+
+    A stray quote would make one cell of all lines up to the next quote. Tab-separated files are often written without
+    quoting, so from such a row on their quotes are text. Other files are refused.
+    """
+    lines, line = list[str](), 1
+
+    def recorded() -> Iterator[str]:
+        for text in file:
+            lines.append(text)
+            yield text
+
+    try:
+        for row in csv.reader(recorded(), delimiter=separator, skipinitialspace=True):
+            if len(lines) > 1 and not _is_well_quoted(lines, separator):
+                break
+            yield line, row
+            line += len(lines)
+            lines.clear()
+    except csv.Error as error:
+        if "field limit" in str(error):
+            raise json_values.too_long(name, line) from None
+        raise UserError(f"{name}:{line} is not valid CSV ({error})", key="data.files") from None
+    if lines and separator != "\t":
+        hint = 'enclose the cell in double quotes and double those inside it, as in "say ""no"""'
+        raise UserError(f"{name}:{line} has a quote that is not closed", key="data.files", hint=hint)
+    for number, text in enumerate(chain(lines, file), line):
+        yield number, text.rstrip("\n").split(separator)
+
+
+def _is_well_quoted(lines: Sequence[str], separator: str) -> bool:
+    try:
+        next(csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True))
+    except csv.Error:
+        return False
+    return True
 
 
 def _separator(head: str) -> str:

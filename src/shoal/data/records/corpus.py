@@ -20,7 +20,7 @@ from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation
 
-FORMAT = 6
+FORMAT = 7
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
 
 

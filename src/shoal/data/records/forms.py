@@ -26,6 +26,7 @@ from shoal.data.turns import (
     is_messages,
     json_list,
     mark_of,
+    messages_or_text,
     parsed,
     read_turns,
     text_of,
@@ -127,7 +128,7 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> 
         ValueError: as `Forms.read`.
     """
     fields = _Fields(record, form, exact=exact)
-    answer = unpacked(record.get(form[-1]))
+    answer = (unpacked if len(form) == 1 else messages_or_text)(record.get(form[-1]))
     answer = [answer] if is_messages([answer]) else answer
     sample: str | Conversation
     if len(form) == 1 and not isinstance(answer, list):
@@ -206,7 +207,7 @@ def _asked(form: Form) -> list[str]:
 
 def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
     """A context follows an instruction, as in Alpaca and Dolly, and precedes a question."""
-    values = [unpacked(fields.record.get(name)) for name in asked]
+    values = [messages_or_text(fields.record.get(name)) for name in asked]
     turns = list[Turn]()
     if values and isinstance(values[0], list):
         turns = fields.turns(asked[0], values.pop(0))

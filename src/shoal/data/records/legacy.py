@@ -64,13 +64,18 @@ def _read(record: Mapping[str, Any], fields: Sequence[str]) -> str | list[Turn]:
     *asked, last = (record.get(field) for field in fields)
     if not asked:
         last = unpacked(last) if isinstance(last, str) and last.startswith("[{") else last
-        return _turns(last) if isinstance(last, list) else text_of(last)
+        return _turns(last) if isinstance(last, list) else _text(last)
     questions = _turns(asked[0]) if isinstance(asked[0], list) else []
     if not questions:
-        question = "\n\n".join(filter(None, map(text_of, asked)))
+        question = "\n\n".join(filter(None, map(_text, asked)))
         questions = [Turn(role="user", content=question)] if question else []
-    answers = _turns(last) if isinstance(last, list) else [Turn(role=ASSISTANT, content=text_of(last))]
+    answers = _turns(last) if isinstance(last, list) else [Turn(role=ASSISTANT, content=_text(last))]
     return [*questions, *answers] if questions and any(turn["content"] for turn in answers) else []
+
+
+def _text(value: Any) -> str:
+    """Even NaN is text."""
+    return str(value) if isinstance(value, float) else text_of(value)
 
 
 def _turns(given: list[Any]) -> list[Turn]:
@@ -81,8 +86,8 @@ def _turns(given: list[Any]) -> list[Turn]:
             raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
         content = each.get("content", each.get("value"))
         if isinstance(content, list):
-            content = "".join(text_of(part.get("text")) for part in content if isinstance(part, Mapping))
-        turns.append(Turn(role=_ROLES.get(role, role), content=text_of(content)))
+            content = "".join(_text(part.get("text")) for part in content if isinstance(part, Mapping))
+        turns.append(Turn(role=_ROLES.get(role, role), content=_text(content)))
     return turns
 
 

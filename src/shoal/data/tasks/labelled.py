@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from math import isnan
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -41,7 +39,7 @@ def entries(request: Request) -> Iterator[Entry]:
         *names, label_name = used = fields.labelled_fields(file.first, file.name, request.fields)
         for place, record in file:
             accounting.fields(place, record, used)
-            if (missing := next((name for name in used if _is_missing(record.get(name))), None)) is not None:
+            if (missing := next((name for name in used if is_empty(record.get(name))), None)) is not None:
                 accounting.drop(place, f'"{missing[:60]}" is missing or empty')
                 continue
             with blaming(place):
@@ -57,7 +55,3 @@ def entries(request: Request) -> Iterator[Entry]:
                 tokens=length,
                 label=label,
             )
-
-
-def _is_missing(value: Any) -> bool:
-    return is_empty(value) or (isinstance(value, float) and isnan(value))
