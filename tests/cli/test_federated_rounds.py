@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -54,3 +55,20 @@ def test_a_host_waits_for_a_second_member_and_each_keeps_its_own_ledger(
         (ledger,) = (machine.home / summary["folder"]).glob("privacy/*.json")
         assert json.loads(ledger.read_text())["releases"] == [[2.0, 2]]
     assert "wrote" in other.run("export", json.loads(friend_out.splitlines()[-1])["folder"])
+
+
+def test_a_member_that_joins_again_with_another_runs_folder_keeps_its_spent_budget(
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    mixing = 'name = "federated", period = 50, privacy = { clip = 0.01, noise = 50.0, epsilon = 1e6 }'
+    (node_a.home / "job.toml").write_text(f"mixing = {{ {mixing} }}{JOB}")
+    started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json", "--set", "run.log_every=1000"))
+    invitation, other = until(host, "invitation")["invitation"], machines("b")
+    started.append(friend := other.start("join", invitation, "--name", "b", "--json"))
+    assert until(friend, "privacy")["own"] == 0
+    while not (spent := until(friend, "privacy")["own"]):
+        pass
+    friend.send_signal(signal.SIGINT)
+    friend.communicate()
+    started.append(again := other.start("join", invitation, "--name", "c", "--runs", "elsewhere", "--json"))
+    assert until(again, "privacy")["own"] >= spent

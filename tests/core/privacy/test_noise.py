@@ -8,6 +8,7 @@ import torch
 
 from shoal.core.privacy.noise import Budget, clipped, epsilon, gaussian
 from shoal.errors import UserError
+from shoal.runtime.worker.ledger import LedgerFiles
 
 
 def test_updates_are_clipped_to_the_norm():
@@ -39,13 +40,13 @@ def test_epsilon_agrees_with_opacus(releases):
 
 @pytest.mark.system
 def test_the_budget_is_enforced_and_survives_a_restart(tmp_path):
-    ledger = tmp_path / "privacy" / "a.json"
+    ledger = LedgerFiles(path := tmp_path / "privacy" / "a.json")
     assert Budget(2.0, 1e-5, ledger).spent == 0.0
     released = 0
     while Budget(2.0, 1e-5, ledger).spend(5.0):
         released += 1
     assert epsilon(Counter({5.0: released}), 1e-5) == Budget(2.0, 1e-5, ledger).spent <= 2.0
     assert epsilon(Counter({5.0: released + 1}), 1e-5) > 2.0 and released > 1
-    ledger.write_text("{")
+    path.write_text("{")
     with pytest.raises(UserError, match="cannot be read"):
         Budget(2.0, 1e-5, ledger)

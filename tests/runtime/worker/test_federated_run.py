@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,9 +26,9 @@ from shoal.job import Job
 from shoal.mixing.federated import GLOBAL, Federated
 from shoal.planners import planning
 from shoal.runtime.launch import fitting
+from shoal.runtime.launch.member import ledger_of
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.export import FILE, export, newest
-from shoal.runtime.worker.federation import inherit_ledger
 from shoal.simulation.jobs import Rehearsal, rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Part, Partition
 from shoal.simulation.virtual.world import VirtualWorld
@@ -225,13 +226,18 @@ def test_a_lone_member_skips_its_secure_rounds(make_job: MakeJob) -> None:
     assert len({report.fields["loss"] for report in reports if report.kind == "eval"}) == 1
 
 
-def test_a_member_that_returns_under_another_name_keeps_its_spent_budget(tmp_path: Path) -> None:
-    first, second = RunFolder(tmp_path / "job-open" / "1"), RunFolder(tmp_path / "job-open" / "2")
-    first.ledger("a").parent.mkdir(parents=True)
-    for peer, count in (("oslo-7fq2mxak", 3), ("rome-7fq2mxak", 5), ("oslo-aaaaaaaa", 9)):
-        first.ledger(peer).write_text(json.dumps({"format": 1, "releases": [[1.0, count]]}))
-    inherit_ledger(second, "bern-7fq2mxak")
-    assert json.loads(second.ledger("bern-7fq2mxak").read_text())["releases"] == [[1.0, 5]]
+def test_a_member_that_returns_under_another_name_or_in_another_folder_keeps_its_spent_budget(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    first, second = RunFolder(tmp_path / "job-open" / "1"), RunFolder(tmp_path / "elsewhere" / "job-open" / "1")
+    ledger_of(first, "oslo-7fq2mxak").write(Counter({1.0: 3}))
+    ledger_of(first, "oslo-aaaaaaaa").write(Counter({1.0: 9}))
+    assert ledger_of(second, "bern-7fq2mxak").read() == {1.0: 3}
+    ledger_of(second, "bern-7fq2mxak").write(Counter({1.0: 5}))
+    assert ledger_of(first, "oslo-7fq2mxak").read() == {1.0: 5}
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "new state"))
+    assert ledger_of(second, "bern-7fq2mxak").read() == {1.0: 5}
 
 
 @pytest.mark.parametrize(

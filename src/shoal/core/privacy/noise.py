@@ -9,22 +9,18 @@ Source: McMahan et al., Learning Differentially Private Recurrent Language Model
 
 from __future__ import annotations
 
-import json
 import math
 import secrets
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
-from pathlib import Path
+from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from shoal.errors import UserError
-from shoal.utils.files import write_whole
 
-FORMAT = 1
 _PIECE = 1 << 18
 _TERMS = 4
 """Samples that are added for one value. A single one takes few of the possible floats, which can reveal the value under
@@ -66,6 +62,14 @@ def epsilon(releases: Counter[float], delta: float) -> float:
     return float(accountant.get_epsilon(delta)) if releases else 0.0
 
 
+class Ledger(Protocol):
+    """Durable storage for a client's numbers of releases, by noise multiplier."""
+
+    def read(self) -> Counter[float]: ...
+
+    def write(self, releases: Counter[float]) -> None: ...
+
+
 class Budget:
     """One client's privacy budget.
 
@@ -80,9 +84,9 @@ class Budget:
         UserError: the ledger exists but cannot be read.
     """
 
-    def __init__(self, limit: float, delta: float, ledger: Path | None) -> None:
+    def __init__(self, limit: float, delta: float, ledger: Ledger | None) -> None:
         self.limit, self.delta, self._ledger = limit, delta, ledger
-        self._releases = Counter[float]() if ledger is None else _read(ledger)
+        self._releases = Counter[float]() if ledger is None else ledger.read()
 
     @property
     def spent(self) -> float:
@@ -110,36 +114,5 @@ class Budget:
             return False
         self._releases[multiplier] += 1
         if self._ledger is not None:
-            try:
-                self._ledger.parent.mkdir(parents=True, exist_ok=True)
-                text = json.dumps({"format": FORMAT, "releases": sorted(self._releases.items())})
-                write_whole(self._ledger, text + "\n", durable=True)
-            except OSError as error:
-                problem = f"the privacy budget cannot be recorded: {error.strerror}"
-                raise UserError(problem, file=str(self._ledger), hint="free disk space, and resume") from error
+            self._ledger.write(self._releases)
         return True
-
-
-def inherit(ledger: Path, earlier: Iterable[Path]) -> None:
-    """Continue `ledger` from the longest of the `earlier` ledgers of the same client, unless it is longer itself.
-
-    Raises:
-        UserError: one of them cannot be read.
-    """
-    longest = max([ledger, *earlier], key=lambda path: _read(path).total())
-    if longest != ledger:
-        ledger.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(ledger, longest.read_text(), durable=True)
-
-
-def _read(ledger: Path) -> Counter[float]:
-    try:
-        stored = json.loads(ledger.read_bytes())
-        if stored["format"] != FORMAT or any(count < 1 or multiplier <= 0 for multiplier, count in stored["releases"]):
-            raise ValueError("another format")
-        return Counter({float(multiplier): int(count) for multiplier, count in stored["releases"]})
-    except FileNotFoundError:
-        return Counter()
-    except (OSError, ValueError, TypeError, LookupError) as error:
-        hint = "restore it; without it, the budget that was spent is unknown"
-        raise UserError("the record of the privacy budget cannot be read", file=str(ledger), hint=hint) from error

@@ -8,14 +8,16 @@ import time
 from shoal.core.world import World
 from shoal.errors import PeerLost
 from shoal.runtime.launch import manifest, reachability
-from shoal.runtime.launch.credentials import NetworkFolder
+from shoal.runtime.launch.credentials import NetworkFolder, state_folder
 from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.status import StatusLobby, WorkerStatus
+from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker.ledger import LedgerFiles
 from shoal.runtime.worker.weights import Weights
 from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.endpoint import Endpoint
-from shoal.transport.peering.keys import machine_secret, public_key, secret_of
+from shoal.transport.peering.keys import key_part, machine_secret, public_key, secret_of
 
 FIRST_S = 60.0
 """How long the other workers of a machine that begins a run wait for the first."""
@@ -27,6 +29,7 @@ class Member:
     Attributes:
         known: the members that it dials first; empty if it begins the run.
         host: as for `run_open`; None if it is its machine's only worker, or must reach the others over iroh.
+        ledger: its spent privacy budget.
     """
 
     def __init__(self, prepared: Prepared, peer: str) -> None:
@@ -34,6 +37,7 @@ class Member:
         self._peer, self._number = peer, prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
+        self.ledger = ledger_of(prepared.folder, peer)
         self.known = {contact.peer: contact.address for contact in network.contacts()} if prepared.joined else {}
         self.host = (from_environment(), peer, prepared.workers) if prepared.as_one else None
         if not prepared.as_one and not prepared.joined and self._number:
@@ -59,6 +63,14 @@ class Member:
     def turned_away(self) -> str:
         """The reason why the other members reject this machine, or an empty string."""
         return "" if self._lobby is None else self._lobby.turned_away
+
+
+def ledger_of(folder: RunFolder, peer: str) -> LedgerFiles:
+    """A member's ledger, with a copy that survives a change of its run folder or label.
+
+    The key in its name depends only on its machine and the run.
+    """
+    return LedgerFiles(state_folder() / "privacy" / f"{key_part(peer)}.json", folder.ledger(peer))
 
 
 def _first(network: NetworkFolder, first: str) -> dict[str, str]:

@@ -28,7 +28,6 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.resources import less_overhead, with_speed
 from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.worker import Outcome, Report, work
-from shoal.runtime.worker.federation import inherit_ledger
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.sampling import can_generate
 from shoal.runtime.worlds import fast_links
@@ -77,8 +76,6 @@ def run_session(
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
     self_test(device, job.run.precision)
-    if member is not None:
-        inherit_ledger(prepared.folder, peer)
     pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1)
@@ -101,6 +98,7 @@ def run_session(
             check_plan=check_plan,
             weights=member and member.weights(world),
             logs=member and MemberLogs(prepared.folder, peer, trace, local=prepared.workers),
+            ledger=member and member.ledger,
             last_step=-1 if only_chat else None,
             mailbox=mailbox,
             serve=job.run.serve and not prepared.joined,

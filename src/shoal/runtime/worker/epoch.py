@@ -8,7 +8,7 @@ from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
-from shoal.core.privacy.noise import Budget
+from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import World
 from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.folder import RunFolder
@@ -33,6 +33,7 @@ class RunOptions:
     weights: Weights
     check_plan: Callable[[Plan], None]
     logs: SharedLogs | None
+    ledger: Ledger | None
     mailbox: Mailbox | None
     serve: bool
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import glob
 from collections.abc import Callable
 
 from shoal.core.plan import Plan
-from shoal.core.privacy.noise import Budget, inherit
-from shoal.core.world import Peer, Work
+from shoal.core.privacy.noise import Budget
+from shoal.core.world import Work
 from shoal.job import Job
 from shoal.mixing import Mixing, traits_of
 from shoal.mixing.federated import Federated, Options
 from shoal.runtime.worker.epoch import History, RunOptions
-from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.meter import Meter
 from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.stopping import Stopping
@@ -34,9 +32,9 @@ class Federation:
     ) -> None:
         self.mixing, self._history, self._meter = mixing, history, meter
         self._tell, self._warn = tell, run_options.tell
-        privacy, folder = mixing.options.privacy, run_options.folder
+        privacy = mixing.options.privacy
         if privacy is not None and history.budget is None:
-            history.budget = Budget(privacy.epsilon, privacy.delta, folder and folder.ledger(mixing.world.me))
+            history.budget = Budget(privacy.epsilon, privacy.delta, run_options.ledger)
         mixing.budget = history.budget
 
     async def enter(self, done: int, stopping: Stopping) -> None:
@@ -85,15 +83,6 @@ def members_needed(job: Job, t: int) -> int:
     if not data.private or data.split is not None or not isinstance(options, Options):
         return 1
     return max(options.fewest, data.min_members if t < max(options.period, data.min_members) else 1)
-
-
-def inherit_ledger(folder: RunFolder, peer: Peer) -> None:
-    """Keep the spent budget of a member that returns to a hosted run under another name, or in a new run folder.
-
-    Its name ends with a key that depends only on its machine and the run.
-    """
-    ledger, key = folder.ledger(peer), glob.escape(peer.rpartition("-")[2])
-    inherit(ledger, sorted(folder.root.resolve().parents[1].glob(f"*/*/{ledger.parent.name}/*-{key}.json")))
 
 
 def refuse_unfederated_plan(job: Job, plan: Plan, *, pooled: bool) -> None:

@@ -6,11 +6,13 @@ from collections.abc import Callable, Collection
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
+from shoal.core.privacy.noise import Ledger
 from shoal.core.world import World
 from shoal.job import Job
 from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.epoch import RunOptions
 from shoal.runtime.worker.folder import RunFolder
+from shoal.runtime.worker.ledger import LedgerFiles
 from shoal.runtime.worker.log_exchange import SharedLogs
 from shoal.runtime.worker.reporting import Outcome, Report
 from shoal.runtime.worker.run import Run
@@ -32,6 +34,7 @@ async def work(
     weights: Weights | None = None,
     check_plan: Callable[[Plan], None] = lambda plan: None,
     logs: SharedLogs | None = None,
+    ledger: Ledger | None = None,
     mailbox: Mailbox | None = None,
     serve: bool = False,
 ) -> Outcome:
@@ -39,7 +42,7 @@ async def work(
 
     `should_stop` is polled between steps. When it is true at any peer, all peers stop after the same step, save once
     and return. They do the same after `last_step`. They also save on a timer, or after the steps in `saves`. Without a
-    `folder` nothing is written.
+    `folder` nothing is written. The spent privacy budget is kept in `ledger`, by default in `folder`.
 
     In an elastic run `should_stop` makes only this peer leave; the last peer saves and stops. Members that hold parts
     of the model replan at each change: `cluster` describes at least this peer's device, `weights` fetches its stages'
@@ -62,6 +65,7 @@ async def work(
         weights=weights or LocalWeights(),
         check_plan=check_plan,
         logs=logs,
+        ledger=ledger or (folder and LedgerFiles(folder.ledger(world.me))),
         mailbox=mailbox,
         serve=serve and mailbox is not None,
     )
