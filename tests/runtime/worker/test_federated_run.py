@@ -18,6 +18,7 @@ from torch import Tensor
 from runtime.worker.networks import NET
 from runtime.worker.test_elastic_run import RUN, STEPS, crowd, train
 from runtime.worker.test_export import loss_of
+from runtime.worker.test_initial import SMALL, rounded, trained
 from runtime.worlds.clusters import flat
 from shoal.core.state import Block
 from shoal.core.world import Payload, Peer, Tag
@@ -29,6 +30,7 @@ from shoal.runtime.launch import fitting
 from shoal.runtime.launch.member import ledger_of
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.export import FILE, export, newest
+from shoal.runtime.worker.initial import VALUES
 from shoal.simulation.jobs import Rehearsal, rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Part, Partition
 from shoal.simulation.virtual.world import VirtualWorld
@@ -224,6 +226,16 @@ def test_a_lone_member_skips_its_secure_rounds(make_job: MakeJob) -> None:
     _, reports = simulate(make_job(*RUN, "run.steps=4", "run.eval_every=2", federated("secure=true")), 1)
     assert notes(reports) == ["round 1 is skipped: it needs the updates of at least 2 members"]
     assert len({report.fields["loss"] for report in reports if report.kind == "eval"}) == 1
+
+
+@pytest.mark.system
+def test_a_joiner_with_other_rounding_is_not_sent_the_untrained_tensors_of_a_member(
+    make_job: MakeJob, wire: Wire
+) -> None:
+    """A forward pass may have written its data into them, as into a codebook or a moving average."""
+    assert len(trained(make_job(*SMALL, federated()), 2, rounded, first=1)) == 2
+    kinds = {tag.kind for _, _, tag, _ in wire.sent}
+    assert "state" in kinds and VALUES not in kinds
 
 
 def test_a_member_that_returns_under_another_name_or_in_another_folder_keeps_its_spent_budget(

@@ -156,7 +156,8 @@ class Group:
         example = min((peer for peer, one in reports.items() if one.line != NEW), default=members.leader)
         refuse_mismatch(reports[world.me].hello, reports[example].hello, example)
         briefs = {peer: one.hello for peer, one in reports.items()}
-        if await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
+        aligns = not (parts.mixing.traits.federated and recovery.lines)  # used buffers may hold private data
+        if aligns and await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
             self._brief = {}
         sends = await replica_transfer.give(world, parts, recovery)
         for block in parts.blocks if continues and not self._state.local else ():
