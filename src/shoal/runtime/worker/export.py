@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from shoal.core import loading
@@ -144,6 +145,7 @@ def export(
     elif adapter_only:
         saving.save_adapter(model, out, embeddings=embeddings, base=_origin(job))
         export_files.write_labels(loaded.corpus, model, out)
+        _remove_whole_export(job, out)
     else:
         _hugging_face(job, model, out, about, dtype)
     if layout == "huggingface":
@@ -151,6 +153,22 @@ def export(
     if gguf:
         export_files.write_gguf(job, out)
     return Exported(path=path, step=found.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
+
+
+def _remove_whole_export(job: Job, out: Path) -> None:
+    """Delete a whole model that an earlier export wrote to `out`, unless it is the job's base model.
+
+    transformers would take it for the base of the adapter beside it, and so apply the update twice.
+    """
+    if job.model.pretrained is not None and published.model_folder(job).resolve() == out.resolve():
+        return
+    try:
+        with safe_open(out / FILE, "pt") as file:
+            exported = "peers" in (file.metadata() or {})
+    except (OSError, SafetensorError):
+        return
+    for name in (FILE, export_files.CONFIG, export_files.GGUF, export_files.MODELFILE) if exported else ():
+        (out / name).unlink(missing_ok=True)
 
 
 def download(job: Job, model: nn.Module) -> None:
