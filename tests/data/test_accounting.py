@@ -211,6 +211,12 @@ def test_a_dataset_in_the_cache_of_the_hub(tmp_path: Path) -> None:
     assert shown(named) == ["t[rain]", "t[est]"]
 
 
+def test_a_column_whose_name_is_repeated_is_accounted_for(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("question,answer,answer\nQ,B,A\n")
+    corpus, notices = load(tmp_path, files=["a.csv"])
+    assert (shown(corpus), notices) == ([QA], ['ignored field "answer (column 2)" in 1 record (a.csv, record 1)'])
+
+
 def test_not_a_number_is_not_an_answer(tmp_path: Path) -> None:
     rows = [{"prompt": "Q", "completion": "A"}, {"prompt": "Q", "completion": nan}]
     corpus, notices = load(tmp_path, [*rows, {"messages": [turn("system", nan), Q, A]}])

@@ -33,13 +33,19 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
             if not any(row) or (names is None and _is_above(row, separator)):
                 continue
             if names is None:
-                names = [cell.strip() for cell in row]
+                names = _distinct([cell.strip() for cell in row])
                 continue
             if any(row[len(names) :]):
                 problem = f"{name}:{line} has {len(row)} cells, and the first row {len(names)}"
                 hint = f'put cells that hold a {separator!r} into double quotes, as in "one, two"'
                 raise UserError(problem, key="data.files", hint=hint)
             yield dict(zip(names, row, strict=False))
+
+
+def _distinct(names: Sequence[str]) -> list[str]:
+    """Of columns with the same name the last keeps it. The others get their number, so that they are accounted for."""
+    last = {name: number for number, name in enumerate(names, 1)}
+    return [name if last[name] == n or not name else f"{name} (column {n})" for n, name in enumerate(names, 1)]
 
 
 def _rows(file: Iterator[str], separator: str, name: str) -> Iterator[tuple[int, list[str]]]:
