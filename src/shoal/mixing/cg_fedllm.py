@@ -147,4 +147,5 @@ def rhythm(options: Options) -> tuple[int, int]:
     return options.warmup * options.period, options.period
 
 
+traits = federated.traits
 strategy = CGFedLLM

@@ -168,5 +168,5 @@ class FedFNN(federated.Federated):
                 self.notices.append(f"predicted updates are {verdict} while their relative error is about {error:.2f}")
 
 
-rhythm = federated.rhythm
+traits, rhythm = federated.traits, federated.rhythm
 strategy = FedFNN

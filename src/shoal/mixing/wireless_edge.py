@@ -144,5 +144,5 @@ class WirelessEdge(federated.Federated):
         return torch.tensor([self.world.decide("batch-size", batches.get(peer, 0)) for peer in self.peers])
 
 
-rhythm = federated.rhythm
+traits, rhythm = federated.traits, federated.rhythm
 strategy = WirelessEdge
