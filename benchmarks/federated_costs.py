@@ -1,7 +1,7 @@
 """What federated training costs beside its local steps, in CPU time.
 
     python benchmarks/federated_costs.py secure            # half a minute; downloads SmolLM2-135M-Instruct
-    python benchmarks/federated_costs.py clients 10 100    # seconds; add 1000 for some minutes
+    python benchmarks/federated_costs.py clients 10 100    # seconds; 1000 takes a quarter of a minute
 
 *secure*: three members sum an update of the default LoRA adapter with SecAgg+, against the forward and
 backward passes of one round. All three members' work is counted on both sides. *clients*: a simulation that samples ten

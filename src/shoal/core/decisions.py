@@ -55,8 +55,10 @@ async def decide_at_leader(
     found = await collect(world, peers, tag, mine, ragged=ragged, patient=patient, counted=counted)
     if found is not None:
         decided = decide(found)
-        for peer in peers[1:]:
-            await world.send(peer, tag, to_payload(decided, counted=counted))
+        if len(peers) > 1:
+            body = to_payload(decided, counted=counted)
+            for peer in peers[1:]:
+                await world.send(peer, tag, body)
         return decided
     told = await _receive(world, tag, peers[0], patient)
     return (

@@ -6,8 +6,8 @@ import hashlib
 import json
 import math
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -345,17 +345,34 @@ def _trial_batch(job: Job, loaded: LoadedJob) -> tuple[Tensor, ...]:
     return tuple(t.to(DTYPES[job.run.precision]) if t.is_floating_point() else t for t in batch)
 
 
+_shared: dict[int, data.Corpus | None] = {}  # by the `id` of a job inside `sharing_corpus`
+
+
+@contextmanager
+def sharing_corpus(job: Job) -> Iterator[None]:
+    """Inside, the corpus of `job` is loaded once for all simulated workers, unless it is iterable and so has state."""
+    _shared[id(job)] = None
+    try:
+        yield
+    finally:
+        _shared.pop(id(job), None)
+
+
 def load_corpus(job: Job) -> data.Corpus:
     """The dataset of `job`.
 
     Raises:
         UserError: the corpus cannot be loaded or has no samples.
     """
+    if (corpus := _shared.get(id(job))) is not None:
+        return corpus
     settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
     with explained(job.data.source, key="data.source"):
         corpus = tasks.corpus_of(job) or data.load(**settings, base=job.base)
     if len(corpus.train) == 0:
         raise UserError("no training samples", key="data", hint="give more data or a shorter data.sequence")
+    if id(job) in _shared and not any(getattr(part, "in_order", False) for part in (corpus.train, corpus.held_out)):
+        _shared[id(job)] = corpus
     return corpus
 
 

@@ -284,6 +284,16 @@ class Plan:
     def peers(self) -> tuple[str, ...]:
         return tuple(sorted(self._route_by_device))
 
+    @cached_property
+    def shares(self) -> Mapping[str, int]:
+        """Route name → its samples in a step."""
+        return {route.name: route.share for route in self.routes}
+
+    @cached_property
+    def idle(self) -> tuple[str, ...]:
+        """The peers that get no samples."""
+        return tuple(peer for peer in self.peers if not self.route_of(peer).share)
+
     def with_memory_settings(self, micro: int = 0, like: Segment | None = None) -> Plan:
         """A data-parallel plan with this micro-batch size, and checkpointing and offloading as in `like` (default:
         none). Each member of an elastic run may choose these for itself. A pipeline's plan is returned unchanged."""

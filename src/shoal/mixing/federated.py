@@ -99,7 +99,8 @@ class Federated(Base):
 
     def choose_clients(self, number: int) -> Sequence[Peer]:
         """The members that train in round `number`, sorted. All members must choose alike."""
-        able = [peer for peer in self.peers if peer not in self.context.idle]
+        idle = set(self.context.idle)
+        able = [peer for peer in self.peers if peer not in idle] if idle else self.peers
         if self.options.clients is None:
             return able
         order = torch.randperm(len(able), generator=self.world.rng("clients", number))

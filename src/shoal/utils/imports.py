@@ -144,12 +144,13 @@ def _import(module_name: str, base: Path | None) -> ModuleType:
     """Import with the job's folder first on the path; it stays last on the path, for the module's own later imports."""
     if base is None:
         return importlib.import_module(module_name)
-    importlib.invalidate_caches()  # the file may be newer than the cached folder listing
     folder = str(base.resolve())
     if folder not in sys.path:
         sys.path.append(folder)
     top = module_name.partition(".")[0]
     known, own = sys.modules.get(top), _file(top, base)
+    if own is not None or module_name not in sys.modules:
+        importlib.invalidate_caches()  # the file may be newer than the cached folder listing
     if known is not None and own is not None and getattr(known, "__file__", None) != str(own):
         return _import_file(_file(module_name, base) or own)
     sys.path.insert(0, folder)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -20,6 +21,8 @@ from runtime.worker.test_elastic_run import RUN, STEPS, crowd, train
 from runtime.worker.test_export import loss_of
 from runtime.worker.test_initial import SMALL, rounded, trained
 from runtime.worlds.clusters import flat
+from shoal.core import loading
+from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Payload, Peer, Tag
 from shoal.errors import UserError
@@ -236,6 +239,20 @@ def test_a_joiner_with_other_rounding_is_not_sent_the_untrained_tensors_of_a_mem
     assert len(trained(make_job(*SMALL, federated()), 2, rounded, first=1)) == 2
     kinds = {tag.kind for _, _, tag, _ in wire.sent}
     assert "state" in kinds and VALUES not in kinds
+
+
+@pytest.mark.system
+def test_simulated_clients_share_the_corpus_and_the_digest_of_the_plan(make_job: MakeJob) -> None:
+    job = make_job(*RUN, "run.steps=4", federated("clients=2"))
+    plan = planning.plan(job, crowd(6))
+    with (
+        patch.object(loading.data, "load", wraps=loading.data.load) as loads,
+        patch.object(Plan, "to_json", autospec=True, side_effect=Plan.to_json) as serialisations,
+    ):
+        rehearse(job, crowd(6), plan).or_raise()
+        assert (loads.call_count, serialisations.call_count) == (1, 1)
+        loading.load_corpus(job)
+        assert loads.call_count == 2  # the files may have changed since
 
 
 def test_a_member_that_returns_under_another_name_or_in_another_folder_keeps_its_spent_budget(

@@ -102,7 +102,7 @@ class Shares:
 
     def __init__(self, world: World, shares: Mapping[Peer, int], every: int) -> None:
         self._world, self._every = world, every
-        self.now = dict(shares)
+        self.now = shares
         self._workers = [peer for peer in world.peers if shares.get(peer)] if every else []
         self._controller = BatchController([shares[peer] for peer in self._workers]) if every else None
         self._seconds: list[float] = []
@@ -139,4 +139,4 @@ class Shares:
     def _take(self, shares: Tensor) -> None:
         assert self._controller is not None
         self._controller.shares = shares.tolist()
-        self.now |= dict(zip(self._workers, self._controller.shares, strict=True))
+        self.now = {**self.now, **dict(zip(self._workers, self._controller.shares, strict=True))}

@@ -51,7 +51,7 @@ class Trainer:
         self._world, self._plan, self.pipeline = world, plan, pipeline
         self._blocks = {block.key: block for block in blocks}
         self._mixing, self._gate, self._rate = mixing, gate, rate
-        shares = {route.name: route.share for route in plan.routes}
+        shares = plan.shares
         self._shares = Shares(world, shares, pipeline.job.batch.adapt_every)
         self._computed, self._seconds = 0, 0.0
         self.drawn = Drawn(leases=Leases(), since=0, shares=((0, shares),))

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 from shoal.cluster import Cluster
+from shoal.core.loading import sharing_corpus
 from shoal.core.plan import Plan
 from shoal.core.streaming import offloading_devices
 from shoal.core.world import World
 from shoal.errors import ShoalError
 from shoal.job import Job
+from shoal.mixing.federated import Options as FederatedOptions
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part
@@ -101,7 +104,10 @@ def rehearse(
     error: Exception | KeyboardInterrupt | None = None
     try:
         begin = [peer for peer in plan.peers if peer not in _later(faults)]
-        outcomes = {peer: found for peer, found in simulation.run(program, peers=begin).items() if found is not None}
+        federated = isinstance(job.options.get("mixing"), FederatedOptions)
+        with sharing_corpus(job) if federated else nullcontext():  # its clients may be a thousand
+            results = simulation.run(program, peers=begin)
+        outcomes = {peer: found for peer, found in results.items() if found is not None}
         if not outcomes:
             raise ShoalError(f"nobody is left: the last worker was lost at {simulation.now:g} s")
     except (Exception, KeyboardInterrupt) as caught:

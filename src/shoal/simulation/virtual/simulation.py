@@ -57,6 +57,8 @@ from shoal.utils.trace import SPAN_LIMIT, Event, Trace
 
 T = TypeVar("T")
 Program = Callable[[World], Coroutine[Any, Any, T]]
+CROWD = 100
+"""From this many workers on, garbage is collected less often."""
 
 
 class Simulation:
@@ -127,8 +129,8 @@ class Simulation:
         """
         threads, thresholds = torch.get_num_threads(), gc.get_threshold()
         torch.set_num_threads(self.settings.threads)
-        if not self.numeric:
-            # With a thousand workers, garbage collection takes longer than the simulation itself, and without tensors
+        if not self.numeric or len(self.cluster.peers) >= CROWD:
+            # With a thousand workers, garbage collection takes longer than the simulation itself. Without tensors
             # there is little to collect.
             gc.set_threshold(20_000, 10, 1_000)
         loop = VirtualLoop(tie_seed=derive(self.network_seed, "ties"))
