@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache, partial
 
 from shoal.analysis.predict.buckets._groups import Groups
 from shoal.analysis.predict.buckets._sums import Sums
 from shoal.analysis.predict.formula import REDUCES
 from shoal.analysis.predict.step import has_formula, step_time
 from shoal.cluster import Cluster
-from shoal.core.plan import Plan
+from shoal.core.plan import BlockSpec, Plan
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.tables import USUAL_BUCKET as USUAL
@@ -38,10 +39,11 @@ def find(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total,
         sums = Sums(job, cluster, plan, groups)
         sizes = [sums.searched(EVEN), *sorted(EVEN, key=sums.estimated)[:FEW], USUAL]
     cost, unfit = dict[int, float](), UserError("there is nothing to train")
+    rehearsed = cache(partial(_rehearsed, job, cluster, plan, groups))  # several sizes may give the same buckets
     for k, size in enumerate(sizes):
         progress(k, len(sizes), "simulating bucket sizes")
         try:
-            cost[k] = _rehearsed(job, cluster, plan, groups, size)
+            cost[k] = rehearsed(groups.blocks(size))
         except UserError as error:  # some algorithms need a minimum number of buckets
             unfit = error
     if not cost:
@@ -54,8 +56,7 @@ def with_bucket(job: Job, bucket: Bucket) -> Job:
     return job.model_copy(update={"mixing": job.mixing.model_copy(update={"bucket": bucket})})
 
 
-def _rehearsed(job: Job, cluster: Cluster, plan: Plan, groups: Groups, bucket: Bucket) -> float:
+def _rehearsed(job: Job, cluster: Cluster, plan: Plan, groups: Groups, blocks: tuple[BlockSpec, ...]) -> float:
     """The simulated step time, plus message handling."""
-    blocks = groups.blocks(bucket)
     plan = planning.with_blocks(job, cluster, plan, blocks)
     return step_time(job, cluster, plan, "rehearsal").step_s + groups.handling(blocks)
