@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
+from typing import Any
 
 from shoal.data import formats
 from shoal.data.accounting import Accounting
@@ -114,7 +115,8 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
     if not patterns:
         raise UserError("no files are named", key=key, hint='write e.g. files = ["texts/**/*.txt"]')
     found: dict[str, str] = {}
-    place, left_behind = lru_cache(os.path.realpath), lru_cache(_is_in_run)  # computed per folder, not per file
+    place: Callable[..., Any] = lru_cache(os.path.realpath)  # both are computed per folder, not per file
+    left_behind = lru_cache(_is_in_run)
     for pattern in patterns:
         wanted = _literal(os.path.expanduser(pattern), base)
         if os.path.isdir(os.path.join(base, os.path.expanduser(pattern))):
