@@ -2,6 +2,7 @@
 
     python benchmarks/dropin_lora.py
     python benchmarks/dropin_lora.py --steps 2 --rows ddp gossip
+    python benchmarks/dropin_lora.py --steps 6 --rows diloco --period 4     # before, at and after an outer step
 
 Each row starts two fresh single-threaded processes, which train SmolLM2-135M in float32 with adapters of rank 8, and
 save a checkpoint every two steps. Memory is the larger of their peak resident sizes. A checkpoint is its whole folder,
@@ -32,8 +33,9 @@ WORKERS, LENGTH = 2, 32
 ROWS = ("ddp", "all-reduce", "gossip", "diloco")
 
 
-def train(rank: int, row: str, steps: int, folder: str, environment: dict[str, str]) -> int:
+def train(rank: int, row: str, asked: argparse.Namespace, folder: str, environment: dict[str, str]) -> int:
     """Returns the peak resident size in bytes."""
+    steps, algorithm = asked.steps, {"period": asked.period} if row == "diloco" else {}
     torch.set_num_threads(1)
     os.environ.update(environment, RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(WORKERS), OMP_NUM_THREADS="1")
     transformers.logging.set_verbosity_error()
@@ -44,7 +46,7 @@ def train(rank: int, row: str, steps: int, folder: str, environment: dict[str, s
         folder, per_device_train_batch_size=1, max_steps=steps, max_length=LENGTH, save_steps=2, use_cpu=True,
         bf16=False, gradient_checkpointing=False, logging_strategy="no", report_to=[], disable_tqdm=True,
     )  # fmt: skip
-    kind: Any = SFTTrainer if row == "ddp" else decentralized(SFTTrainer, mixing=row)
+    kind: Any = SFTTrainer if row == "ddp" else decentralized(SFTTrainer, mixing=row, options=algorithm)
     trainer = kind(
         model=transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32),
         args=options,
@@ -58,33 +60,32 @@ def train(rank: int, row: str, steps: int, folder: str, environment: dict[str, s
     return 1024 * int(status["VmHWM"].split()[0])
 
 
-def measure(row: str, steps: int) -> tuple[int, int, int]:
-    """Bytes of peak memory, of the first checkpoint, and of the adapter in it."""
+def measure(row: str, asked: argparse.Namespace) -> tuple[int, dict[int, int], int]:
+    """Bytes of peak memory, of the checkpoint of each step, and of an adapter."""
     context = multiprocessing.get_context("fork")  # this process has only imported libraries
     with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(WORKERS, context) as pool:
         pool.submit(int).result()  # fork before the store starts a thread
         with keep_store() as where:
-            runs = [pool.submit(train, rank, row, steps, folder, where.environment()) for rank in range(WORKERS)]
+            runs = [pool.submit(train, rank, row, asked, folder, where.environment()) for rank in range(WORKERS)]
             peak = max(run.result(timeout=900) for run in runs)
-        sizes = {file.name: file.stat().st_size for file in Path(folder, "checkpoint-2").iterdir()}
-    return peak, sum(sizes.values()), sizes["adapter_model.safetensors"]
+        folders = {step: Path(folder, f"checkpoint-{step}") for step in range(2, asked.steps + 1, 2)}
+        sizes = {step: sum(file.stat().st_size for file in each.iterdir()) for step, each in folders.items()}
+        return peak, sizes, (folders[2] / "adapter_model.safetensors").stat().st_size
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=4, help="at least 2")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="the first is the baseline")
+    parser.add_argument("--period", type=int, default=100, help="DiLoCo's steps between outer steps")
     asked = parser.parse_args()
     baseline = None
     for row in asked.rows:
-        peak, checkpoint, adapter = measure(row, asked.steps)
-        baseline = baseline or (peak, checkpoint)
-        print(
-            f"{row:10} peak {peak / 1e6:5.0f} MB, {peak / baseline[0]:.3f} x {asked.rows[0]}; checkpoint "
-            f"{checkpoint / 1e6:5.1f} MB, {checkpoint / adapter:.1f} x the adapter, "
-            f"{(checkpoint - baseline[1]) / adapter:+.1f} x beyond that of {asked.rows[0]}",
-            flush=True,
-        )
+        peak, checkpoints, adapter = measure(row, asked)
+        baseline = baseline or peak
+        print(f"{row:10} peak {peak / 1e6:5.0f} MB, {peak / baseline:.3f} x {asked.rows[0]}")
+        for step, size in checkpoints.items():
+            print(f"  checkpoint of step {step}: {size / 1e6:5.1f} MB, {size / adapter:.2f} x the adapter", flush=True)
 
 
 if __name__ == "__main__":

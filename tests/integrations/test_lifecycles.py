@@ -31,15 +31,26 @@ def quietly(rank: int, framework: str, *args: Any) -> Record:
 
 
 def as_released(folder: Path) -> None:
-    """Rewrite the per-process files as earlier releases wrote them: fewer keys, and rank 0's optimizer included."""
-    for file in folder.rglob("*shoal-rank-*.pt"):
+    """Rewrite the per-process files as earlier releases wrote them: fewer keys, all tensors, and rank 0's optimizer."""
+    for file in sorted(folder.rglob("*shoal-rank-*.pt")):
         found = torch.load(file, weights_only=True)
         if not found["optimizers"]:
             (shared,) = list(file.parent.glob("optimizer.*")) or [file.with_name(file.name.partition(".shoal")[0])]
             state = torch.load(shared, weights_only=True)
             found["optimizers"] = state.get("optimizer_states", [state])
         training = {key: found["training"][key] for key in ("peers", "mixing", "steps", "memory")}
-        torch.save({"model": found["model"], "optimizers": found["optimizers"], "training": training}, file)
+        released = {"model": found["model"], "optimizers": found["optimizers"], "training": training}
+        first = torch.load(file.with_name(file.name.replace("rank-1", "rank-0")), weights_only=True)
+        torch.save(_filled(released, first), file)
+
+
+def _filled(value: Any, first: Any) -> Any:
+    """`value` with the first process's tensors, or else zeros, in the place of omitted ones."""
+    if isinstance(value, dict):
+        return {key: _filled(each, first[key]) for key, each in value.items()}
+    if isinstance(value, torch.Tensor) and value.is_meta:
+        return torch.zeros_like(first, device="cpu") if first.is_meta else first
+    return value
 
 
 @pytest.mark.parametrize("mixing", MIXINGS)
@@ -62,15 +73,15 @@ def test_train_evaluate_keep_the_best_resume_and_save(
         assert_close(record.at_end, last)
         assert_close(record.saved, last)
 
-    if mixing == "diloco":
-        as_released(tmp_path)
     checkpoint = whole[0].best_path.replace(f"checkpoint-{BEST}", f"checkpoint-{EVERY}")
-    for before, after in zip(
-        whole, run(loops, 2, quietly, framework, str(tmp_path), settings, checkpoint), strict=True
-    ):
-        assert list(after.local) == list(range(EVERY + 1, STEPS + 1))
-        assert_close(after.local[STEPS], before.local[STEPS], atol=0)
-        assert_close(after.saved, before.saved, atol=0)
+    for released in (False, True) if mixing == "diloco" else (False,):
+        if released:
+            as_released(tmp_path)
+        resumed = run(loops, 2, quietly, framework, str(tmp_path), settings, checkpoint)
+        for before, after in zip(whole, resumed, strict=True):
+            assert list(after.local) == list(range(EVERY + 1, STEPS + 1))
+            assert_close(after.local[STEPS], before.local[STEPS], atol=0)
+            assert_close(after.saved, before.saved, atol=0)
 
     if mixing == "all-reduce":
         ddp, _ = run(loops, 2, quietly, framework, str(tmp_path / "ddp"), None, None)

@@ -42,16 +42,20 @@ def _multipliers(device: torch.device) -> Tensor:
 
 def differing(background: Background, tensors: Mapping[str, Tensor]) -> set[str]:
     """The names whose tensors are not bit-identical in all processes. Collective."""
-    world = background.world
-    if len(world.peers) == 1:
+    if len(background.world.peers) == 1:
         return set()
+    return differing_values(background, {name: digest(tensor) for name, tensor in tensors.items()})
 
-    def decide(reports: Sequence[Mapping[str, int]]) -> dict[str, list[str]]:
+
+def differing_values(background: Background, values: Mapping[str, int | str]) -> set[str]:
+    """The names that some process lacks, or has another value for. Collective."""
+    world = background.world
+
+    def decide(reports: Sequence[Mapping[str, int | str]]) -> dict[str, list[str]]:
         names = {name for report in reports for name in report}
         return {"names": [name for name in names if len({report.get(name) for report in reports}) > 1]}
 
-    mine = {name: digest(tensor) for name, tensor in tensors.items()}
-    return set(background.call(decide_at_leader(world, world.peers, Tag("digests"), mine, decide))["names"])
+    return set(background.call(decide_at_leader(world, world.peers, Tag("digests"), {**values}, decide))["names"])
 
 
 def anywhere(background: Background, here: bool) -> bool:

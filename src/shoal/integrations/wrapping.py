@@ -1,8 +1,9 @@
 """Shared by the integrations: validation, metrics, per-process checkpoints and shutdown.
 
 The framework's checkpoint holds the mean model. If replicas differ (gossip), each process writes a file next to it with
-its optimizer states, its step counts, and the tensors in which it may differ from the mean. Under all-reduce an empty
-file records that gradients went through torch.distributed, which rounds sums differently from the ring.
+its optimizer states, its step counts, and the tensors in which it may differ from the mean, less the redundant ones
+(`shoal.dropin.packing`). Under all-reduce an empty file records that gradients went through torch.distributed, which
+rounds sums differently from the ring.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 
 import torch
 
-from shoal.dropin import DecentralizedDataParallel
+from shoal.dropin import DecentralizedDataParallel, packing
 from shoal.dropin.ddp_interface import split_keywords
 from shoal.dropin.places import is_rank_zero
 from shoal.dropin.wrapper import replica_of
@@ -70,6 +71,8 @@ def end(wrapped: DecentralizedDataParallel) -> None:
 def save(checkpoint: str, wrapped: DecentralizedDataParallel | None, *, scaler: Any = None) -> None:
     """Write this process's file atomically, if it needs one, and delete stale files so that they are not resumed from.
 
+    Collective if `own_checkpoint` is true.
+
     Args:
         checkpoint: the path prefix of the files.
         wrapped: its model holds the mean that the framework has saved; None if the checkpoint cannot be resumed.
@@ -87,11 +90,12 @@ def save(checkpoint: str, wrapped: DecentralizedDataParallel | None, *, scaler: 
     in_framework = is_rank_zero()  # the framework has saved that process's optimizers
     parts = {
         "optimizers": [] if in_framework else [optimizer.state_dict() for optimizer in replica.optimizers],
-        "training": wrapped.training_state(),
         "scaler": {} if scaler is None else scaler.state_dict(),
     }
+    training = wrapped.training_state()
     with replica.own_state() as model, writing(path, durable=True) as aside:
-        torch.save({"model": model, **parts}, aside)
+        shared = packing.pack(replica.background, {"model": model, "memory": training["memory"]})
+        torch.save({"model": model, "training": training, "shared": shared, **parts}, aside)
 
 
 def forget(checkpoint: str, *, but: Collection[Path] = ()) -> None:
@@ -110,6 +114,8 @@ def resume(checkpoint: str, wrapped: DecentralizedDataParallel, *, step: int, sc
         wrapped.load_training_state({**state, "direct": replica.everywhere(_direct(checkpoint).is_file())})
         return
     found: dict[str, Any] = torch.load(path, weights_only=True, map_location="cpu")
+    packed = {"model": found["model"], "memory": found["training"]["memory"]}
+    packing.unpack(replica.background, packed, found.get("shared", ()), steps=found["training"]["steps"])
     wrapped.load_state_dict(found["model"], strict=False)  # the rest came from the framework's checkpoint
     for optimizer, state in zip(replica.optimizers, found["optimizers"], strict=bool(found["optimizers"])):
         optimizer.load_state_dict(state)
