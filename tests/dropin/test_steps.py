@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import warnings
 from collections import OrderedDict
 from typing import Any
 
@@ -85,17 +86,44 @@ def test_wrapped_optimizers_step_once(loops: Loops, mixing: str) -> None:
             assert_close(wrapped, expected)
 
 
-def bypassed(rank: int) -> list[str]:
+def bypassed(rank: int, how: str) -> tuple[list[int], list[str]]:
+    """The number of warnings after each of four iterations, and the warnings."""
     model = oracles.model()
-    given, used = (torch.optim.SGD(model.parameters(), lr=0.1) for _ in range(2))
-    with oracles.recorded_warnings() as warned, wrap(model, given, "gossip") as ddp:
-        oracles.steps(ddp, used, rank, range(4))
-    return warned
+    given, other = (torch.optim.SGD(model.parameters(), lr=0.1) for _ in range(2))
+    unrelated = torch.optim.SGD(oracles.model().parameters(), lr=0.1)
+    counts = []
+    with warnings.catch_warnings(record=True) as warned, wrap(model, given, "gossip") as ddp:
+        warnings.simplefilter("always")
+        for t in range(4):
+            if how != "accumulating":
+                model.zero_grad(set_to_none=how != "by hand, zeroed in place")
+            oracles.loss(ddp, rank, t).backward()
+            unrelated.step()
+            if how == "another" or (how == "replaced" and t >= 2):
+                other.step()
+            elif how == "replaced" or (how == "sharpness-aware" and t % 2):
+                given.step()
+            else:  # while gradients accumulate, this stands for a layer that renormalises its weights
+                for p in model.parameters():
+                    p.data.sub_(0.1 * p.grad)
+            counts.append(len(warned))
+    return counts, [str(warning.message) for warning in warned]
 
 
-def test_steps_that_cannot_be_noticed_are_reported_at_once(loops: Loops) -> None:
-    for warned in run(loops, 2, bypassed):
-        assert len(warned) == 1 and "SGD.step() has not been called" in warned[0]
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [
+        ("another", [1, 1, 1, 1]),
+        ("replaced", [0, 0, 1, 1]),
+        ("by hand", [0, 0, 1, 1]),
+        ("by hand, zeroed in place", [0, 0, 1, 1]),
+        ("sharpness-aware", [0, 0, 0, 0]),
+        ("accumulating", [0, 0, 0, 0]),
+    ],
+)
+def test_steps_that_cannot_be_noticed_are_reported_at_once(loops: Loops, how: str, expected: list[int]) -> None:
+    for counts, warned in run(loops, 2, bypassed, how):
+        assert counts == expected and all("SGD.step() has not been called" in text for text in warned)
 
 
 def sharded_state(rank: int) -> tuple[str, Values, Values]:

@@ -35,10 +35,11 @@ from shoal.core.state.lending import gather, lent, scatter
 from shoal.dropin.background import Background
 from shoal.dropin.direct import DirectSum
 from shoal.dropin.island import Island
+from shoal.dropin.missed_steps import MissedSteps
 from shoal.dropin.optimizers import parameters_of
 from shoal.dropin.rounds import Parked, Rounds, Until
 from shoal.dropin.steps import Steps
-from shoal.dropin.writes import MissedSteps, Writes
+from shoal.dropin.writes import Writes
 from shoal.errors import UserError
 from shoal.mixing import Mixing
 from shoal.mixing._protocol import LocalStep
@@ -92,7 +93,7 @@ class Stepping:
         self._unsent = False  # the last step's updates are still parked
         self._sent_by_pass = False  # a forward or backward pass has released them
         self._stale: set[Block] = set()  # buckets that were written after their release
-        self._missed = MissedSteps(type(optimizer).__name__)
+        self._missed = MissedSteps(optimizer, lambda p: id(p) in self._ids)
         self._hooks: list[RemovableHandle] = []
         self._hook(self.blocks)
         self.steps = Steps.of(optimizer)
@@ -142,6 +143,7 @@ class Stepping:
         for hook in self._hooks:
             hook.remove()
         self._hooks.clear()
+        self._missed.close()
         for p in self._parameters:
             lent.pop(p, None)
         self._parameters = []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -10,7 +9,6 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.state import Block
-from shoal.dropin.digests import digest
 from shoal.errors import UserError
 from shoal.utils.tensors import held, is_shard
 from shoal.utils.torch_private import tensor_version
@@ -66,32 +64,3 @@ def _move_back(watched: _Watched) -> None:
         )
     memory.data.copy_(p)  # no new version: the values are those that a backward pass in progress has saved
     p.data = memory
-
-
-class MissedSteps:
-    """Warns once if parameters keep changing between backward passes although no step has been noticed.
-
-    One change is tolerated, because sharpness-aware minimisation makes one before each step.
-    """
-
-    def __init__(self, optimizer_name: str) -> None:
-        self._optimizer_name = optimizer_name
-        self._digests: dict[int, list[int]] = {}
-        self._active = True
-
-    def step(self) -> None:
-        self._active = False
-
-    def gradient(self, p: Tensor) -> None:
-        if not self._active:
-            return
-        seen, now = self._digests.setdefault(id(p), []), digest(p)
-        if now not in seen:
-            seen.append(now)
-        if len(seen) > 2:
-            self._active = False
-            warnings.warn(
-                f"the parameters are being trained, but {self._optimizer_name}.step() has not been called, so the "
-                "processes never average them: give the wrapper the optimizer that the loop steps",
-                stacklevel=1,
-            )
