@@ -17,7 +17,8 @@ from dropin import oracles, runners
 from dropin.loops import Loops
 from dropin.oracles import Values, assert_close, run, values, wrap
 from dropin.user_loops import LOOPS
-from shoal.errors import ShoalError
+from shoal.dropin.wrapper import replica_of
+from shoal.errors import Late, ShoalError
 
 
 def test_every_loop_is_one_process_on_the_joined_batch(loops: Loops) -> None:
@@ -114,3 +115,24 @@ def failing(rank: int, how: str) -> str:
 def test_a_failure_is_named(loops: Loops, how: str, words: str) -> None:
     for message in loops.run(3, failing, how)[:2]:
         assert words in message
+
+
+def abandoned(rank: int) -> bool | None:
+    """Whether the all-reduce has ended when its failure is raised. The other processes never take part."""
+    model = oracles.model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    ended = None
+    with contextlib.suppress(ShoalError), wrap(model, optimizer, "all-reduce", wait_deadline=2.0 + 9 * rank) as ddp:
+        direct = replica_of(ddp).steppings[0].direct
+        assert direct is not None
+        if rank:
+            ddp.mean_model()  # which waits until the first process has left
+        with pytest.raises(Late):
+            oracles.loss(ddp, rank, 0, n=3).backward()
+        ended = direct._completes(0)
+    return ended
+
+
+def test_a_failed_all_reduce_is_aborted_before_the_wrapper_is_closed(loops: Loops) -> None:
+    """NCCL's kernel would go on spinning, and block an error handler that synchronises the GPU."""
+    assert run(loops, 3, abandoned) == [True, None, None]

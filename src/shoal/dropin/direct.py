@@ -127,7 +127,11 @@ class DirectSum:
         world = self._background.world
         count = len(world.peers)
         for number, block in enumerate(self._order):
-            self._wait(number)
+            try:
+                self._wait(number)
+            except ShoalError:
+                self._abort()  # NCCL's kernel would spin on, and block an error handler that synchronises the GPU
+                raise
             if float(self._wires[block][-1]) != count * (self._step % STAMPS):
                 problem = f"the gradients of step {self._step} were added to those of another step"
                 raise UserError(problem, hint="all processes must call backward() and step() equally often")
@@ -146,10 +150,14 @@ class DirectSum:
                 pass
 
     def close(self) -> None:
+        self._abort()
+        self._groups, self._works, self._ready = [], [], set()
+
+    def _abort(self) -> None:
+        """End the pending operations, if any; the group is unusable afterwards."""
         if not all(work.is_completed() for work in self._works):
             engines.abandon(self._groups)
             engines.keep(self._groups)
-        self._groups, self._works, self._ready = [], [], set()
 
     def _wait(self, number: int) -> None:
         world, settings = self._background.world, self._settings
