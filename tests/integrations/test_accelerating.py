@@ -98,6 +98,31 @@ def two_models(rank: int, folder: str, mixing: str | None, shared: bool) -> tupl
         hf_loops.forget()
 
 
+def saved_in_between(rank: int, folder: str) -> list[Values]:
+    """The replica after a step, and the model after ``save_state`` without and with ``wait_for_everyone`` before it."""
+    try:
+        accelerator, plain = accelerate.Accelerator(cpu=True), oracles.model()
+        model, optimizer = prepared(accelerator, "gossip", plain, torch.optim.SGD(plain.parameters(), lr=0.1))
+        oracles.steps(model, optimizer, rank, range(2))
+        seen = [values(plain)]
+        for _ in range(2):
+            accelerator.save_state(folder)
+            seen.append(values(plain))
+            accelerator.wait_for_everyone()
+        model.close()
+        return seen
+    finally:
+        hf_loops.forget()
+
+
+def test_save_state_leaves_the_model_holding_what_it_held(loops: Loops, tmp_path: Path) -> None:
+    found = run(loops, 2, saved_in_between, str(tmp_path))
+    assert distance(found[0][0], found[1][0]) > 1e-4
+    for replica, after_saving, after_waiting in found:
+        assert_close(after_saving, replica, atol=0)
+        assert_close(after_waiting, mean_of([seen[0] for seen in found]))
+
+
 def gossip_by_hand(rank: int) -> Values:
     model = oracles.model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)

@@ -107,8 +107,10 @@ class _Adapter:
         with ExitStack() as stack:
             for wrapped in self._synchronous():
                 if wrapped.own_checkpoint:
-                    replica_of(wrapped).release_mean()  # which only some processes may still hold
-                    stack.enter_context(wrapped.averaged())
+                    replica = replica_of(wrapped)
+                    if not replica.holds_mean:  # otherwise it stays, as wait_for_everyone has promised
+                        stack.callback(replica.release_mean)
+                    replica.hold_mean()  # in any case, since only some processes may still hold it
             folder = original(*args, **kwargs)
             for n, wrapped in enumerate(self._synchronous()):
                 wrapping.save(_prefix(folder, n), wrapped, scaler=self._accelerator.scaler)
