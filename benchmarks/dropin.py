@@ -2,8 +2,8 @@
 
     python benchmarks/dropin.py
     python benchmarks/dropin.py --workers 4        # four workers share two cores; adds one topology
-    python benchmarks/dropin.py --workers 4 --only "all-reduce, auto"        # the default route; under a minute
-    python benchmarks/dropin.py --cpu-time --pairs 10                        # for tuning on a busy machine
+    python benchmarks/dropin.py --workers 4 --only "all-reduce, auto" --pairs 60     # the default route; a minute
+    python benchmarks/dropin.py --cpu-time --pairs 10                                # for tuning on a busy machine
 
 Every row uses fresh single-threaded processes. Two contenders each wrap a copy of one model and alternate in turns of
 six steps, swapping their order every time. The first step of a turn is not counted, because its messages had the other
