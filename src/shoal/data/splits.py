@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import Any
 
 from shoal.data import formats
 from shoal.data.accounting import Accounting
@@ -93,7 +92,7 @@ def find_splits(
     splits = {path: _split_of(path.relative_to(root)) for path in readable}
     if "train" not in splits.values() or (not records and None in splits.values()):
         return Splits(train=train, validation=held)
-    named = {Path(_resolved(str(base / os.path.expanduser(pattern)), os.path.realpath)) for pattern in files}
+    named = {Path(_resolved(str(base / os.path.expanduser(pattern)))) for pattern in files}
     others = {path: split for path, split in splits.items() if split in ("validation", "test") and path not in named}
     if held_out and not held:
         held = [path for path, split in others.items() if split == "validation"]
@@ -115,8 +114,7 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
     if not patterns:
         raise UserError("no files are named", key=key, hint='write e.g. files = ["texts/**/*.txt"]')
     found: dict[str, str] = {}
-    place: Callable[..., Any] = lru_cache(os.path.realpath)  # both are computed per folder, not per file
-    left_behind = lru_cache(_is_in_run)
+    place, left_behind = lru_cache(_real), lru_cache(_is_in_run)  # computed per folder, not per file
     for pattern in patterns:
         wanted = _literal(os.path.expanduser(pattern), base)
         if os.path.isdir(os.path.join(base, os.path.expanduser(pattern))):
@@ -134,7 +132,11 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
     return [Path(path) for path in found.values()]
 
 
-def _resolved(path: str, real_folder: Callable[[str], str]) -> str:
+def _real(path: str) -> str:
+    return os.path.realpath(path)
+
+
+def _resolved(path: str, real_folder: Callable[[str], str] = _real) -> str:
     """`path` without links. A link to a file without an extension stays, because only its name tells the format and
     the split: the caches of the Hugging Face Hub and of DVC name files by their hashes."""
     if os.path.islink(path) and os.path.splitext(target := os.path.realpath(path))[1]:
