@@ -20,6 +20,7 @@ def test_a_digest_depends_on_every_bit_and_its_position() -> None:
     odd = torch.arange(11, dtype=torch.uint8)
     assert digest(odd[1:]) == digest(odd[1:].clone()) != digest(odd[:-1])
     assert digest(mask[:12].view(3, 4).T) == digest(mask[:12].view(3, 4).T.contiguous())
+    assert digest(mask[:5].view(1, 5)[:, 3]) == digest(torch.ones(1))
 
 
 def frozen(rank: int, same: bool) -> tuple[float, float, bool, float]:

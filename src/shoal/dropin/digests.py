@@ -12,7 +12,7 @@ from torch import Tensor
 from shoal.core.decisions import decide_at_leader
 from shoal.core.world import Tag
 from shoal.dropin.background import Background
-from shoal.utils.tensors import pieces, plain
+from shoal.utils.tensors import byte_view, pieces, plain
 
 CHUNK_WORDS = 1 << 17
 _CARRY = 0x2545F4914F6CDD1D  # odd, so that no bit of an earlier chunk is lost
@@ -24,7 +24,7 @@ def digest(tensor: Tensor) -> int:
     for piece in pieces(tensor):
         if not piece.numel():
             continue
-        raw = plain(piece).contiguous().view(-1).view(torch.uint8)
+        raw = byte_view(plain(piece).contiguous())
         for chunk in raw.split(4 * CHUNK_WORDS):
             aligned = chunk.clone() if chunk.storage_offset() % 4 else chunk
             words = torch.cat([aligned, chunk.new_zeros(-len(chunk) % 4)]) if len(chunk) % 4 else aligned

@@ -23,6 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
 from shoal.core.world import Payload, Tag
+from shoal.utils.tensors import byte_view
 
 if sys.byteorder != "little":
     raise ImportError("Shoal's frames carry tensors in little-endian byte order; this machine is big-endian")
@@ -137,7 +138,7 @@ def flat_bytes(tensor: Tensor) -> Tensor:
         raise TypeError(f"cannot send a {tensor.layout} tensor of {tensor.dtype} on {tensor.device}")
     if tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous() or tensor.requires_grad:  # each costs a call
         tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
-    return tensor.reshape(-1).view(torch.uint8)
+    return byte_view(tensor)
 
 
 def view(flat: Tensor) -> memoryview:

@@ -144,9 +144,17 @@ def write_real(tensor: Tensor, values: Tensor) -> None:
     tensor.copy_(torch.view_as_complex(values.contiguous()) if tensor.is_complex() else values)
 
 
+def byte_view(tensor: Tensor) -> Tensor:
+    """The memory of a contiguous tensor as a vector of bytes.
+
+    One element counts as contiguous whatever its stride, which ``reshape`` would keep and a view of bytes refuses.
+    """
+    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
 def to_bytes(tensor: Tensor) -> Tensor:
     """A copy of a dense tensor's values as a vector of bytes, whatever its dtype and memory format."""
-    return plain(tensor).contiguous().reshape(-1).view(torch.uint8).clone()
+    return byte_view(plain(tensor).contiguous()).clone()
 
 
 @torch.no_grad()

@@ -45,6 +45,20 @@ def test_crossing_sends_arrive_in_order(crowd: Crowd) -> None:
     nothing_is_left(endings)
 
 
+async def single_elements(world: World) -> list[float]:
+    """The gradient of a sum is expanded, and a column of one row is strided; both count as contiguous."""
+    tensors = torch.tensor(7.0).expand(1), torch.arange(5.0).view(1, 5)[:, 3]
+    other = "b" if world.me == "a" else "a"
+    await world.send(other, Tag("x"), Payload(tensors, 8))
+    return [float(tensor) for tensor in (await world.recv(Tag("x"), source=other)).body.tensors]
+
+
+@pytest.mark.parametrize("site", [GLOO, None])
+def test_a_single_element_may_have_any_stride(crowd: Crowd, site: Site | None) -> None:
+    endings = crowd.run(single_elements, ["a", "b"], site=site)
+    assert [ending.value for ending in endings.values()] == [[7.0, 3.0]] * 2, [e.trace for e in endings.values()]
+
+
 def test_the_check_finds_sends_that_would_deadlock() -> None:
     there, back = (Issued("send", pair, pair[0], torch.uint8, 4) for pair in (("a", "b"), ("b", "a")))
     assert check_across({"a": [there, back], "b": [there, back]}) == {"send": 8}

@@ -39,6 +39,7 @@ from shoal.transport.engines import (
     rooted,
 )
 from shoal.transport.lane import Job, Lane
+from shoal.utils.tensors import byte_view
 
 _STALL_SECONDS = 60.0
 """Time limit for each of Gloo's segments, which are at most a megabyte."""
@@ -305,13 +306,13 @@ class Engine:
         if call.operation == "send":
             group = self._group(self.peers)
             (other,) = (self.peers.index(peer) for peer in call.group if peer != self._me)
-            return (group.send if leads else group.recv)([_as_bytes(flat)], other, 0)
+            return (group.send if leads else group.recv)([byte_view(flat)], other, 0)
         group = self._group(call.group)
         if call.operation == "all-reduce":
             return group.allreduce([flat])
         options = rooted(call.operation, call.group.index(call.root))
         if call.operation == "broadcast":
-            return group.broadcast([_as_bytes(flat)], options)
+            return group.broadcast([byte_view(flat)], options)
         return group.reduce([flat if leads or self._nccl else flat.clone()], options)  # Gloo overwrites its inputs
 
     def _group(self, peers: tuple[Peer, ...], recurring: str = "") -> Group:
@@ -334,10 +335,6 @@ class Engine:
 
 def _shape(tensor: Tensor) -> tuple[str, int]:
     return str(tensor.dtype).removeprefix("torch."), tensor.numel()
-
-
-def _as_bytes(tensor: Tensor) -> Tensor:
-    return tensor.reshape(-1).view(torch.uint8)
 
 
 def _retrieve(future: asyncio.Future[Any]) -> None:
