@@ -1,16 +1,17 @@
 """Wall-clock time to one held-out loss: all weights of distilgpt2 on two distant machines, against other methods.
 
     pip install torchft 'opentelemetry-sdk==1.39.*'
-    python benchmarks/two_machines.py RECORDS.jsonl            # as root; about a quarter of an hour
-    python benchmarks/two_machines.py RECORDS.jsonl --tune     # also tries more settings of PowerSGD and DiLoCo
+    python benchmarks/two_machines.py RECORDS.jsonl     # as root; about twenty minutes
 
 RECORDS has a "question" and an "answer" in each line, as GSM8K does; they are trained on as plain text. Two unpaced
 workers with one thread each run in the lab, 100 Mbit/s and 20 ms apart. Every method gets the same batches, optimizer,
 learning rate and precision. The target is the loss of one machine after its last step.
 
-The clock runs from the start of the first step and includes evaluations; a time is interpolated between two of them.
-One machine and the DDP variants with exact sums share one loss curve, which Shoal on one worker supplies. Only a few
-steps of those are timed, and their time has no evaluations in it. For fp16 sums the shared curve is an assumption.
+The clock runs from the start of the first step and includes evaluations. A method is first evaluated after as many
+steps as one machine takes, and again after a third more; a time is interpolated between the two. Plain PyTorch and the
+DDP variants with exact sums share the loss curve of Shoal on one worker. Only their first steps are timed, and their
+time includes no evaluation. For fp16 sums the shared curve is an assumption. PowerSGD and DiLoCo run with several
+settings; a run is abandoned when it has taken longer than an earlier setting.
 """
 
 from __future__ import annotations
@@ -50,10 +51,10 @@ from shoal.simulation import lab as labs
 JOB = """
 model = {{ pretrained = "{model}" }}
 data = {{ source = "files", files = ["text.txt"], sequence = {sequence} }}
-batch = {{ size = {batch}, micro = 4 }}
+batch = {{ size = {batch}, micro = 8 }}
 optimizer = {{ lr = 2e-4, clip = 1.0 }}
 schedule = {{ name = "constant", warmup = 2 }}
-run = {{ steps = {steps}, eval_every = {every}, eval_batches = 4, threads = 1, precision = "{precision}" }}
+run = {{ steps = {steps}, eval_every = {steps}, eval_batches = 2, threads = 1, precision = "{precision}" }}
 """
 CLUSTER = """
 defaults.within_island = {{ latency = "20 ms", bandwidth = "100 Mbps" }}
@@ -61,11 +62,12 @@ device = [{{ name = "pc", count = 2, speed = "{flops:.0f} FLOP/s", memory = "8 G
 """
 AUTOMATIC = 'mixing.policy="fastest"'
 TIMED_STEPS = 2
-LONGER = 1.5
+LONGER = 4 / 3
 """An inexact method may take this many times the steps of one machine."""
-POWER_SGD_RANKS = (32, 4, 128)
-DILOCO = ((6, 1.0, 0.0), (6, 0.7, 0.9), (18, 1.0, 0.0), (3, 0.7, 0.9))
-"""Steps per round, and the outer learning rate and momentum. Without --tune, the first setting of each is used."""
+POWER_SGD = ((32, 0), (8, 0), (8, 2))
+"""The rank, and the uncompressed steps at the start. Error feedback is on if there are two, which it requires."""
+DILOCO = ((14, 1.0, 0.0), (13, 1.2, 0.0), (16, 1.0, 0.0), (7, 0.7, 0.9))
+"""Steps per round, and the outer learning rate and momentum. They suit the default number of steps."""
 
 Curve = list[tuple[int, float, float]]
 """Step, seconds and held-out loss of each evaluation."""
@@ -74,7 +76,7 @@ Curve = list[tuple[int, float, float]]
 # ------------------------------------------------------------------------------------------------ the other methods
 
 
-def peer(method: str, setting: Sequence[float], target: float) -> None:
+def peer(method: str, setting: Sequence[float], target: float, limit_s: float) -> None:
     """One rank of a plain PyTorch program. Rank 0 prints its step times and evaluations."""
     import transformers
 
@@ -92,16 +94,19 @@ def peer(method: str, setting: Sequence[float], target: float) -> None:
             return module(input_ids=inputs, labels=targets, shift_labels=targets).loss
 
     exact = method in ("alone", "ddp", "fp16")
-    every = int(setting[0]) if method == "diloco" else job.run.eval_every  # DiLoCo's replicas agree only after a round
+    last = math.ceil(LONGER * job.run.steps)
+    evaluated = [job.run.steps, last]
+    if method == "diloco":  # its replicas agree only after a round
+        evaluated = [step for step in range(job.run.steps, last + 1) if step % setting[0] == 0]
     with ExitStack() as stack:
         wrapped = _diloco(model, optimizer, setting, stack) if method == "diloco" else _ddp(model, method, setting)
         dist.barrier()
         began, ends, curve = time.monotonic(), [0.0], Curve()
-        for step in range(TIMED_STEPS + 1 if exact else math.ceil(LONGER * job.run.steps)):
+        for step in range(TIMED_STEPS + 1 if exact else max(evaluated, default=last)):
             samples = samples_of(corpus.train, job.run.seed, step, size=job.batch.size)[rank::ranks]
             _train_step(job, step, wrapped, optimizer, samples, lambda part: loss_of(wrapped, corpus.train, part))
             ends.append(time.monotonic() - began)
-            if not exact and (step + 1) % every == 0:
+            if not exact and step + 1 in evaluated:
                 mine = list(_parts(range(job.run.eval_batches * job.batch.micro), job.batch.micro))[rank::ranks]
                 with torch.no_grad():
                     total = torch.stack([loss_of(model.eval(), corpus.held_out, part) for part in mine]).sum()
@@ -110,8 +115,16 @@ def peer(method: str, setting: Sequence[float], target: float) -> None:
                 curve.append((step + 1, time.monotonic() - began, float(total) / job.run.eval_batches))
                 if curve[-1][2] <= target:
                     break
+            if rank == 0 and ends[-1] > limit_s and step > 0 and len(curve) == 0:
+                _print_result(ends, curve)
+                os._exit(0)  # the other rank is killed
     if rank == 0:
-        print(json.dumps({"step_s": statistics.median(b - a for a, b in pairwise(ends[1:])), "curve": curve}))
+        _print_result(ends, curve)
+
+
+def _print_result(ends: Sequence[float], curve: Curve) -> None:
+    step_s = statistics.median(b - a for a, b in pairwise(ends[1:]))
+    print(json.dumps({"first_s": ends[1], "step_s": step_s, "curve": curve}), flush=True)
 
 
 def _train_step(
@@ -143,8 +156,9 @@ def _ddp(model: nn.Module, method: str, setting: Sequence[float]) -> nn.Module:
     wrapped = DistributedDataParallel(model, init_sync=False, bucket_cap_mb=10_000 if method == "power-sgd" else None)
     if method == "fp16":
         wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    if method == "power-sgd":  # its error feedback requires two uncompressed steps first
-        state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=int(setting[0]), start_powerSGD_iter=2)
+    if method == "power-sgd":
+        rank, start = map(int, setting)
+        state = powerSGD_hook.PowerSGDState(None, rank, start, use_error_feedback=start > 0, warm_start=start > 0)
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return wrapped
 
@@ -189,9 +203,16 @@ def _diloco(
 # ------------------------------------------------------------------------------------------------------ the harness
 
 
-def run_peers(lab: labs.Lab, work: Path, method: str, setting: Sequence[float] = (), target: float = 0.0) -> Any:
+def run_peers(
+    lab: labs.Lab,
+    work: Path,
+    method: str,
+    setting: Sequence[float] = (),
+    target: float = 0.0,
+    limit_s: float = math.inf,
+) -> Any:
     hosts, processes = lab.hosts[: 1 if method == "alone" else 2], []
-    program = [sys.executable, str(Path(__file__).resolve()), "--peer", json.dumps([method, setting, target])]
+    program = [sys.executable, str(Path(__file__).resolve()), "--peer", json.dumps([method, setting, target, limit_s])]
     try:
         for rank, host in enumerate(hosts):
             place = {"MASTER_ADDR": lab.addresses[hosts[0]][0], "MASTER_PORT": str(labs.MEETING_PORT)}
@@ -233,9 +254,9 @@ def run_shoal(work: Path, name: str, *options: str, target: float = 0.0) -> tupl
 def reached(curve: Curve, target: float) -> tuple[float, str]:
     """The time at which the loss reaches `target`, infinite if it does not; and the evaluations, as text."""
     text = ", ".join(f"{loss:.3f} at step {step} ({seconds:.0f} s)" for step, seconds, loss in curve[1:])
-    for (_, before_s, before), (_, after_s, after) in pairwise(curve):
+    for (step, before_s, before), (_, after_s, after) in pairwise(curve):
         if after <= target:
-            return before_s + (after_s - before_s) * (before - target) / (before - after), text
+            return before_s + (after_s - before_s) * ((before - target) / (before - after) if step else 1.0), text
     return math.inf, text
 
 
@@ -246,15 +267,14 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=12, help="of one machine")
     parser.add_argument("--batch", type=int, default=16)
     parser.add_argument("--sequence", type=int, default=128)
-    parser.add_argument("--tune", action="store_true")
     parser.add_argument("--only", nargs="*", choices=["shoal", "ddp", "fp16", "power-sgd", "diloco"])
     asked = parser.parse_args()
-    precision, every = "bfloat16" if cpu_has_bfloat16() else "float32", max(1, asked.steps // 4)
+    precision = "bfloat16" if cpu_has_bfloat16() else "float32"
     rows = map(json.loads, asked.records.read_text(encoding="utf-8").splitlines())
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         work = Path(name)
         (work / "text.txt").write_text("".join(f"{row['question']}\n{row['answer']}\n\n" for row in rows), "utf-8")
-        (work / "job.toml").write_text(JOB.format(**vars(asked), precision=precision, every=every))
+        (work / "job.toml").write_text(JOB.format(**vars(asked), precision=precision))
         step_s, alone, plan = run_shoal(work, "alone", "--workers", "1")
         os.environ["HF_HUB_OFFLINE"] = "1"  # the model is here now, and the lab has no way out
         target, tokens = alone[-1][2], asked.batch * asked.sequence
@@ -262,15 +282,20 @@ def main() -> None:
         flops = (plan["costs"]["forward_flops"] + plan["costs"]["backward_flops"]) * asked.batch / step_s
         (work / "cluster.toml").write_text(CLUSTER.format(flops=flops))
         lab = stack.enter_context(labs.up(clusters.load(work / "cluster.toml"), labs.Settings(), name="two-machines"))
-        plain_s = run_peers(lab, work, "alone")["step_s"]
-        base_s = asked.steps * min(step_s, plain_s)
+
+        def extrapolated(method: str) -> tuple[float, float]:
+            found = run_peers(lab, work, method)
+            return found["step_s"], found["first_s"] + (asked.steps - 1) * found["step_s"]
+
+        plain = extrapolated("alone")
+        base_s = min(alone[-1][1], plain[1])
 
         def show(label: str, step_s: float, seconds: float, remark: str = "") -> None:
             result = f"{seconds:7.0f} s {base_s / seconds:6.2f} ×" if seconds < math.inf else f"{'not reached':>18}"
             print(f"{label:<44}{step_s:6.2f} s a step {result}   {remark}", flush=True)
 
-        show("one machine, Shoal", step_s, asked.steps * step_s, reached(alone, target)[1])
-        show("one machine, plain PyTorch", plain_s, asked.steps * plain_s)
+        show("one machine, Shoal", step_s, *reached(alone, target))
+        show("one machine, plain PyTorch", *plain)
         wanted = asked.only if asked.only is not None else ["shoal", "ddp", "fp16", "power-sgd", "diloco"]
         if "shoal" in wanted:
             place = ["--world", "lab", "--lab", lab.name, "--no-pace", "--cluster", "cluster.toml"]
@@ -280,15 +305,17 @@ def main() -> None:
             print(f"  it chose {json.dumps([each['mixing'] for each in plan['sync']])}")
         for method, label in (("ddp", "DDP"), ("fp16", "DDP, fp16 hook")):
             if method in wanted:
-                step_s = run_peers(lab, work, method)["step_s"]
-                show(label, step_s, asked.steps * step_s)
+                show(label, *extrapolated(method))
         for method, label, settings in (
-            ("power-sgd", "DDP, PowerSGD hook, rank {}", [(rank,) for rank in POWER_SGD_RANKS]),
+            ("power-sgd", "DDP, PowerSGD hook, rank {}, from step {}", POWER_SGD),
             ("diloco", "torchft DiLoCo, {} steps, outer {}, {}", DILOCO),
         ):
-            for setting in settings[: None if asked.tune else 1] if method in wanted else ():
-                found = run_peers(lab, work, method, setting, target)
-                show(label.format(*setting), found["step_s"], *reached([alone[0], *found["curve"]], target))
+            best_s = math.inf
+            for setting in settings if method in wanted else ():
+                found = run_peers(lab, work, method, setting, target, best_s)
+                seconds, evaluations = reached([alone[0], *found["curve"]], target)
+                show(label.format(*setting), found["step_s"], seconds, evaluations or f"abandoned after {best_s:.0f} s")
+                best_s = min(best_s, seconds)
 
 
 if __name__ == "__main__":
