@@ -18,14 +18,27 @@ from shoal.compress._protocol import Codec, Packet
 from shoal.errors import Notice
 
 LEAST = 1 << 16
-"""The fewest elements that go to a kernel. A process that sees only smaller tensors never pays for loading Numba."""
+"""The fewest elements of a tensor that goes to a kernel at once. Small jobs thus never pay for loading Numba."""
+REPAID = 64
+"""After this many times `LEAST` elements in all, loading it pays, and tensors of any size go to the kernels."""
+
+_elements_seen = 0
 
 
 def kernels_for(*tensors: Tensor, least: int | None = None) -> ModuleType | None:
-    """The module of kernels if it can work on all of `tensors`: large, contiguous float32 on the CPU."""
-    large = tensors[0].numel() >= (LEAST if least is None else least)
-    usable = all(type(t) is Tensor and at_hand(t) and t.dtype == torch.float32 and t.is_contiguous() for t in tensors)
-    return _load() if large and usable else None
+    """The module of kernels if it can work on all of `tensors`, contiguous float32 on the CPU, and is worth loading.
+
+    Args:
+        least: a fixed minimum size, for a kernel whose results may differ from the reference's.
+    """
+    global _elements_seen  # noqa: PLW0603 - it decides only the speed
+    if not all(type(t) is Tensor and at_hand(t) and t.dtype == torch.float32 and t.is_contiguous() for t in tensors):
+        return None
+    numel = tensors[0].numel()
+    if least is None:
+        _elements_seen += numel
+        least = LEAST if _elements_seen < REPAID * LEAST else 1
+    return _load() if numel >= least else None
 
 
 @cache
