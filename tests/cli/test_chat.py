@@ -106,6 +106,9 @@ def test_an_adapter_with_a_template_file_and_a_new_end_token(shoal: Shoal, monke
     ran = shoal("chat", RUN, "oak " * 2048)
     assert ran.status == 2 and "the model takes 1 to 2,047" in ran.err
 
+    Path("merged/model.gguf").write_bytes(b"of the earlier export")
+    succeeds(shoal, "export", RUN, "--out", "merged", "--merge", "--force")
+    assert not Path("merged/model.gguf").exists()
     for folder in ("merged", "model"):  # transformers would apply the adapter to the weights beside it
         succeeds(shoal, "export", RUN, "--out", folder, "--force")
     assert {path.name for path in Path("merged").iterdir()} == {path.name for path in Path("adapter").iterdir()}

@@ -147,6 +147,8 @@ def export(
         export_files.write_labels(loaded.corpus, model, out)
         _remove_whole_export(job, out)
     else:
+        if _holds_an_export(out):
+            _remove(out, export_files.GGUF, export_files.MODELFILE)
         _hugging_face(job, model, out, about, dtype)
     if layout == "huggingface":
         export_files.write_files(job, loaded.corpus, model, out)
@@ -162,13 +164,22 @@ def _remove_whole_export(job: Job, out: Path) -> None:
     """
     if job.model.pretrained is not None and published.model_folder(job).resolve() == out.resolve():
         return
+    if _holds_an_export(out):
+        _remove(out, FILE, export_files.CONFIG, export_files.GGUF, export_files.MODELFILE)
+
+
+def _holds_an_export(folder: Path) -> bool:
+    """Whether `folder` has a whole model that Shoal exported."""
     try:
-        with safe_open(out / FILE, "pt") as file:
-            exported = "peers" in (file.metadata() or {})
+        with safe_open(folder / FILE, "pt") as file:
+            return "peers" in (file.metadata() or {})
     except (OSError, SafetensorError):
-        return
-    for name in (FILE, export_files.CONFIG, export_files.GGUF, export_files.MODELFILE) if exported else ():
-        (out / name).unlink(missing_ok=True)
+        return False
+
+
+def _remove(folder: Path, *names: str) -> None:
+    for name in names:
+        (folder / name).unlink(missing_ok=True)
 
 
 def download(job: Job, model: nn.Module) -> None:
