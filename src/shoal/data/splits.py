@@ -70,7 +70,7 @@ def find_splits(
 ) -> Splits:
     """The files that the patterns of ``data.files`` and ``data.validation`` name.
 
-    Where a folder or glob holds a training split, its test split is skipped. Its validation split is held out, unless
+    Where a folder or glob holds training data, its test split is skipped. Its validation split is held out, unless
     `validation` is given or `held_out` is 0. A file that is named in full is always read.
 
     Args:
@@ -90,7 +90,11 @@ def find_splits(
     readable = [path for path in train if formats.reader(path) and not formats.is_metadata(path)] if records else train
     root = Path(os.path.commonpath({path.parent for path in found}))
     splits = {path: _split_of(path.relative_to(root)) for path in readable}
-    if "train" not in splits.values() or (not records and None in splits.values()):
+    if "train" not in splits.values():  # data.jsonl beside test.jsonl, but not beside blood-test.jsonl
+        splits = {path: split if _is_only_a_split(path.stem) else None for path, split in splits.items()}
+        if not records or None not in splits.values():
+            return Splits(train=train, validation=held)
+    elif not records and None in splits.values():
         return Splits(train=train, validation=held)
     named = {Path(_resolved(str(base / os.path.expanduser(pattern)))) for pattern in files}
     others = {path: split for path, split in splits.items() if split in ("validation", "test") and path not in named}
@@ -158,6 +162,11 @@ def _literal(pattern: str, base: Path) -> str:
         here = here / part
         parts.append(glob.escape(part) if os.path.lexists(here) else part)
     return os.path.join(*parts) if parts else pattern
+
+
+def _is_only_a_split(stem: str) -> bool:
+    words = set(re.split(r"[-._ 0-9]+", stem.casefold())) - {"", "of", "data", "set", "jsonl", "json", "csv"}
+    return len(words) == 1 and any(words <= known for known in SPLIT_NAMES.values())
 
 
 def _split_of(path: Path) -> str | None:
