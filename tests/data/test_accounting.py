@@ -198,6 +198,21 @@ def test_a_folder_with_splits(tmp_path: Path, name: str) -> None:
     assert (shown(corpus), notices) == (train + test, [])
 
 
+def test_a_test_split_beside_files_of_no_split(tmp_path: Path) -> None:
+    for name in ("notes", "blood-test", "test"):
+        write(tmp_path / f"{name}.jsonl", [{"text": name}])
+    corpus, notices = load(tmp_path, files=["."])
+    assert sorted(shown(corpus)) == ["b[lood-test]", "n[otes]"]
+    assert notices == ["skipped 1 file: the test split (test.jsonl)"]
+    assert shown(load(tmp_path, files=["t*.jsonl"])[0]) == ["t[est]"]
+
+
+def test_records_inside_one_json_table(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text(json.dumps({"version": "1", "data": [{"text": "one"}, {"text": "two"}]}))
+    (tmp_path / "b.json").write_text(json.dumps({"text": "three", "data": [{"text": "a column"}]}))
+    assert sorted(shown(load(tmp_path, files=["a.json", "b.json"])[0])) == ["o[ne]", "t[hree]", "t[wo]"]
+
+
 def test_a_dataset_in_the_cache_of_the_hub(tmp_path: Path) -> None:
     """Its files are links to blobs, whose names say neither the format nor the split."""
     (tmp_path / "snapshot").mkdir()

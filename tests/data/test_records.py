@@ -175,6 +175,7 @@ def test_what_is_trained_on_is_asked_for_where_it_is_not_clear(tmp_path: Path) -
         ("a.jsonl", '{"text": "a"}\n\n{"text": "b', r"a.jsonl:3 is not valid JSON \(Unterminated string"),
         ("a.json", '[{"text": "a"},\n', r"a.json:2 ends too early; is the file complete\?"),
         ("a.jsonl", '{"text": "a"}\n7\n', r"a.jsonl:2 is not a record"),
+        ("a.jsonl", '{"question": "a", "answer": ["b", "c"]}\n', r"record 1 has a list where one text or a list of"),
         ("a.jsonl", '{"messages": [{"content": "a"}]}\n', r"a.jsonl: record 1 has a message without a role"),
         (
             "a.csv",

@@ -92,7 +92,9 @@ def read_turns(messages: Sequence[Any], ignored: list[str] | None = None) -> lis
 
 
 def _turn(message: Any, ignored: list[str]) -> Turn:
-    given = {_plain(key): value for key, value in message.items()} if isinstance(message, Mapping) else {}
+    if not isinstance(message, Mapping):
+        raise ValueError("has a list where one text or a list of messages is expected; join or choose its items")
+    given = {_plain(key): value for key, value in message.items()}
     if not isinstance(role := _first(given, _ROLE_KEYS), str):
         raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
     turn = Turn(role=_ROLES.get(_plain(role), role), content="")

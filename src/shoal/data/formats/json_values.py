@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterator
+from itertools import chain, islice
 from typing import Any, TextIO
 
 from shoal.data.documents import Document, opened
@@ -18,12 +19,13 @@ MOST_DEPTH = 100
 """Maximum levels of lists and tables in a record."""
 _LONGEST_WORD = 16
 """An error this near the end of what was read may be a number, a keyword or an escape that continues."""
+_WRAPPERS, _ABOUT = ("data", "records", "examples", "items", "rows"), ("version", "schema", "metadata", "meta")
 _BETWEEN = re.compile(r"[\s,]*")
 
 
 def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
     with opened(document) as file:
-        for line, value in _values(file, document.path.name):
+        for line, value in _unwrapped(_values(file, document.path.name)):
             if isinstance(value, str):
                 yield {"text": value}
             elif isinstance(value, dict):
@@ -31,6 +33,17 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
             else:
                 hint = 'write each record as {"text": "…"}, on a line of its own'
                 raise UserError(f"{document.path.name}:{line} is not a record", key="data.files", hint=hint)
+
+
+def _unwrapped(values: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+    """`values`, or the records inside a file that is one table like ``{"version": 1, "data": [{…}, …]}``."""
+    first = list(islice(values, 2))
+    line, table = first[0] if len(first) == 1 else (0, None)
+    names = [name for name in table if name not in _ABOUT] if isinstance(table, dict) else []
+    inner = table[names[0]] if table and len(names) == 1 and names[0] in _WRAPPERS else None
+    if isinstance(inner, list) and inner and isinstance(inner[0], dict) and not {"role", "from"} & inner[0].keys():
+        return ((line, record) for record in inner)
+    return chain(first, values)
 
 
 def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
