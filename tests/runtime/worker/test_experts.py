@@ -16,7 +16,7 @@ from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.core.world import World
-from shoal.errors import UserError
+from shoal.errors import Late, UserError
 from shoal.job import Job, load
 from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
@@ -80,6 +80,29 @@ def test_the_leader_writes_with_the_experts_of_all(job_file: Path) -> None:
     rehearse(job, clusters.local(3), planned(job, 3), tell=said.append).or_raise()
     (text,) = [report.fields["text"] for report in said if report.kind == "sample"]
     assert text
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("slow", ["worker-0", "worker-2"])
+@pytest.mark.parametrize("step_s", [6.0, 25.0])
+def test_the_end_waits_one_deadline_for_each_step_of_a_slow_peer(job_file: Path, slow: str, step_s: float) -> None:
+    job = load(job_file, (*BASE, *SHORT, 'mixing={name="none"}'))
+    plan = planned(job, 3)
+
+    async def program(world: World) -> None:
+        trainer = assemble(world, job, plan).trainer
+        for t in range(4):
+            await world.sleep(step_s if world.me == slow and t else 0.0)
+            await trainer.step(t)
+        await trainer.finish()
+
+    simulation = Simulation(clusters.local(3), seed=job.run.seed, threads=1, wait_deadline=10.0)
+    if step_s < 10.0:
+        assert len(simulation.run(program)) == 3 and simulation.now > 3 * step_s
+    else:
+        with pytest.raises(Late, match="within 10 s") as raised:
+            simulation.run(program)
+        assert raised.value.peer == slow and simulation.now < step_s
 
 
 @pytest.mark.parametrize("seed", some(range(300), 2))

@@ -10,11 +10,10 @@ from typing import Any
 
 from torch import nn
 
-from shoal.core.decisions import decide_at_leader
 from shoal.core.plan import Plan
 from shoal.core.priority_scheduler import SlotPool
 from shoal.core.state import Block, transfer
-from shoal.core.world import Peer, Tag, Task, Work, World, patiently
+from shoal.core.world import Payload, Peer, Tag, Task, Work, World
 from shoal.errors import Late
 from shoal.runtime.experts import Asking, Host
 from shoal.runtime.worker.compute import precision
@@ -29,6 +28,8 @@ from shoal.runtime.worker.trainer import Trainer
 DONE, COPY, LAST = "experts-done", "expert-copy", "expert-last"
 BACKGROUND = -1
 """Priority of copies: training does not wait for them."""
+FINISHED, STILL_TRAINING = Payload((), 0), Payload((), 0, "still-training")
+"""The messages of kind `DONE`. They are not counted as traffic, since their number depends on timing."""
 
 
 class ExpertStep:
@@ -144,8 +145,7 @@ class ExpertTrainer(Trainer):
         for n, layer in enumerate(self._plan.experts.layers):
             for e, home in enumerate(layer.homes):
                 if home in of:
-                    take = partial(self._world.recv, Tag(LAST, t, (n, e)), source=home)
-                    self._local_experts.keep(await patiently(take))
+                    self._local_experts.keep(await self._world.recv(Tag(LAST, t, (n, e)), source=home))
         for send in sends:
             await send
 
@@ -167,6 +167,8 @@ class ExpertTrainer(Trainer):
         if self._world.open and others and t % self._copy_every == 0:
             later = [peer for peer in others if peer > self._world.me]
             await self._copy(t + 1, [min(later or others)])
+        for peer in sorted({message.source for message in self._world.inbox(DONE)} & {*others}):
+            self._world.spawn(self._world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
         return tally
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
@@ -204,6 +206,16 @@ class ExpertTrainer(Trainer):
             task.cancel()
 
     async def _all_done(self) -> None:
-        """Wait until all peers have done their last step."""
+        """Wait until all peers have done their last step. A peer that is behind reports each further step to those
+        that wait, so the deadline applies to one of its steps, not to all that remain.
+
+        Raises:
+            Late: a peer has made no progress within the deadline.
+        """
         self.serve()
-        await decide_at_leader(self._world, self._plan.peers, Tag(DONE), {}, lambda reports: {}, patient=True)
+        others = [peer for peer in self._plan.peers if peer != self._world.me]
+        for peer in others:
+            await self._world.send(peer, Tag(DONE), FINISHED)
+        for peer in others:
+            while (await self._world.recv(Tag(DONE), source=peer)).body.codec == STILL_TRAINING.codec:
+                pass
