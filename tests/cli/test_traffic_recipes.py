@@ -18,8 +18,10 @@ pytestmark = pytest.mark.system
 
 __all__ = ["machines", "node_a", "started"]
 
-RECIPES = ["hitopkcomm", "mzhybrid", "homomorphic", "coflow"]
+RECIPES = ["poseidon", "caramel", "hitopkcomm", "mzhybrid", "homomorphic", "coflow"]
 PLANS = {
+    "poseidon": ["plan.name=data-parallel", "data.sequence=4", "model.adapt.rank=32"],
+    "caramel": ["plan.name=data-parallel", "optimizer.clip=1e9"],
     "hitopkcomm": ["plan.name=data-parallel"],
     "mzhybrid": ["plan.pipeline=2", "plan.tensor=1"],
     "homomorphic": ["plan.name=data-parallel"],
@@ -44,6 +46,8 @@ def test_two_members_train(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], recipe: str
 ) -> None:
     job = JOB.replace("size = 8", "size = 16").replace("log_every = 20", "log_every = 5")
+    if recipe == "poseidon":  # wide layers and few tokens, so that factors are sent
+        job = job.replace("width = 8", "width = 48").replace("sequence = 16", "sequence = 2")
     (node_a.home / "job.toml").write_text(job.replace("layers = 1", "layers = 2"))
     stages = ["--set", "plan.pipeline=2"] if recipe == "mzhybrid" else []  # or its planner would use one machine
     started.append(host := node_a.start("host", "job.toml", "--recipe", recipe, *stages, "--name", "a", "--json"))
