@@ -162,13 +162,14 @@ class ExpertTrainer(Trainer):
         self._local_experts.hold(names)
 
     async def step(self, t: int) -> Tally:
-        tally = await super().step(t)
         others = [peer for peer in self._plan.peers if peer != self._world.me]
+        waiting = {message.source for message in self._world.inbox(DONE) if message.body.codec == FINISHED.codec}
+        for peer in sorted(waiting & {*others}):
+            self._world.spawn(self._world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
+        tally = await super().step(t)
         if self._world.open and others and t % self._copy_every == 0:
             later = [peer for peer in others if peer > self._world.me]
             await self._copy(t + 1, [min(later or others)])
-        for peer in sorted({message.source for message in self._world.inbox(DONE)} & {*others}):
-            self._world.spawn(self._world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
         return tally
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
