@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.core.world import Payload, Tag
+from shoal.core.world import Payload, Tag, dense
 from shoal.transport import Frame, Limits, Malformed
 from shoal.transport.frame import PREFIX, flat_bytes, pack
 from shoal.transport.reader import Reader
@@ -112,3 +112,39 @@ def test_any_bytes_are_frames_or_malformed(seed: int, monkeypatch: pytest.Monkey
             assert taken[0] <= (len(frames) + 1) * LIMITS.payload_bytes
 
     asyncio.run(test())
+
+
+@pytest.mark.parametrize("nbytes", [3_000, 70_000, 1_000_000])
+@pytest.mark.parametrize("bytes_per_s", [1e5, 12.5e6, 125e6])
+def test_a_slow_link_is_read_in_batches_and_no_later(
+    nbytes: int, bytes_per_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Packets of 1,400 bytes arrive evenly, on a virtual clock."""
+    sent = Frame(Tag("big"), dense(torch.arange(nbytes // 4, dtype=torch.int32)))
+    stream, now, at, reads, pauses = packed(sent), 0.0, 0, 0, list[float]()
+    packet_s, packets = 1400 / bytes_per_s, -(-len(stream) // 1400)
+
+    async def receive(into: memoryview) -> int:
+        nonlocal now, at, reads
+        now = max(now, (at // 1400 + 1) * packet_s)
+        piece = stream[at : min(at + len(into), int(now / packet_s + 1e-6) * 1400)]
+        into[: len(piece)] = piece
+        at, reads = at + len(piece), reads + 1
+        return len(piece)
+
+    async def sleep(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+        pauses.append(seconds)
+
+    async def test() -> Frame:
+        with monkeypatch.context() as patch:
+            patch.setattr(asyncio.get_running_loop(), "time", lambda: now)
+            patch.setattr(asyncio, "sleep", sleep)
+            return await Reader(receive).frame()
+
+    assert same(asyncio.run(test()), sent) and now == pytest.approx(packets * packet_s)
+    if bytes_per_s == 125e6:
+        assert not pauses
+    if (nbytes, bytes_per_s) == (1_000_000, 12.5e6):
+        assert reads < packets / 7

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 from shoal.transport.frame import LIMITS, PREFIX, Frame, Limits, blank, check, flat_bytes, lengths, view
+
+BATCH_BYTES = 64 * 1024
+"""A wake-up costs as much CPU time as receiving about this many bytes."""
+SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.001, 0.004
+"""The event loop's timers are no finer than the former. The latter stays small against a slow link's round trip."""
 
 
 class Reader:
@@ -55,5 +61,19 @@ class Reader:
         ahead = min(len(into), self._stop - self._start)
         into[:ahead] = self._ahead[self._start : self._start + ahead]
         self._start += ahead
+        now = asyncio.get_running_loop().time
+        began, buffered = now(), ahead
         while ahead < len(into):
-            ahead += await self._receive(into[ahead:])
+            ahead += (got := await self._receive(into[ahead:]))
+            if got < BATCH_BYTES and (pause := pause_s(ahead - buffered, now() - began, len(into) - ahead)):
+                await asyncio.sleep(pause)
+
+
+def pause_s(received: int, elapsed_s: float, missing: int) -> float:
+    """How long to let the rest of a tensor accumulate, so that a slow link does not wake the reader for every packet.
+
+    The pause ends long before the `missing` bytes are due, and there is none on links that fill a batch sooner than a
+    timer could fire. A rate that was measured only briefly allows only a brief pause.
+    """
+    pause = min(min(BATCH_BYTES, missing / 2) * elapsed_s / received, elapsed_s / 4, LONGEST_PAUSE_S)
+    return pause if pause >= SHORTEST_PAUSE_S else 0.0
