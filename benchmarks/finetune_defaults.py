@@ -22,6 +22,8 @@ from typing import Any
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RECORDS_PER_STEP = 8
+EPOCHS = 0.95
+"""Shoal rounds up to whole steps. Asked for this much, it sees at most one epoch of 128 or more records."""
 
 
 def chats(path: Path) -> list[dict[str, Any]]:
@@ -109,7 +111,8 @@ def main() -> None:
         (work / "train.jsonl").write_text("".join(lines[: asked.train]), encoding="utf-8")
         (work / "held.jsonl").write_text("".join(lines[-asked.held_out :]), encoding="utf-8")
         print(f"{'untrained':<14}{held_out_loss(None, work / 'held.jsonl'):8.4f}", flush=True)  # also downloads it
-        ours = timed(["-m", "shoal", "finetune", MODEL, "train.jsonl", "--validation=held.jsonl", "--epochs=1"], work)
+        command = ["-m", "shoal", "finetune", MODEL, "train.jsonl", "--validation=held.jsonl", f"--epochs={EPOCHS}"]
+        ours = timed(command, work)
         timed(["-m", "shoal", "export", "runs/train", "--out", "shoal"], work)
         precision = tomllib.loads((work / "runs/train/1/job.toml").read_text(encoding="utf-8"))["run"]["precision"]
         loss = held_out_loss(work / "shoal", work / "held.jsonl")
