@@ -22,6 +22,7 @@ import pytest
 import torch
 from hypothesis import settings
 
+from shoal.compress import _fused
 from shoal.core import loading
 from shoal.runtime.worlds.process_addresses import ask_again_soon
 
@@ -93,6 +94,12 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(autouse=True)
 def _one_thread() -> None:
     torch.set_num_threads(1)
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_codec_use() -> None:
+    """Whether small tensors go to the codec kernels must not depend on earlier tests."""
+    _fused._elements_seen = 0
 
 
 @pytest.fixture(scope="module", autouse=True)

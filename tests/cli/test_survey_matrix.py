@@ -166,14 +166,16 @@ def encoded(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
     def spy(encode: Callable[..., Any]) -> Callable[..., Any]:
         def recording(codec: Any, *arguments: Any, **options: Any) -> Any:
-            used.add(codec.name.partition("/")[0])
-            return encode(codec, *arguments, **options)
+            if (packet := encode(codec, *arguments, **options)) is not None:  # a fused kernel may not apply
+                used.add(codec.name.partition("/")[0])
+            return packet
 
         return recording
 
     for name in COMPRESSION:
         codec = registry.strategy("compress", name)
-        monkeypatch.setattr(codec, "encode", spy(codec.encode))
+        for method in {"encode", "encode_with_error"} & {*dir(codec)}:
+            monkeypatch.setattr(codec, method, spy(getattr(codec, method)))
     return used
 
 

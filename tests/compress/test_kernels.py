@@ -110,8 +110,7 @@ def test_rotated_packets_decode_exactly_and_encode_within_one_level(name, x, wid
     ("name", "kernel"),
     [("int8", "quantise"), ("int4", "dequantise"), ("top-k", "at_least"), ("rotated", "rotate_and_quantise")],
 )
-def test_large_tensors_use_the_kernels_by_default_and_small_ones_do_not(name, kernel, monkeypatch):
-    monkeypatch.setattr(_fused, "_elements_seen", 0)
+def test_large_tensors_use_the_kernels_by_default_and_small_ones_do_not(name, kernel):
     codec, module = parse(name), _fused._load()
     for numel, calls in ((1 << 12, 0), (1 << 19, 1)):
         x = normal((numel,))
@@ -123,8 +122,7 @@ def test_large_tensors_use_the_kernels_by_default_and_small_ones_do_not(name, ke
 @pytest.mark.parametrize(
     ("name", "kernel", "used"), [("int4", "quantise", True), ("rotated", "rotate_and_quantise", False)]
 )
-def test_many_small_tensors_use_the_kernels_that_give_the_same_bits(name, kernel, used, monkeypatch):
-    monkeypatch.setattr(_fused, "_elements_seen", 0)
+def test_many_small_tensors_use_the_kernels_that_give_the_same_bits(name, kernel, used):
     codec, module, x = parse(name), _fused._load(), normal((_fused.LEAST // 2,))
     with mock.patch.object(module, kernel, wraps=getattr(module, kernel)) as spy:
         for _ in range(2 * _fused.REPAID):
