@@ -1,4 +1,4 @@
-"""More than two processes on one machine all-reduce through torch.distributed, with the ring's guarantees."""
+"""Processes on one machine all-reduce through torch.distributed, with the ring's guarantees."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def printed(rank: int, machines: int, settings: dict[str, Any]) -> str:
         contextlib.redirect_stderr(io.StringIO()) as text,
         wrap(model, optimizer, "all-reduce", **settings) as ddp,
     ):
-        assert ddp.training_state()["direct"] == (len(ddp.peers) > 2 and machines == 1 and not settings)
+        assert ddp.training_state()["direct"] == (machines == 1 and not settings)
     return text.getvalue()
 
 
@@ -49,7 +49,7 @@ def printed(rank: int, machines: int, settings: dict[str, Any]) -> str:
     ("n", "machines", "settings", "words"),
     [
         (3, 1, {}, "through torch.distributed (Gloo): 3 processes on one machine"),
-        (2, 1, {}, "through Shoal's ring: 2 processes on one machine"),
+        (2, 1, {}, "through torch.distributed (Gloo): 2 processes on one machine"),
         (3, 2, {}, "through Shoal's ring: the 3 processes are on several machines"),
         (3, 1, {"collective": "ring"}, ""),
         (3, 1, {"options": {"codec": "int8"}}, ""),

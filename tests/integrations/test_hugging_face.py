@@ -96,7 +96,7 @@ def test_another_number_of_processes_goes_on_from_the_mean(loops: Loops, tmp_pat
 def test_another_training_may_follow_an_error_and_take_the_place_of_an_older_one(loops: Loops, tmp_path: Path) -> None:
     """Files of the older one's processes would be resumed from."""
     both = [f"shoal-rank-{k}-of-2.pt" for k in range(2)]
-    assert loops.run(2, hf_loops.trained_again, str(tmp_path)) == [(both, [], True)] * 2
+    assert loops.run(2, hf_loops.trained_again, str(tmp_path)) == [(both, ["shoal-direct"], True)] * 2
 
 
 def test_one_process_is_the_plain_trainer(loops: Loops, tmp_path: Path) -> None:

@@ -51,7 +51,9 @@ def test_a_module_trains_by_the_mixing(loops: Loops, tmp_path: Path, settings: d
 @pytest.mark.parametrize("settings", [GOSSIP, {"mixing": "all-reduce"}], ids=lambda s: s["mixing"])
 def test_resuming_gives_the_same_bits(loops: Loops, tmp_path: Path, settings: dict[str, str]) -> None:
     whole = loops.run(2, lightning_loops.fitted, 2, str(tmp_path), settings)
-    written = [file.name for file in tmp_path.iterdir() if torch.load(file, weights_only=True)]
+    markers = set(tmp_path.glob("*.shoal-direct"))
+    assert len(markers) == (0 if settings is GOSSIP else 2 * EPOCHS)
+    written = [file.name for file in {*tmp_path.iterdir()} - markers if torch.load(file, weights_only=True)]
     assert len(written) == 2 * EPOCHS * (3 if settings is GOSSIP else 1)  # as Lightning opens them: nothing is executed
     checkpoint = lightning_loops.folder_of(tmp_path, STEPS // EPOCHS)
     again = loops.run(2, lightning_loops.fitted, 2, str(tmp_path), settings, False, checkpoint)

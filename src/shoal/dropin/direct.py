@@ -59,8 +59,8 @@ def choose_route(background: Background, machines: Mapping[Peer, int], optimizer
             return {"backend": None, "reason": f"the {count} processes are on several machines"}
         if any(report["port_range"] for report in reports):
             return {"backend": None, "reason": f"torch.distributed would not respect {PORT_RANGE}"}
-        if backends == {"gloo"}:  # two processes swap their gradients in one message, which is faster than Gloo
-            return {"backend": "Gloo" if count > 2 else None, "reason": f"{count} processes on one machine"}
+        if backends == {"gloo"}:
+            return {"backend": "Gloo", "reason": f"{count} processes on one machine"}
         if backends != {"nccl"} or len(gpus) < count:
             return {"backend": None, "reason": "NCCL needs a GPU of its own for each process"}
         if optimizer_count > 1 or any(report["other_wrappers"] for report in reports):  # their groups could deadlock
