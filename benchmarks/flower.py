@@ -1,7 +1,7 @@
 """Shoal's federated averaging against Flower's FedAvg: accuracy, time and bytes per round.
 
     pip install --target flower flwr
-    python benchmarks/flower.py flower    # 100 s of CPU time; needs scikit-learn, and root for a network namespace
+    python benchmarks/flower.py flower    # two minutes; needs scikit-learn, and root for a network namespace
 
 Flower gets its own folder because it pins older versions of Shoal's dependencies. Ten clients with label-skewed digits
 train an MLP, each in its own process, from the same weights and on the same batches on both sides. Flower runs its gRPC
@@ -28,7 +28,9 @@ import torch
 import torch.nn.functional as F
 
 EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
-CLIENTS, ROUNDS, PERIOD, BATCH, RATE, WIDTH = 10, 12, 10, 16, 0.1, 256
+CLIENTS, ROUNDS, PERIOD, BATCH, RATE, WIDTH = 10, 60, 10, 16, 0.1, 256
+SHOWN = 5
+"""The accuracy is printed after every so many rounds, and compared after each."""
 ADDRESS, DEADLINE_S = "127.0.0.1:29600", 600
 JOB = f"""
 folder = "{EXAMPLES / "models"}"
@@ -177,9 +179,9 @@ def compare(installation: str) -> None:
         (folder / "job.toml").write_text(JOB)
         results = {"Flower": run_flower(folder, installation), "Shoal": run_shoal(folder)}
         results["Shoal, compressed"] = run_shoal(folder, *COMPRESSED)
-    print(f"{'accuracy in round':20}", *(f"{number:5}" for number in range(1, ROUNDS + 1)))
+    print(f"{'accuracy in round':20}", *(f"{number:5}" for number in range(SHOWN, ROUNDS + 1, SHOWN)))
     for name, rounds in results.items():
-        print(f"{name:20}", *(f"{100 * each.accuracy:5.1f}" for each in rounds))
+        print(f"{name:20}", *(f"{100 * each.accuracy:5.1f}" for each in rounds[SHOWN - 1 :: SHOWN]))
     print(f"\n{'per round':20}{'seconds':>9}{'× Flower':>10}{'MB':>8}{'× Flower':>10}{'largest gap, points':>21}")
     costs = {name: cost_per_round(rounds) for name, rounds in results.items()}
     for name, (seconds, nbytes) in costs.items():
