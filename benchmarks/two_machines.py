@@ -1,7 +1,7 @@
 """Wall-clock time to one held-out loss: all weights of distilgpt2 on two distant machines, against other methods.
 
     pip install torchft 'opentelemetry-sdk==1.39.*'
-    python benchmarks/two_machines.py RECORDS.jsonl     # as root; about twenty minutes
+    python benchmarks/two_machines.py RECORDS.jsonl     # as root; about 25 minutes
 
 RECORDS has a "question" and an "answer" in each line, as GSM8K does; they are trained on as plain text. Two unpaced
 workers with one thread each run in the lab, 100 Mbit/s and 20 ms apart. Every method gets the same batches, optimizer,
