@@ -125,7 +125,7 @@ def test_large_tensors_use_the_kernels_by_default_and_small_ones_do_not(name, ke
 def test_many_small_tensors_use_the_kernels_that_give_the_same_bits(name, kernel, used):
     codec, module, x = parse(name), _fused._load(), normal((_fused.LEAST // 2,))
     with mock.patch.object(module, kernel, wraps=getattr(module, kernel)) as spy:
-        for _ in range(2 * _fused.REPAID):
+        for _ in range(2 * _fused.CUMULATIVE_FACTOR):
             codec.encode(x)
     assert spy.call_count == used
 

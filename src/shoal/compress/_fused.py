@@ -19,8 +19,8 @@ from shoal.errors import Notice
 
 LEAST = 1 << 16
 """The fewest elements of a tensor that goes to a kernel at once. Small jobs thus never pay for loading Numba."""
-REPAID = 64
-"""After this many times `LEAST` elements in all, loading it pays, and tensors of any size go to the kernels."""
+CUMULATIVE_FACTOR = 64
+"""After this many times `LEAST` elements in all, tensors of any size go to the kernels."""
 
 _elements_seen = 0
 
@@ -37,7 +37,7 @@ def kernels_for(*tensors: Tensor, least: int | None = None) -> ModuleType | None
     numel = tensors[0].numel()
     if least is None:
         _elements_seen += numel
-        least = LEAST if _elements_seen < REPAID * LEAST else 1
+        least = LEAST if _elements_seen < CUMULATIVE_FACTOR * LEAST else 1
     return _load() if numel >= least else None
 
 

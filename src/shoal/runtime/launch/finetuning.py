@@ -40,7 +40,7 @@ WEIGHT_SHARE = 0.7
 """The share of the memory that frozen weights may take; the rest is for activations, adapters and the runtime."""
 EVALUATED = 128
 """Held-out samples per evaluation."""
-FRIENDS = 4
+EXPECTED_MEMBERS = 4
 """If other machines take part, a batch has at least a sample for each of this many. Otherwise it may be smaller, since
 on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
@@ -140,8 +140,8 @@ def choose(
         draft.default("data.labels", labels, "sent to all members; add any class that only they have")
     _choose_adapter(draft, task, parameters, pooled=pooled)
     _choose_learning_rate(draft, task, loaded.model)
-    sharing = max(workers or len(Slot.here().gpus), FRIENDS if pooled or private or draft.has("cluster") else 1)
-    _choose_length(draft, task, loaded.corpus, least_batch=sharing)
+    members = EXPECTED_MEMBERS if pooled or private or draft.has("cluster") else 1
+    _choose_length(draft, task, loaded.corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
 
