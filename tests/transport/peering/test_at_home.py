@@ -23,7 +23,7 @@ defaults.within_island = { latency = "20 ms", bandwidth = "100 Mbps" }
 device = [{ name = "h", count = 3, speed = "1 GFLOP/s", memory = "1 GiB" }]
 link = [
   { from = "h-0", to = "h-1", latency = "0.1 ms", bandwidth = "100 Mbps" },
-  { from = "h-0", to = "h-2", latency = "17 ms", bandwidth = "100 Mbps" },
+  { from = "h-0", to = "h-2", latency = "12 ms", bandwidth = "100 Mbps" },
 ]
 """
 
@@ -56,7 +56,7 @@ class Peer:
 
 
 def test_a_forwarder_that_lies_on_the_way_is_left_for_the_direct_path(own_labs: None) -> None:
-    """The forwarder is next to one of the two, and the path through it is even a little quicker."""
+    """The forwarder is next to one of the two, and a round trip through it is even 16 ms shorter."""
     far = clusters.parse(ON_THE_WAY, file="far.toml")
     with labs.up(far, labs.Settings(routers=(("h-1", "home"), ("h-2", "home")))) as lab:
         middle, one, other = (Peer(lab, f"h-{n}", name) for n, name in enumerate(NAMES[:3]))

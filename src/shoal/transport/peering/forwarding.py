@@ -4,7 +4,9 @@
     each answers "+" or "-"; then both directions carry packets: length (uint16) · bytes
 
 At each end a local UDP socket stands in for the remote peer, and iroh treats it as one more endpoint of that peer. Once
-connected through the tunnel, both ends look for a direct path and switch to it if they find one.
+connected through the tunnel, both ends look for a direct path. iroh takes the tunnel for a direct path too, and keeps
+it unless the new path's first round trip is 5 ms shorter. A tunnel uses another member's bandwidth, so a new one delays
+its packets, and the direct path wins even where it is no faster.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ IDLE_SECONDS = 30.0
 """A tunnel is closed after this time without traffic."""
 ANSWER_SECONDS = 3.0
 """Time limit for a member's answer to a forwarding request; then the next member is asked."""
+HANDICAP_SECONDS, SEARCH_SECONDS = 0.04, 8.0
+"""Added delay in each direction of a new tunnel, and for how long: iroh may repeat its search after 5 s."""
 
 _QUEUE_BYTES = 512 * 1024  # queued for the forwarder; excess packets are dropped, as in a router
 _COPY_BYTES = 256 * 1024
@@ -58,7 +62,7 @@ class Tunnel:
         self._into, self._from, self._gone = stream.send(), stream.recv(), gone
         self._waiting, self._packet = bytearray(), asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._used = self._loop.time()
+        self._used = self._opened = self._loop.time()
         host, port = split(engine_at)
         host = "127.0.0.1" if host == "0.0.0.0" else host
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -117,15 +121,24 @@ class Tunnel:
 
     def _deliver(self, data: bytes) -> bytes:
         """Pass the complete packets in `data` to iroh and return the incomplete remainder."""
-        at = 0
+        at, packets = 0, list[bytes]()
         while at + 2 <= len(data):
             (length,) = _LENGTH.unpack_from(data, at)
             if at + 2 + length > len(data):
                 break
-            with suppress(OSError):  # the queue is full: drop the packet
-                self._socket.send(data[at + 2 : at + 2 + length])
+            packets.append(data[at + 2 : at + 2 + length])
             at += 2 + length
+        now = self._loop.time()
+        if (due := min(now + HANDICAP_SECONDS, self._opened + SEARCH_SECONDS)) > now:
+            self._loop.call_at(due, self._send, packets)
+        else:
+            self._send(packets)
         return data[at:]
+
+    def _send(self, packets: Iterable[bytes]) -> None:
+        for packet in packets:
+            with suppress(OSError):  # the queue is full or the tunnel has ended: drop the packet
+                self._socket.send(packet)
 
     async def _watch(self) -> None:
         while True:
