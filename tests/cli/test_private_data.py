@@ -6,6 +6,7 @@ import json
 import shutil
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from runtime.launch.test_manifest import hand_over
 from shoal import job as jobs
 from shoal.core import loading, private
 from shoal.errors import UserError
-from shoal.runtime.launch import finetuning
+from shoal.runtime.launch import finetuning, private_data
 from shoal.runtime.launch.prepare import Prepared, prepare
 from shoal.runtime.launch.resources import Resources
 from shoal.runtime.worker.federation import members_needed, refuse_unfederated_plan
@@ -60,6 +61,30 @@ def test_a_model_that_does_not_fit_is_not_pooled_and_another_plan_is_not_followe
     other = replace(made.plan, sync=(replace(made.plan.sync[0], mixing="all-reduce"),))
     with pytest.raises(UserError, match="would send activations or gradients"):
         refuse_unfederated_plan(made.job, other, pooled=False)
+
+
+@pytest.mark.parametrize(
+    ("change", "refusal"),
+    [
+        ("mixing.secure=false", "mixing.secure: .* was true and is now false"),
+        ("mixing.min_clients=2", "mixing.min_clients: .* was 3 and is now 2"),
+        ("mixing.personal=[]", r'mixing.personal: .* was \["head.\*"\] and is now \[\]'),
+        ("mixing.privacy.epsilon=9.0", "mixing.privacy.epsilon: .* was 8.0 and is now 9.0"),
+        ("mixing.privacy.delta=0.1", "mixing.privacy.delta: "),
+        ("mixing.name=wireless-edge", 'mixing.name: .* is now "wireless-edge"'),
+        ("mixing.privacy.epsilon=4.0", None),
+        ("mixing.min_clients=4", None),
+        ("run.steps=999", None),
+    ],
+)
+def test_a_returning_member_refuses_less_protection(tiny_job: Path, change: str, refusal: str | None) -> None:
+    settings = ["data.private=true", "mixing.secure=true", "mixing.min_clients=3", 'mixing.personal=["head.*"]']
+    settings += [f"mixing.privacy.{value}" for value in ("clip=1.0", "noise=2.0", "epsilon=8.0")]
+    agreed, current = jobs.load(tiny_job, settings), jobs.load(tiny_job, [*settings, change])
+    with pytest.raises(UserError, match=refusal) if refusal else nullcontext():
+        private_data.refuse_less_privacy(agreed, current)
+    with pytest.raises(UserError, match=r"mixing.privacy: .* is no longer set"):
+        private_data.refuse_less_privacy(agreed, jobs.load(tiny_job, settings[:4]))
 
 
 def test_a_run_waits_for_its_first_members_and_then_only_for_those_of_a_round(tiny_job: Path) -> None:

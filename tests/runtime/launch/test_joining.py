@@ -228,6 +228,30 @@ def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
     assert (stored.job.run.steps, stored.job.data, stored.plan) == (77777, hosted.job.data, hosted.plan)
 
 
+def test_a_machine_that_returns_does_not_give_up_secure_aggregation(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, host = tmp_path / "guest", tmp_path / "host"
+
+    def private_run(secure: str, *, resume: bool) -> Prepared:
+        _live(host, monkeypatch)
+        settings = ["data.private=true", f"mixing.secure={secure}"]
+        return begin(host / "job.toml", label="host", runs=host / "private", overrides=settings, resume=resume)
+
+    (home / "own.txt").write_text("a text that stays here. " * 60)
+    with member(private_run("true", resume=False), []) as (door, address):
+        _live(home, monkeypatch)
+        line = invitation(door, address)
+        brought = download_run(line, label="guest", home=home, allowed=(), progress=unheard, data=["own.txt"])
+        first = prepare_joined(brought, label="guest", workers=1, runs=home / "runs", reach=Reach())
+    with member(private_run("false", resume=True), []) as (door, address):
+        _live(home, monkeypatch)
+        NetworkFolder(first.folder.root).know([Contact(peer=door.me, address=address)])
+        with pytest.raises(UserError, match=r"mixing.secure: .* was true and is now false; ask the members"):
+            prepare_rejoin(first.folder, home=home)
+    assert read(first.folder).job.mixing.extra["secure"] is True
+
+
 def test_a_machine_is_in_a_run_only_once(hosted: Prepared, tmp_path: Path) -> None:
     line = NetworkFolder(hosted.folder.root).charter.invite(expires=time.time() + 60, contacts=[])
     with hosted.folder.claimed(), noted(hosted.folder.root):

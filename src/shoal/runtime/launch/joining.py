@@ -136,8 +136,8 @@ def prepare_rejoin(
 ) -> Prepared | None:
     """Look for the members of the run in `folder` and prepare to rejoin them. None if no member answers.
 
-    If they have resumed the run with other settings, adopt those. Arguments as for `names_here` and `download_run`.
-    Private `data` replaces the files that this member has used so far.
+    If they have resumed the run with other settings, adopt those, unless they protect private data less. Arguments as
+    for `names_here` and `download_run`. Private `data` replaces the files that this member has used so far.
 
     Raises:
         UserError: this machine was expelled or is already in the run, or as for `download_run`.
@@ -168,6 +168,7 @@ def prepare_rejoin(
         return None
     if brought is None:
         return _reopened(_prepare_local(stored.job, stored.plan, folder, names, resources), reach)
+    private_data.refuse_less_privacy(stored.job, brought.taken.job)
     if (job := _updated(stored, brought.taken)) is None:
         brought, runs = replace(brought, came_with=network.came_with), folder.root.resolve().parents[1]
         return prepare_joined(

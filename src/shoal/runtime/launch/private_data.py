@@ -10,7 +10,7 @@ from shoal.core import loading, private
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.data import Clients, Data
-from shoal.mixing import traits_of
+from shoal.mixing import federated, traits_of
 from shoal.utils import toml
 
 PLACEHOLDER = "private"
@@ -54,6 +54,40 @@ def _check_hosted(job: Job) -> None:
     if undeclared and (labels := getattr(loading.load_corpus(job), "labels", None)):
         problem = "the members of a private run must agree on the classes, whose names are sent to all of them"
         raise job.error("data.labels", problem, hint=f"list them all; your data has {toml.inline(labels[:50])}")
+
+
+def refuse_less_privacy(agreed: Job, current: Job) -> None:
+    """Keep a returning member from adopting settings that reveal more of its data than those it has `agreed` to.
+
+    Raises:
+        UserError: the members have resumed the run with such settings.
+    """
+    old, new = agreed.options.get("mixing"), current.options.get("mixing")
+    if not agreed.data.private or not isinstance(old, federated.Options):
+        return
+    if agreed.mixing.name != current.mixing.name or not isinstance(new, federated.Options):
+        weaker = {"name": (agreed.mixing.name, current.mixing.name)}
+    else:
+        weaker = _weaker_options(old, new)
+    for key, (before, now) in weaker.items():
+        change = "is no longer set" if now is None else f"was {toml.inline(before)} and is now {toml.inline(now)}"
+        problem = f"the run was resumed with settings that may reveal more of your data: it {change}"
+        hint = "ask the members to restore it, or accept it by joining with an invitation"
+        raise UserError(problem, key=f"mixing.{key}", hint=hint)
+
+
+def _weaker_options(old: federated.Options, new: federated.Options) -> dict[str, tuple[object, object]]:
+    """The old and the new value of each option that protects updates less than before."""
+    options: dict[str, tuple[bool, object, object]] = {
+        "secure": (old.secure and not new.secure, old.secure, new.secure),
+        "min_clients": (new.fewest < old.fewest, old.fewest, new.fewest),
+        "personal": (not {*old.personal} <= {*new.personal}, [*old.personal], [*new.personal]),
+        "privacy": (old.privacy is not None and new.privacy is None, old.privacy, None),
+    }
+    if old.privacy and new.privacy:  # less noise alone only spends the same budget sooner
+        options["privacy.epsilon"] = new.privacy.epsilon > old.privacy.epsilon, old.privacy.epsilon, new.privacy.epsilon
+        options["privacy.delta"] = new.privacy.delta > old.privacy.delta, old.privacy.delta, new.privacy.delta
+    return {key: (before, now) for key, (weaker, before, now) in options.items() if weaker}
 
 
 def workers_of(job: Job, workers: int | None) -> int | None:
