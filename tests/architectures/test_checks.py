@@ -21,12 +21,14 @@ from architectures.sweep import (
     write_job,
 )
 from shoal import job as jobs
+from shoal.core import loading
 from shoal.core.checks import trials, verdicts, with_checked_execution, with_checked_model
 from shoal.core.graph import eager
 from shoal.errors import Notice, UserError
 from shoal.models import miniature
 from shoal.models.lean import gated
 from shoal.models.losses import IGNORE
+from shoal.runtime.launch import finetuning
 from task_jobs import CASES, FILMS, write_records
 
 pytestmark = pytest.mark.system
@@ -89,6 +91,18 @@ def test_a_miniature_keeps_every_kind_of_layer(kind: str, key: str, kinds: int) 
     assert len({*getattr(small, key)}) == kinds
     assert small.num_hidden_layers <= 6
     assert getattr(small, "sliding_window", None) == getattr(real, "sliding_window", None)  # 64 tokens never exceed it
+
+
+def test_data_and_finetune_count_the_padded_records_that_training_will_see(
+    shoal: Shoal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    save_miniature("bloom", tmp_path / "model")
+    file = write_job(tmp_path, **LORA)
+    asked, padded = (json.loads(shoal("data", file, "--json", *more).out) for more in ([], ["--set=data.pack=false"]))
+    assert asked == padded and asked["sizes"]["training"] > len(loading.load_corpus(jobs.load(file)).train)
+    chosen = {each.key: each.value for each in finetuning.choose("model", jobs.load(file).data.files)}
+    assert chosen["data.pack"] is False
 
 
 def test_records_that_would_see_each_other_are_padded_also_after_resuming(shoal: Shoal, tmp_path: Path) -> None:

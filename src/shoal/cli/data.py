@@ -43,6 +43,7 @@ def data(
 
         from shoal import job as jobs
         from shoal.core import loading
+        from shoal.core.checks import with_checked_model
         from shoal.core.epochs import with_steps
         from shoal.data.accounting import accounting_of
         from shoal.job import published
@@ -52,6 +53,7 @@ def data(
     loaded = located(loaded, partial(published.pinned, loaded, weights=False))
     with waiting("reading the data", silent=as_json), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "data: ", Notice)  # the report has them all
+        loaded = located(loaded, partial(with_checked_model, loaded))  # it may pad records instead of packing them
         corpus = located(loaded, partial(loading.load_corpus, loaded))
         steps = located(loaded, partial(with_steps, loaded)).run.steps
     accounting, examples = accounting_of(corpus), _examples(corpus, count, held_out=held_out)

@@ -134,7 +134,10 @@ def choose(
         draft.default("model.task", task, _TASKS.get(task, "use the loss that is named"))
         _choose_sequence(draft, task)
         job = draft.job(model__adapt__name="lora") if task == "dpo" else draft.job()
-        loaded = loading.skeleton(with_checked_model(job), weights=False)  # the check may turn packing off
+        checked = with_checked_model(job)
+        loaded = loading.skeleton(checked, weights=False)
+    if not checked.data.pack:
+        draft.default("data.pack", False, "packed records might affect each other in this architecture")
     parameters = sum(parameter.numel() for parameter in loaded.model.parameters())
     if private and (labels := getattr(loaded.corpus, "labels", None)):
         draft.default("data.labels", labels, "sent to all members; add any class that only they have")
