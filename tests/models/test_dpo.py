@@ -88,6 +88,20 @@ def test_the_reference_leaves_frozen_factors_frozen(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
+def test_a_new_adapter_earns_no_reward_from_rounding_in_bfloat16(tmp_path: Path) -> None:
+    file = CASES["dpo"].write(tmp_path)
+    model = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model", attention_bias=True, mlp_bias=True)
+    for name, parameter in model.named_parameters():
+        if name.endswith("bias"):
+            torch.nn.init.normal_(parameter)
+    model.save_pretrained(tmp_path / "model")
+    loaded = loading.load(jobs.load(file))
+    with torch.autocast("cpu", torch.bfloat16):
+        losses = [loaded.loss(loaded.model, loaded.corpus.train.batch([pair]))[0] for pair in range(6)]
+    assert torch.stack(losses).tolist() == [torch.tensor(2.0).log().item()] * 6
+
+
+@pytest.mark.system
 def test_without_an_adapter_there_is_no_reference(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r'DPO needs an adapter.*write model\.adapt\.name = "lora"'):
         loading.load(jobs.load(CASES["dpo"].write(tmp_path, model__adapt__name="none")))

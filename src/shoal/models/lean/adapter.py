@@ -23,8 +23,11 @@ def install(module: Any) -> None:
 class _Fused(nn.Module):
     def forward(self: Any, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         name = None if args or kwargs or torch.compiler.is_exporting() else _only_adapter(self)
-        if name is None:
+        if name is None or (self.disable_adapters and torch.is_grad_enabled()):
             return super().forward(x, *args, **kwargs)
+        if self.disable_adapters:  # rounds as the adapted layer does, because DPO subtracts one result from the other
+            y, bias = multiply(x.to(compute_dtype(x)), weight_of(self.base_layer).T), self.base_layer.bias
+            return y if bias is None else y.add_(bias.to(y.dtype))
         base, dropped = self.base_layer, self.lora_dropout[name](x)
         a, b = self.lora_A[name].weight, self.lora_B[name].weight
         branch = None if dropped is x else dropped
@@ -32,9 +35,9 @@ class _Fused(nn.Module):
 
 
 def _only_adapter(layer: Any) -> str | None:
-    """The adapter's name, if the layer adds exactly one ordinary adapter to frozen weights."""
+    """The adapter's name, if the layer has exactly one ordinary adapter, which may be off, on frozen weights."""
     names, base = layer.active_adapters, layer.base_layer
-    if len(names) != 1 or layer.disable_adapters or layer.merged or layer.lora_variant or names[0] not in layer.lora_A:
+    if len(names) != 1 or layer.merged or layer.lora_variant or names[0] not in layer.lora_A:
         return None
     a, b = layer.lora_A[names[0]], layer.lora_B[names[0]]
     trained = base.weight.requires_grad or (base.bias is not None and base.bias.requires_grad)
