@@ -115,6 +115,22 @@ def test_a_tokenizer_by_name(server: Server, tmp_path: Path) -> None:
 
 
 @pytest.mark.system
+def test_a_repository_whose_tokenizer_has_only_a_word_list(server: Server, tmp_path: Path) -> None:
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "to", "be", "or", "not"]
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
+    transformers.BertForMaskedLM(transformers.BertConfig(vocab_size=9, **sizes)).save_pretrained(tmp_path / "bert")
+    server.commits, server.main = {**server.commits, "c" * 40: tmp_path / "bert"}, "c" * 40
+    (tmp_path / "bert" / "preprocessor_config.json").write_text("{}")
+    with pytest.raises(UserError, match=r"has no tokenizer.*it does not read text"):
+        hub.snapshot("owner/model", None, "tokenizer", key="key")
+    (tmp_path / "bert" / "vocab.txt").write_text("\n".join(words))
+    assert loading.load_corpus(load(job_file(tmp_path))).encode("not to be") == [8, 5, 6]
+    with pytest.warns(Notice, match="embeddings grow"):
+        extended = loading.load(load(job_file(tmp_path), ['model.add_tokens=["<tool>"]']))
+    assert extended.corpus.encode("be <tool>") == [6, 9]
+
+
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("name", "revision", "said"),
     [

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.errors import UserError
-from shoal.utils.hub import TOKENIZER_FILES
+from shoal.utils.hub import TOKENIZER_FILES, VOCABULARIES
 
 RENDERING = 2
 """The default of ``data.rendering``. Increase it, and keep the old code, when the same data would give other tokens."""
@@ -26,8 +26,6 @@ CHUNK = 1 << 20
 
 END_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
 """Tokens that mark the end of a document, in the vocabularies that have one."""
-VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "tokenizer.model", "spiece.model")
-"""A folder has a tokenizer if it has one of these files."""
 
 _NEVER = 1 << 62
 

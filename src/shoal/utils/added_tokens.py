@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 from shoal.errors import UserError
 from shoal.utils import hub
@@ -44,27 +45,33 @@ def extends(path: Path, original: Path) -> bool:
 
 
 def vocabulary(path: Path) -> Mapping[str, int]:
-    """Token → id, of the ``tokenizer.json`` at or in `path`; empty if there is no readable one."""
-    file = path / "tokenizer.json" if path.is_dir() else path
-    return _vocabulary(file, file.stat().st_mtime_ns) if file.is_file() else {}
+    """Token → id, of a ``tokenizer.json`` or a tokenizer's folder; empty if there is no readable one."""
+    files = [path / name for name in hub.VOCABULARIES] if path.is_dir() else [path]
+    file = next(filter(Path.is_file, files), None)
+    return {} if file is None else _vocabulary(file, file.stat().st_mtime_ns)
 
 
 @lru_cache(maxsize=2)
 def _vocabulary(file: Path, changed_ns: int) -> Mapping[str, int]:
     with suppress(Exception):  # whoever tokenises with it reports the cause
+        if file.name in hub.VOCABULARIES and file.name != "tokenizer.json":
+            return _from_folder(file.parent).get_vocab()
         import tokenizers
 
         return tokenizers.Tokenizer.from_str(file.read_text(encoding="utf-8-sig")).get_vocab(with_added_tokens=True)
     return {}
 
 
+def _from_folder(folder: Path) -> Any:
+    import transformers
+
+    return transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+
+
 def _write(path: Path, tokens: Sequence[str], folder: Path) -> None:
     import transformers
 
-    if path.is_dir():
-        tokenizer = transformers.AutoTokenizer.from_pretrained(path, local_files_only=True, trust_remote_code=False)
-    else:
-        tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_file=str(path))
+    tokenizer = _from_folder(path) if path.is_dir() else transformers.PreTrainedTokenizerFast(tokenizer_file=str(path))
     known = tokenizer.get_vocab()
     tokenizer.add_tokens([transformers.AddedToken(token, normalized=False) for token in tokens if token not in known])
     folder.parent.mkdir(parents=True, exist_ok=True)

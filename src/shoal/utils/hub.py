@@ -27,7 +27,13 @@ CONFIG_FILES = ("generation_config.json", "preprocessor_config.json", "config.js
 TOKENIZER_FILES = (
     *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
     *("chat_template.jinja", "vocab.json", "merges.txt", "tokenizer.model", "spiece.model", "vocab.txt"),
+    *("sentencepiece.bpe.model", "spm.model", "source.spm", "target.spm"),
 )
+VOCABULARIES = (
+    *("tokenizer.json", "vocab.json", "vocab.txt"),
+    *("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "spm.model"),
+)
+"""A folder or repository has a tokenizer if it has one of these files."""
 WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")
 """What ``save_pretrained`` calls the weights, in order of preference. Shards are listed in ``NAME.index.json``."""
 ADAPTER_CONFIG = "adapter_config.json"
@@ -87,7 +93,7 @@ def _shards(listed: Path) -> list[str]:
 def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
     """The cache folder of a repository, holding the files for `want`. The folder's name is the commit.
 
-    A cached commit needs no network, and neither does a cached tokenizer. A branch is resolved once per process.
+    No network is needed for a cached commit or a cached ``tokenizer.json``. A branch is resolved once per process.
 
     Args:
         revision: a branch, tag or commit; None: the default branch.
@@ -99,7 +105,9 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
     where = (name, revision, _library().constants.HF_HUB_CACHE)
     asked = _Repository(name, _resolved.get(where, revision), key)
     cached = asked.cached(want)
-    if cached is None or not (want == "tokenizer" or _COMMIT.fullmatch(asked.revision or "")):
+    # Other vocabularies may be only a part of a tokenizer, whose download was interrupted.
+    suffices = want == "tokenizer" and cached is not None and (cached / "tokenizer.json").is_file()
+    if cached is None or not (suffices or _COMMIT.fullmatch(asked.revision or "")):
         try:
             cached = asked.download(want)
         except (OSError, ValueError, _library().errors.HTTPError) as error:
@@ -109,7 +117,7 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
                 warnings.warn(
                     f"cannot check the Hub for changes to {name}: using the cached copy", Notice, stacklevel=2
                 )
-    if want != "tokenizer":
+    if not suffices:
         _resolved[where] = cached.name
     return cached
 
@@ -180,8 +188,8 @@ class _Repository:
     key: str
 
     def cached(self, want: Want) -> Path | None:
-        found = _library().try_to_load_from_cache(self.name, _marker(want), revision=self.revision)
-        if not isinstance(found, str):
+        paths = (_library().try_to_load_from_cache(self.name, file, revision=self.revision) for file in _markers(want))
+        if (found := next((path for path in paths if isinstance(path, str)), None)) is None:
             return None
         return Path(found).parent if want != "weights" or has_weights(Path(found).parent) else None
 
@@ -189,9 +197,9 @@ class _Repository:
         hub = _library()
         ask = partial(hub.model_info, self.name, revision=self.revision, timeout=ANSWER_S)
         info = _Transfer(f"asking the Hub for {self.name}").run(ask, ANSWER_S)
-        there, marker = {file.rfilename for file in info.siblings or ()}, _marker(want)
-        if marker not in there:
-            raise self._lacks(marker, there)
+        there = {file.rfilename for file in info.siblings or ()}
+        if (marker := next((file for file in _markers(want) if file in there), None)) is None:
+            raise self._lacks("tokenizer" if want == "tokenizer" else _markers(want)[0], there)
         names = TOKENIZER_FILES if want == "tokenizer" else (*TOKENIZER_FILES, *CONFIG_FILES)
         if want == "adapter":
             names = (*TOKENIZER_FILES, *[name for name in ADAPTER_WEIGHTS if name in there][:1])
@@ -218,6 +226,8 @@ class _Repository:
         kind, hint = UserError, "name one in the format of transformers"
         if ADAPTER_CONFIG in there:
             kind, hint = IsAdapter, "it is an adapter: name its base model"
+        elif what == "tokenizer" and "preprocessor_config.json" in there:
+            hint = "it does not read text: name another model, or give an image model a folder of images per class"
         return kind(f"this repository has no {what}", key=self.key, value=self.name, hint=hint)
 
     def explain(self, error: BaseException) -> UserError:
@@ -286,8 +296,9 @@ class _Transfer:
         return result.result()
 
 
-def _marker(want: Want) -> str:
-    return {"tokenizer": "tokenizer.json", "adapter": ADAPTER_CONFIG}.get(want, "config.json")
+def _markers(want: Want) -> Sequence[str]:
+    """The first of these files that a repository has is downloaded last."""
+    return {"tokenizer": VOCABULARIES, "adapter": [ADAPTER_CONFIG]}.get(want, ["config.json"])
 
 
 def _causes(error: BaseException | None) -> list[BaseException]:
