@@ -12,6 +12,7 @@ import pytest
 
 import shoal as package
 from cli.test_joining import machines, started, until
+from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.errors import UserError
 from shoal.integrations import notebook
@@ -113,6 +114,8 @@ def test_a_job_file_is_reused_but_never_overwritten(shoal, home):
         (["model", "fish.jsonl", "--epochs", "0"], "run.epochs"),
         (["model", "fish.jsonl", "--set", "optimizer.lr=-1"], "--set optimizer.lr=-1"),
         (["model", "fish.jsonl", "--port", "4433"], "add --host"),
+        (["model", "fish.jsonl", "--memory", "1 GB"], "--memory: only used when other machines join"),
+        (["model", "fish.jsonl", "--host", "--memory", "plenty"], "--memory"),
     ],
 )
 def test_a_mistake_gives_one_line_and_writes_nothing(shoal, home, arguments, message):
@@ -140,7 +143,8 @@ def test_with_host_a_friend_joins(machines, started):
     a, b = machines("a"), machines("b")
     save_model(a.home / "model", "bert")
     write_records(a.home / "films.csv", FILMS * 4)
-    started.append(host := a.start("finetune", "model", "films.csv", "--host", "--steps", "1000000", "--json"))
+    hosting = ("--host", "--name", "first", "--memory", "3 GB")
+    started.append(host := a.start("finetune", "model", "films.csv", *hosting, "--steps", "1000000", "--json"))
     started.append(friend := b.start("join", until(host, "invitation")["invitation"], "--name", "b", "--json"))
     until(friend, "step")
     for program in (friend, host):
@@ -148,6 +152,13 @@ def test_with_host_a_friend_joins(machines, started):
         summary = until(program, "summary")
         assert summary["task"] == "classification" and summary["sent_bytes"] > 0
         program.communicate()
+    (device,) = clusters.load(next(a.home.glob("runs/*/1/cluster.toml"))).devices
+    assert device.name.startswith("first-") and device.memory_bytes == 3e9
+
+
+def test_a_memory_limit_of_a_private_run_quantises_the_frozen_weights(home):
+    assert "model.adapt.frozen" not in chosen(private=True)
+    assert chosen(private=True, memory_bytes=1e3)["model.adapt.frozen"] == "nf4"
 
 
 def test_the_call_works_inside_a_running_event_loop_as_in_a_notebook(home, capsys):

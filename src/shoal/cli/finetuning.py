@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from shoal.cli import joining, training
-from shoal.cli.options import Overrides
+from shoal.cli.options import Overrides, read
 from shoal.cli.waiting import starting, waiting
 from shoal.errors import UserError
 from shoal.utils import limits, toml
+from shoal.utils.units import byte_count
 
 EXAMPLES = """\
 \b
 Examples:
   shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct questions.jsonl
-  shoal finetune HuggingFaceTB/SmolLM2-360M-Instruct chats.jsonl --host
+  shoal finetune HuggingFaceTB/SmolLM2-360M-Instruct chats.jsonl --host --memory "1 GB"
   shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct notes.jsonl --host --private
   shoal finetune distilbert/distilbert-base-uncased reviews.csv --epochs 1
   shoal finetune microsoft/resnet-50 photos --set optimizer.lr=1e-4
@@ -51,6 +52,9 @@ def finetune(
     ] = False,
     relays: joining.Relays = None,
     port: joining.Port = None,
+    address: joining.Address = None,
+    name: joining.Name = None,
+    memory: joining.Memory = None,
     workers: Annotated[
         int | None,
         typer.Option("--workers", min=1, max=limits.PROCESSES, help="Workers here (default: one per GPU, or 1)."),
@@ -66,9 +70,11 @@ def finetune(
 
     Ctrl-C saves a checkpoint and stops; the same command with --resume continues.
     """
-    for flag, value in (("--relay", relays), ("--port", port), ("--private", private)):
+    hosting: dict[str, Any] = {"port": port, "address": address, "name": name, "memory": memory}
+    for flag, value in {"relay": relays, "private": private, **hosting}.items():
         if value and not host:
-            raise UserError("only used when other machines join", key=flag, hint="add --host")
+            raise UserError("only used when other machines join", key=f"--{flag}", hint="add --host")
+    memory_bytes = None if memory is None else read("--memory", memory, byte_count)
     from shoal.runtime.launch.forkserver import ForkServer, pretrained_modules
 
     given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
@@ -80,7 +86,13 @@ def finetune(
 
         with waiting("reading the data and the model's configuration", silent=as_json):
             settings = finetuning.choose(
-                model, data, [*flags, *(overrides or ())], pooled=host and not private, private=private, workers=workers
+                model,
+                data,
+                [*flags, *(overrides or ())],
+                pooled=host and not private,
+                private=private,
+                workers=workers,
+                memory_bytes=memory_bytes,
             )
         file = finetuning.write_job(settings)
         if as_json:
@@ -90,7 +102,7 @@ def finetune(
         if dry_run:
             return
         if host:
-            joining.host(file, resume=resume, workers=workers, port=port, relays=relays, runs=runs, as_json=as_json)
+            joining.host(file, resume=resume, workers=workers, relays=relays, runs=runs, as_json=as_json, **hosting)
         else:
             workers = workers or finetuning.default_workers(settings)
             training.train(file, resume=resume, workers=workers, runs=runs, as_json=as_json)

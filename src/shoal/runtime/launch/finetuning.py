@@ -101,6 +101,7 @@ def choose(
     pooled: bool = False,
     private: bool = False,
     workers: int | None = None,
+    memory_bytes: float | None = None,
 ) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
@@ -113,6 +114,7 @@ def choose(
         pooled: other machines will help to hold the model.
         private: other machines will train on their own data, and receive nothing of `data`.
         workers: on this machine, if the user has asked for a number.
+        memory_bytes: the user's limit per worker, if any.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
@@ -141,7 +143,7 @@ def choose(
     parameters = sum(parameter.numel() for parameter in loaded.model.parameters())
     if private and (labels := getattr(loaded.corpus, "labels", None)):
         draft.default("data.labels", labels, "sent to all members; add any class that only they have")
-    _choose_adapter(draft, task, parameters, pooled=pooled)
+    _choose_adapter(draft, task, parameters, pooled=pooled, limit=memory_bytes or math.inf)
     _choose_learning_rate(draft, task, loaded.model)
     members = EXPECTED_MEMBERS if pooled or private or draft.has("cluster") else 1
     _choose_length(draft, task, loaded.corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
@@ -190,7 +192,7 @@ def _choose_sequence(draft: _Draft, task: str) -> None:
     draft.default("data.sequence", sequence, reason)
 
 
-def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool) -> None:
+def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool, limit: float) -> None:
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
         small_encoder = task in ("classification", "masked-lm") and parameters < SMALL_MODEL
@@ -204,7 +206,7 @@ def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool) 
     if pooled or job.cluster is not None or job.model.adapt.name != "lora":
         return
     memories = [gpu.memory_bytes for gpu in here.gpus] or [here.memory_bytes or math.inf]
-    memories = memories[:1] if job.data.private else memories
+    memories = [min(memory, limit) for memory in (memories[:1] if job.data.private else memories)]
     stored = published.configuration(job)
     weights = parameters * (2 if "16" in str(stored.get("dtype") or stored.get("torch_dtype")) else 4)
     if weights > WEIGHT_SHARE * min(memories) and len(memories) > 1:
