@@ -18,8 +18,9 @@ def step(t: int, at: float, tokens: float = 64.0) -> Event:
 
 def test_what_a_worker_does_follows_from_its_events() -> None:
     doing = WorkerStatus(steps=40)
-    doing(Event("me", "start", 0.0, {"step": 7}))
     assert doing.told() == {"doing": "joining"}
+    doing(Event("me", "start", 0.0, {"step": 7}))
+    assert doing.told() == {"doing": "starting"}  # what it receives from now on is no download
     doing(step(7, 1.0))
     assert doing.told() == {"doing": "training", "step": 8, "steps": 40}
     for t in range(8, 39):

@@ -50,6 +50,7 @@ class WorkerStatus:
         self._spent: Spent | None = None
         self._spent_at = -math.inf
         self._step: int | None = None
+        self._started = False
         self._holds = self._idle = ""  # in a pooled run: its layers, or why it has none
         self._done: list[tuple[float, float]] = []  # when steps ended, and how many tokens they had
 
@@ -57,6 +58,7 @@ class WorkerStatus:
         if event.kind in ("epoch", "waiting"):
             self._holds = event.fields.get("layers", "")
             self._idle = "waiting" if event.kind == "waiting" else "" if self._holds else "spare"
+        self._started = self._started or event.kind == "start"
         if event.kind == "step":
             self._step = event.fields["step"] + 1
             self._done.append((event.at, float(event.fields.get("weight") or 0.0)))
@@ -67,7 +69,7 @@ class WorkerStatus:
         """The status as a JSON-serialisable dict."""
         holds = ({"holds": self._holds} if self._holds else {}) | self._machine
         if self._idle or self._step is None:
-            return {"doing": self._idle or JOINING, **holds}
+            return {"doing": self._idle or ("starting" if self._started else JOINING), **holds}
         doing = "training" if self._step < self._steps else "done"
         (first, _), (last, _) = self._done[0], self._done[-1]
         tokens = sum(weight for _, weight in self._done[1:])

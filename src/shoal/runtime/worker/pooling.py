@@ -107,6 +107,7 @@ class Pool(Membership):
         self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
         self._move_s, self._waiting_since, self._leaving = 0.0, None, False
         self._why, self._servers = "", set[Peer]()  # what the members wait for; those that keep the run up
+        self._reported_waiting = False  # the user sees the reason until another report replaces it
 
     async def prepare(self) -> None:
         if not isinstance(self._run_options.weights, LocalWeights):
@@ -365,6 +366,8 @@ class Pool(Membership):
         world, job, loaded = self._world, self._job, None
         if self._holdings.parts is None and (problem := await self._download(plan)):
             return Loaded(problem=problem)
+        if self._reported_waiting:
+            self._tell("waiting", text="waiting for all members to download and load their layers")
         began = world.now()
         if self._holdings.parts is None:
             loaded = await world.run(partial(_load_part, active, job, plan, collect=bool(job.model.pretrained)), LOAD)
@@ -470,6 +473,7 @@ class Pool(Membership):
             self._world.renew()
 
     def _tell(self, kind: Any, **fields: Any) -> None:
+        self._reported_waiting = kind == "waiting"
         self._run_options.tell(
             Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
         )
