@@ -154,6 +154,8 @@ def host(
         )
     typed = ["shoal", "host", str(job), *(word for text in overrides or () for word in ("--set", text))]
     typed += ["--recipe", str(recipe)] * (recipe is not None) + ["--runs", str(runs)] * (runs != Path("runs"))
+    limited = {"--memory": memory, "--threads": threads, "--device": device}
+    typed += [word for flag, value in limited.items() if value is not None for word in (flag, str(value))]
     shown = running.Shown(world="open", command=shlex.join(typed), steps=steps, as_json=as_json)
     raise typer.Exit(elastic.in_open_run(prepared, shown, invite_for=lasting, server=server))
 

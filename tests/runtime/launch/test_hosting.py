@@ -13,6 +13,7 @@ from shoal.errors import Notice, UserError
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.hosting import begin
 from shoal.runtime.launch.prepare import read
+from shoal.runtime.launch.resources import Resources
 from shoal.runtime.worker import RunFolder
 
 JOB = """
@@ -52,6 +53,15 @@ def test_an_open_simulation_runs_what_the_host_would(job: Path) -> None:
     assert CliRunner().invoke(app, words).exit_code == 0
     simulated = read(RunFolder(runs / "tiny-virtual" / "1")).job
     assert (simulated.mixing, simulated.run.peer_deadline) == (hosted.mixing, hosted.run.peer_deadline)
+
+
+@pytest.mark.system
+def test_a_resumed_pool_keeps_its_memory_limit_unless_another_is_given(job: Path) -> None:
+    def offered(memory: float | None, *, resume: bool) -> float:
+        how = {"runs": job.parent / "runs", "overrides": ["plan.name=even"], "resume": resume}
+        return begin(job, label="host", resources=Resources(memory_bytes=memory), **how).cluster.devices[0].memory_bytes
+
+    assert [offered(5e8, resume=False), offered(None, resume=True), offered(7e8, resume=True)] == [5e8, 5e8, 7e8]
 
 
 def test_a_resumed_run_keeps_the_synchronisation_that_it_had(job: Path) -> None:

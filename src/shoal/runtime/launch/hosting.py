@@ -11,9 +11,9 @@ from pathlib import Path
 from shoal import job as jobs
 from shoal.errors import Notice
 from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
-from shoal.runtime.launch.joining import label_of, names_here, prepare_rejoin
+from shoal.runtime.launch.joining import label_of, names_here, prepare_rejoin, with_earlier_memory
 from shoal.runtime.launch.manifest import pack
-from shoal.runtime.launch.prepare import Prepared, prepare, saved
+from shoal.runtime.launch.prepare import Prepared, prepare, read, saved
 from shoal.runtime.launch.private_data import workers_of
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.resources import Resources
@@ -59,6 +59,7 @@ def begin(
             said = f"the run is in progress elsewhere: joining it, with its settings ({back.job.run.steps:,} steps)"
             warnings.warn(said, Notice, stacklevel=2)
             return back
+        resources = with_earlier_memory(resources, read(before).job, before)
     if job.cluster is not None:
         warnings.warn(
             f"{job.cluster} is not used: an elastic run trains on the machines that join", Notice, stacklevel=2

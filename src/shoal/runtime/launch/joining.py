@@ -221,9 +221,15 @@ def _updated(stored: Prepared, taken: DownloadedRun) -> Job | None:
     return None
 
 
+def with_earlier_memory(resources: Resources, job: Job, folder: RunFolder) -> Resources:
+    """A machine that returns to a pooled run offers as much memory as last time, unless its user names an amount."""
+    if resources.memory_bytes is None and is_pooled(job) and folder.cluster.is_file():
+        return replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
+    return resources
+
+
 def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
-    if resources.memory_bytes is None and is_pooled(job) and folder.cluster.is_file():  # as much as last time
-        resources = replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
+    resources = with_earlier_memory(resources, job, folder)
     slots, cluster = on_this_machine(len(names)), resources.cluster(here(names))
     cluster = offered(job, cluster, resources) if is_pooled(job) else cluster
     warn_of_unusable_gpus()
