@@ -168,6 +168,7 @@ def export(
     from shoal.runtime.worker.export import ADAPTER, FILE, LAYOUTS, newest
     from shoal.runtime.worker.export import export as write
     from shoal.runtime.worker.export_files import GGUF, MODELFILE, check_gguf
+    from shoal.runtime.worker.pooling import is_pooled
 
     if layout is not None and layout not in LAYOUTS:
         raise UserError("no such layout", key="--layout", value=layout, hint=f"write {' or '.join(LAYOUTS)}")
@@ -193,7 +194,8 @@ def export(
         data = {"path": str(done.path), "step": done.step, "peers": done.peers, "parameters": done.parameters}
         typer.echo(json.dumps(data | files))
         return
-    of = f"of {', '.join(done.peers)}" if len(done.peers) < 2 else f"the mean of {len(done.peers)} workers"
+    combined = "from" if prepared.plan.pipelined or is_pooled(prepared.job) else "the mean of"
+    of = f"of {', '.join(done.peers)}" if len(done.peers) < 2 else f"{combined} {len(done.peers)} workers"
     what = plural(done.parameters, "parameter")
     if model.adapt.name != "none" and layout == "huggingface" and not merge:
         what = f"the adapter for a model of {what}"

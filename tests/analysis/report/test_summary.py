@@ -110,7 +110,7 @@ def test_summary_of_a_stopped_run_says_how_to_go_on() -> None:
     [
         ("open", 130, "a", ("shoal host job.toml --resume",)),
         ("open", 130, "ab", ("shoal join runs/job/1", "shoal host job.toml --resume    # if nobody is left")),
-        ("open", 0, "ab", ("shoal host job.toml --resume --steps 1800",)),
+        ("open", 0, "ab", ("shoal export runs/job/1", "shoal host job.toml --resume --steps 1800")),
         ("joined", 130, "a", ("shoal host runs/job/1/job.toml --resume",)),
         ("joined", 0, "ab", ("shoal export runs/job/1",)),
     ],

@@ -154,7 +154,7 @@ def test_a_silent_member_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyP
         with pytest.raises(PeerLost, match="sent nothing for"):
             await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         run.cables.cut(host.me, guest.me)
-        with pytest.raises(PeerLost, match="is the run still going"):
+        with pytest.raises(PeerLost, match=r"^every member has been gone .* is the run still going"):
             await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         await run.close()
 

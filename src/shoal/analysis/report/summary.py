@@ -311,15 +311,16 @@ def _next_open(
     status: str, folder: RunFolder, world: World, command: str, steps: int, checkpoint: str | None, *, alone: bool
 ) -> tuple[str, ...]:
     """The commands after an elastic run. `alone`: no other machine is in it."""
+    export = f"shoal export {shlex.quote(str(folder.root))}"
     if status == "done" and world == "joined":
-        return (f"shoal export {shlex.quote(str(folder.root))}",) if checkpoint else ()
+        return (export,) if checkpoint else ()
     if world == "joined" and not checkpoint:
         return (f"shoal join {shlex.quote(str(folder.root))}",)
     if world == "joined":
         command = f"shoal host {shlex.quote(str(folder.job))}"
     resume = f"{command} --resume" if checkpoint else command
     if status == "done":
-        return (f"{resume} --steps {2 * steps}",) if checkpoint else ()
+        return (export, f"{resume} --steps {2 * steps}") if checkpoint else ()
     if alone:
         return (resume,)
     back = f"shoal join {shlex.quote(str(folder.root))}"

@@ -31,7 +31,7 @@ from shoal.data.chat import BUILT_IN
 from shoal.data.chat.jinja import read_template
 from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
-from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
+from shoal.errors import BadMessage, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED, Model
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in
@@ -42,7 +42,7 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.worker.handshake import torch_release
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.weights import LocalWeights, Weights, WeightsUnavailable
-from shoal.transport.peering.downloads import ArtifactStore, Downloader
+from shoal.transport.peering.downloads import ArtifactStore, Downloader, NoSource
 from shoal.utils import pieces
 from shoal.utils.files import Source, write_whole
 from shoal.utils.pieces import Artifact
@@ -256,7 +256,7 @@ async def take(
             if fetcher is not None:
                 await fetcher.download(extents, lambda done, of: progress(done, of, "weights"), patient=True)
         except WeightsUnavailable as error:
-            raise PeerLost("every member", 0, f"{error}; repeat `shoal join` when more members are there") from error
+            raise NoSource("", 0, f"{error}; if the run is still going, repeat `shoal join`") from error
 
     text = (await get("job")).read_text(encoding="utf-8")
     job = _validated(host, lambda: Source.parse(text, file="the run's job").validate(Job))

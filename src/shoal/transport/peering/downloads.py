@@ -321,11 +321,18 @@ def _check_size(size: int, most: float) -> None:
         raise UserError(f"the files of this run take {spoken(size)}, and there is room for {spoken(most)}", hint=hint)
 
 
+class NoSource(PeerLost):
+    """No member can supply a file. No single peer is at fault, so the message names none."""
+
+    def __str__(self) -> str:
+        return self.why
+
+
 def _nobody(download: _Download) -> PeerLost:
     refusals = download.useless | {peer: "does not have it" for peer, lacks in download.lacks.items() if lacks}
     peer, why = next(iter(refusals.items()), ("", ""))
     if not peer:
-        return PeerLost("every member", 0, f"has been gone for {PATIENCE_S:g} s; is the run still going?")
+        return NoSource("", 0, f"every member has been gone for {PATIENCE_S:g} s; is the run still going?")
     more = f" ({len(refusals) - 1} more could not supply it either)" if len(refusals) > 1 else ""
     return PeerLost(peer, 0, f"was asked for a file of the run and {why}{more}")
 
