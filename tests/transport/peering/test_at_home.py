@@ -101,3 +101,22 @@ def test_two_homes_meet_through_a_third(lab: Lab) -> None:
     for peer in peers.values():
         peer.program.communicate()
         assert peer.program.returncode == 0
+
+
+def test_a_forwarders_own_transfer_does_not_silence_those_that_it_forwards_for(own_labs: None) -> None:
+    """Their heartbeats share its uplink with its own checkpoints, which take longer than the deadline."""
+    routers = (("h-1", "home"), ("h-2", "symmetric"))
+    with labs.up(make(3, latency="10 ms", bandwidth="10 Mbps"), labs.Settings(routers=routers)) as lab:
+        middle, other, stubborn = (Peer(lab, f"h-{n}", name) for n, name in enumerate(["open", "other", "stubborn"]))
+        for peer in (other, stubborn):
+            assert peer.ask(f"seek open {middle.address}") == "met open"
+        assert stubborn.ask(f"seek other {other.address}") == "met other"
+        assert other.read() == "met stubborn"
+        middle.program.stdin.write("send other 2000000\n")  # for six seconds
+        for number in (1, 2):
+            time.sleep(0.3)
+            stubborn.program.stdin.write(f"send other {number}\n")
+            assert other.read() == f"got stubborn {number}"
+        assert other.read() == "got open 2000000"
+        for peer in (stubborn, other, middle):
+            peer.program.communicate()

@@ -7,6 +7,9 @@ At each end a local UDP socket stands in for the remote peer, and iroh treats it
 connected through the tunnel, both ends look for a direct path. iroh takes the tunnel for a direct path too, and keeps
 it unless the new path's first round trip is 5 ms shorter. A tunnel uses another member's bandwidth, so a new one delays
 its packets, and the direct path wins even where it is no faster.
+
+Tunnels share a connection equally with a peer's own frames. At a lower priority their heartbeats would wait for the end
+of its transfers, and the two ends would take each other for failed.
 """
 
 from __future__ import annotations
@@ -28,15 +31,15 @@ IDLE_SECONDS = 30.0
 """A tunnel is closed after this time without traffic."""
 ANSWER_SECONDS = 3.0
 """Time limit for a member's answer to a forwarding request; then the next member is asked."""
-HANDICAP_SECONDS, SEARCH_SECONDS = 0.04, 8.0
-"""Added delay in each direction of a new tunnel, and for how long: iroh may repeat its search after 5 s."""
+HANDICAP_SECONDS, SEARCH_SECONDS = 0.04, 1.0
+"""Added delay in each direction of a new tunnel, and for how long: the search takes a few round trips, and the members
+measure their links soon after it."""
 
 _QUEUE_BYTES = 512 * 1024  # queued for the forwarder; excess packets are dropped, as in a router
 _COPY_BYTES = 256 * 1024
 _BUFFER_BYTES = 4 << 20  # most systems grant less
 _LONGEST_PACKET, _BURST = 1 << 16, 256
 _ASK, _CALL, _YES, _NO = b"A", b"C", b"+", b"-"
-_BEHIND = -1  # stream priority: a peer's own frames go first
 _LENGTH = struct.Struct("!H")
 
 
@@ -128,9 +131,8 @@ class Tunnel:
                 break
             packets.append(data[at + 2 : at + 2 + length])
             at += 2 + length
-        now = self._loop.time()
-        if (due := min(now + HANDICAP_SECONDS, self._opened + SEARCH_SECONDS)) > now:
-            self._loop.call_at(due, self._send, packets)
+        if self._loop.time() < self._opened + SEARCH_SECONDS:
+            self._loop.call_later(HANDICAP_SECONDS, self._send, packets)
         else:
             self._send(packets)
         return data[at:]
@@ -221,7 +223,6 @@ class Forwarding:
     async def _answer(self, member: Member, stream: Any) -> None:
         with suppress(iroh().IrohError, OSError):
             async with asyncio.timeout(ANSWER_SECONDS):
-                await stream.send().set_priority(_BEHIND)
                 asked = await stream.recv().read_exact(1 + KEY_BYTES)
             if asked[:1] == _CALL and len(self.tunnels) < MOST_TUNNELS:
                 await stream.send().write_all(_YES)
@@ -266,6 +267,5 @@ class Forwarding:
 async def _open(member: Member, asked: bytes) -> Any | None:
     """A stream to `member`, if it agrees."""
     stream = await member.engine.open_bi()
-    await stream.send().set_priority(_BEHIND)
     await stream.send().write_all(asked)
     return stream if await stream.recv().read_exact(1) == _YES else None
