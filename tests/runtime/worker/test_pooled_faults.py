@@ -249,3 +249,12 @@ def test_checkpoints_by_the_clock_are_replicated(make_job: Callable[..., Job], l
     ran = train(job, tmp_path, Crash(B, step=5))
     check(ran, loss)
     assert 0 < ran.fields(A, "plan")[1]["step"] < STEPS
+
+
+@pytest.mark.system
+def test_frequent_changes_do_not_postpone_timed_checkpoints(make_job: Callable[..., Job], tmp_path: Path) -> None:
+    """No membership epoch lasts as long as the interval."""
+    job = make_job(*RUN, "run.steps=60", "run.checkpoint_every=0", 'run.checkpoint_interval="0.6 s"')
+    ran = train(job, tmp_path, Arrive(D, 0.2), Arrive(E, 0.6))
+    changes = [plan["step"] for plan in ran.fields(A, "plan")]
+    assert len(changes) == 3 and ran.fields(A, "checkpoint")[0]["step"] < 60

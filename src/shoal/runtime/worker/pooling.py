@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -107,6 +108,7 @@ class Pool(Membership):
         self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
         self._move_s, self._waiting_since, self._leaving = 0.0, None, False
         self._why, self._servers = "", set[Peer]()  # what the members wait for; those that keep the run up
+        self._checkpoint_due = math.inf
         self._reported_waiting = False  # the user sees the reason until another report replaces it
 
     async def prepare(self) -> None:
@@ -147,12 +149,16 @@ class Pool(Membership):
         self._notices.tell(save=step)
 
     def _saved(self, tell: Callable[[int, Any], None], step: int, result: Any) -> None:
+        self._checkpoint_due = math.inf
         self._schedule_checkpoint((self._world.now() - self._saving_since) / REPLICATION_SHARE)
         tell(step, result)
 
     def _schedule_checkpoint(self, at_least_s: float) -> None:
+        """A membership change does not postpone a checkpoint, or frequent changes would prevent all."""
         if self._replicator is not None and (interval := self._job.run.checkpoint_interval):
-            self._stopping.save_in(min(interval, max(REPLICATE_S, at_least_s)))
+            now = self._world.now()
+            self._checkpoint_due = min(self._checkpoint_due, now + min(interval, max(REPLICATE_S, at_least_s)))
+            self._stopping.save_in(self._checkpoint_due - now)
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
         self._stopping = Stopping(
