@@ -1,7 +1,8 @@
-"""A pooled run never spreads a tensor-parallel group over machines to fill a gap."""
+"""Plans of a pooled run: tensor-parallel groups stay on one machine, and stages compute at the same time."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,16 @@ def machines(*hosts: tuple[str, ...]) -> dict[str, Machine]:
         return {peer: Link(1e-4, 1e9) if peer in own else Link(0.02, 1e7) for peer in others}
 
     return {me: Machine.of(assumed(own), me, links(me, own)) for own in hosts for me in own}
+
+
+@pytest.mark.parametrize(("sequence", "micro"), [(256, 1), (64, 4), (16, 8)])
+def test_micro_batches_shrink_until_stages_overlap_but_keep_enough_tokens(
+    job_file: Path, sequence: int, micro: int
+) -> None:
+    settings = ("batch={size=8, micro=8}", f"data.sequence={sequence}", 'plan={name="even"}')
+    cluster = cluster_of(machines(("a",), ("b",)))
+    cluster = replace(cluster, devices=tuple(replace(device, flops=1e8) for device in cluster.devices))
+    assert planned(load(job_file, (*BASE, *settings)), cluster).micro == micro
 
 
 def test_a_lost_group_moves_to_one_machine(job_file: Path) -> None:

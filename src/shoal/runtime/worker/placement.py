@@ -6,6 +6,7 @@ a spare takes the place of a lost member; and of members that could hold a stage
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -28,6 +29,10 @@ LEAST_GAIN = 0.05
 """The minimum predicted gain, as a fraction of a step, for which layers are moved."""
 SLOW = 0.5
 """The planner is also run without members below this fraction of the fastest device's speed."""
+MICROS_PER_STAGE = 4
+"""Micro-batches per stage that a pipeline aims for; its devices then idle for less than a fifth of a step."""
+CPU_TOKENS, GPU_TOKENS = 256, 1024
+"""The smallest micro-batch that is chosen for speed. Below it, reading the weights takes much of a pass."""
 ANY = "*"
 """Stands for all parameters, where a stage runs an operator graph or the whole model."""
 
@@ -142,16 +147,33 @@ def planned(job: Job, cluster: Cluster) -> Plan:
     Raises:
         UserError: there is none.
     """
-    batch, table = job.batch.model_copy(), job.plan.model_copy()
-    batch.model_fields_set.discard("micro")
-    if not table.recompute:
-        table.model_fields_set.discard("recompute")
-    fitted = planning.fit(job.model_copy(update={"batch": batch, "plan": table}), cluster)
-    plan = replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
+    plan = _fitted(job, cluster, job.batch.micro)
+    if (micro := _micro_for_overlap(job, plan, cluster)) < plan.micro:
+        with suppress(UserError):
+            plan = min(plan, _fitted(job, cluster, micro), key=lambda each: step_s(each, cluster))
     speeds = {peer: cluster.device(peer).flops for peer in plan.peers}
     if job.plan.name != "data-parallel" or len({*speeds.values()}) == 1 or not all(r.share for r in plan.routes):
         return plan
     return remaining(plan, Members(0, plan.peers), speeds)  # the planner itself gives equal shares
+
+
+def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:
+    batch, table = job.batch.model_copy(update={"micro": largest_micro}), job.plan.model_copy()
+    batch.model_fields_set.discard("micro")
+    if not table.recompute:
+        table.model_fields_set.discard("recompute")
+    fitted = planning.fit(job.model_copy(update={"batch": batch, "plan": table}), cluster)
+    return replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
+
+
+def _micro_for_overlap(job: Job, plan: Plan, cluster: Cluster) -> int:
+    """The micro-batch size with which the stages of `plan` mostly compute at the same time."""
+    route = max(plan.routes, key=lambda route: route.share)
+    stages = len({segment.device for segment in route.segments if segment.team is None})
+    if stages < 2 or plan.flows:
+        return job.batch.micro
+    tokens = CPU_TOKENS if all(cluster.device(peer).kind == "cpu" for peer in plan.peers) else GPU_TOKENS
+    return max(route.share // (MICROS_PER_STAGE * stages), math.ceil(tokens / plan.tokens_per_sample))
 
 
 class Chooser:
