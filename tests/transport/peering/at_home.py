@@ -2,7 +2,7 @@
 
 It prints its address first, then ``met b``, ``lost b: …`` and ``got b 1000`` (how many elements) when that happens.
 
-    seek b ADDRESS   ·   way b   ·   send b 1000   ·   close
+    seek b ADDRESS   ·   way b   ·   heard b   ·   send b 1000   ·   close
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ async def main(me: str, *names: str) -> None:
                 links.seek(*rest)
             case "way":
                 say("way", links.way(*rest).through)
+            case "heard":
+                say(links.heard(*rest))
             case "send":
                 await links.send(rest[0], Frame(Tag("x"), dense(torch.ones(int(rest[1])))))
             case _:

@@ -118,5 +118,9 @@ def test_a_forwarders_own_transfer_does_not_silence_those_that_it_forwards_for(o
             stubborn.program.stdin.write(f"send other {number}\n")
             assert other.read() == f"got stubborn {number}"
         assert other.read() == "got open 2000000"
+        before = int(stubborn.ask("heard other"))
+        stubborn.program.stdin.write("send other 100000\n")
+        assert other.read() == "got stubborn 100000"
+        assert int(stubborn.ask("heard other")) > before  # it has sent nothing but acknowledgements
         for peer in (stubborn, other, middle):
             peer.program.communicate()

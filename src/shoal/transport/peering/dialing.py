@@ -13,8 +13,8 @@ from shoal.transport.peering import handshake
 from shoal.transport.peering._protocol import Door, Refused
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import Connection
-from shoal.transport.peering.engine import BYE, PROTOCOL, hang_up, iroh, said, seen, target
-from shoal.transport.peering.forwarding import Forwarding
+from shoal.transport.peering.engine import BYE, PROTOCOL, hang_up, iroh, path, said, seen, target
+from shoal.transport.peering.forwarding import HANDICAP_SECONDS, Forwarding
 from shoal.transport.peering.handshake import CROSSED, REFUSED, Agreed, Calls, NoPeer, PeerStatus
 from shoal.transport.peering.striping import needed
 
@@ -145,7 +145,9 @@ class Dialer:
             raise Unreached(f"it was not let in: {verdict.why}")
         if verdict.peer != peer:
             raise Unreached(f"the peer at that address is {verdict.peer!r}")
-        strands = needed((engine.rtt() or 0) / 1000)
+        taken = path(engine)
+        added_s = 2 * HANDICAP_SECONDS if taken and taken.remote_addr in self._forwarding.tunnels else 0.0
+        strands = needed((engine.rtt() or 0) / 1000 - added_s)
         bulk = await handshake.agree(engine, stream.send(), seen(engine), strands)
         status = PeerStatus(mine=True, instance=answer.instance, number=answer.number)
         return Agreed(peer=peer, key=key, status=status, engine=engine, urgent=[stream], bulk=bulk, seen=answer.seen)
