@@ -17,7 +17,8 @@ from shoal.runtime.worker.census import TRANSFER_S
 BURST, ACK = "link-burst", "link-ack"
 BURST_BYTES = (1, 1 << 16, 1 << 18, 1 << 20, 1 << 22)
 """The first one gives the round-trip time."""
-LONG_ENOUGH_S = 0.25
+LONG_ENOUGH_S, LONG_ENOUGH_ROUND_TRIPS = 0.25, 6
+"""A burst must take both. A few round trips pass in slow start on any new connection, whatever its bandwidth."""
 ROUNDS = 4
 """Successors that a member measures. Its other links are assumed to be like those."""
 ASSUMED_BYTES_PER_S = 2.5e6
@@ -65,7 +66,7 @@ class LinkMeter:
         seconds: list[float] = []
         for size in BURST_BYTES:
             seconds.append(await self._burst(to, size))
-            if seconds[-1] - seconds[0] >= LONG_ENOUGH_S:
+            if seconds[-1] - seconds[0] >= max(LONG_ENOUGH_S, LONG_ENOUGH_ROUND_TRIPS * min(seconds)):
                 break
         await self._world.send(to, self._tag(BURST), Payload((), 0))
         round_trip = min(seconds)

@@ -1,0 +1,37 @@
+"""What members measure of a link whose congestion window starts small."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from shoal.runtime.worker.links import LinkMeter
+
+
+class NewConnection:
+    """Acknowledges each burst after the time that slow start and the bandwidth need for it."""
+
+    device, members = "cpu", SimpleNamespace(epoch=0)
+
+    def __init__(self, round_trip_s, bytes_per_s):
+        self.round_trip_s, self.bytes_per_s, self.window, self.time = round_trip_s, bytes_per_s, 12_000, 0.0
+
+    def now(self):
+        return self.time
+
+    async def send(self, to, tag, body):
+        left = body.nbytes
+        while left > self.window and self.window < self.round_trip_s * self.bytes_per_s:
+            left, self.window, self.time = left - self.window, 2 * self.window, self.time + self.round_trip_s
+        self.time += left / self.bytes_per_s
+
+    async def recv(self, tag, source, within):
+        self.time += self.round_trip_s
+
+
+@pytest.mark.parametrize("round_trip_s", [0.01, 0.08, 0.15, 0.3])
+@pytest.mark.parametrize("bytes_per_s", [1e4, 2.5e6])
+def test_slow_start_is_not_taken_for_a_low_bandwidth(round_trip_s, bytes_per_s):
+    link = asyncio.run(LinkMeter(NewConnection(round_trip_s, bytes_per_s))._time("other"))
+    assert link.latency_s == pytest.approx(round_trip_s / 2, abs=1e-3)
+    assert link.bandwidth_bytes_per_s == pytest.approx(bytes_per_s, rel=0.25)
