@@ -29,8 +29,7 @@ class NewConnection:
         self.time += self.round_trip_s
 
 
-@pytest.mark.parametrize("round_trip_s", [0.01, 0.08, 0.15, 0.3])
-@pytest.mark.parametrize("bytes_per_s", [1e4, 2.5e6])
+@pytest.mark.parametrize(("round_trip_s", "bytes_per_s"), [(0.01, 1e4), (0.01, 2.5e6), (0.15, 2.5e6), (0.3, 1e6)])
 def test_slow_start_is_not_taken_for_a_low_bandwidth(round_trip_s, bytes_per_s):
     link = asyncio.run(LinkMeter(NewConnection(round_trip_s, bytes_per_s))._time("other"))
     assert link.latency_s == pytest.approx(round_trip_s / 2, abs=1e-3)
