@@ -39,6 +39,17 @@ def test_train_shows_the_budget_and_ends_when_it_is_spent(shoal: Callable[..., R
     assert all(tensor.any() for tensor in load_file(folder / "export" / "adapter_model.safetensors").values())
 
 
+@pytest.mark.parametrize(("noise", "warned"), [(0.5, False), (50.0, True)])
+def test_noise_that_overwhelms_the_updates_is_named(
+    shoal: Callable[..., Ran], tmp_path: Path, noise: float, warned: bool
+) -> None:
+    settings = ("plan.name=data-parallel", f"mixing.privacy={{clip=0.01, noise={noise}, epsilon=1000.0}}")
+    arguments = [word for setting in settings for word in ("--set", setting)]
+    job, runs = miniature.write_job(tmp_path), tmp_path / "out"
+    ran = shoal("simulate", job, "--recipe", "fedavg", "--steps", 1, *arguments, "--runs", runs)
+    assert ran.status == 0 and ("with 2 members, a round's noise is" in ran.out) == warned
+
+
 def test_a_host_waits_for_a_second_member_and_each_keeps_its_own_ledger(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:

@@ -41,6 +41,7 @@ from shoal.mixing._merge import weighted_mean
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._shared import Shared
 from shoal.utils.finite import finite
+from shoal.utils.text import plural
 
 GLOBAL, FIRST_MOMENT, SECOND_MOMENT = "federated.global", "federated.first-moment", "federated.second-moment"
 CLOSED, TRAINED = "federated.closed", "federated.trained"
@@ -50,6 +51,8 @@ ROUND_VECTORS = 3
 """The global model, and at the end of a round an update and the mean."""
 NOISE_DEVIATIONS = 10
 """A secure sum of noisy updates has room for this many standard deviations."""
+OVERWHELMING_NOISE = 100
+"""The user is warned if the noise in a mean has this many times the norm of the largest update."""
 Aggregate = tuple[int, Tensor | None]
 """The number of updates and their mean, which is None if they are too few and at all members but the aggregator."""
 
@@ -151,6 +154,7 @@ class Federated(Base):
         work = Work("round", touched_bytes=2.0 * self.shared.nbytes, lane="update", slow=self.options.secure)
         self._closed, self._trained = await self.world.run(partial(self._open, done), work, timing=(done, False))
         await self._check_budget()
+        self._warn_of_noise()
         last_end = done if done == self.context.steps else done - done % self.options.period
         if self._closed < last_end:
             await self._close_round(done - 1)
@@ -259,6 +263,17 @@ class Federated(Base):
         """Of this member's noise. In a secure sum, the fewest permitted members together add the full variance."""
         options, privacy = self.options, self.options.privacy
         return privacy.noise * privacy.clip / math.sqrt(options.fewest if options.secure else 1) if privacy else 0.0
+
+    def _warn_of_noise(self) -> None:
+        privacy, members = self.options.privacy, min(self.options.clients or len(self.peers), len(self.peers))
+        if privacy is None or members < self.options.fewest:
+            return
+        ratio = self._deviation / privacy.clip * math.sqrt(self.shared.numel / members)
+        if ratio > OVERWHELMING_NOISE:
+            self.warnings.append(
+                f"with {plural(members, 'member')}, a round's noise is {ratio:,.0f} times as large as its update, so"
+                " the model will hardly learn; mixing.privacy needs far more members or fewer trained parameters"
+            )
 
     async def _plain_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> Aggregate:
         """Send `update`, if there is one, and as the aggregator receive and combine all."""
