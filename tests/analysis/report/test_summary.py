@@ -188,6 +188,13 @@ def test_verdict_without_baselines_is_empty() -> None:
     assert verdict(1.0, {}) == "" and verdict(float("nan"), BASELINES).startswith("not yet below")
 
 
+def test_the_loss_before_training_is_not_also_given_as_the_result_of_a_stopped_run() -> None:
+    progress = _progress(step=12)
+    progress(Report(kind="eval", fields={"step": 0, "loss": 2.18, "accuracy": 0.5}))
+    summary = _summary(progress, _outcome("a", step=12, stopped=True), status=130)
+    assert (summary.held_out_before, summary.held_out_loss, summary.held_out_accuracy) == (2.18, None, None)
+
+
 def test_a_resumed_pretrained_model_has_its_loss_before_and_no_baseline(tmp_path: Path) -> None:
     folder, progress = RunFolder(tmp_path), _progress(first_step=600)
     folder.metrics.write_text('{"kind": "eval", "step": 0, "loss": 2.3}\n')

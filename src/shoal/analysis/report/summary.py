@@ -220,6 +220,7 @@ def summarize(
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
     before = progress.held_out_before or reported(folder).held_out.get(0)  # from an earlier session, if resumed
     before = progress.held_out_before if progress.held_out_members else before  # then of the same members
+    only_baseline = step > 0 and not progress.held_out_step and held_out == progress.held_out_before
     compared = status != "failed" and before is None and not progress.pretrained
     return Summary(
         name=name,
@@ -232,14 +233,14 @@ def summarize(
         steps=progress.steps,
         seconds=seconds,
         train_loss=train_loss,
-        held_out_loss=held_out,
+        held_out_loss=None if only_baseline else held_out,
         baselines=dict(progress.baselines),
         verdict=verdict(train_loss if held_out is None else held_out, progress.baselines) if compared else "",
         tokens_per_s=steps_per_s * progress.tokens_per_step or None,
         samples_per_s=steps_per_s * progress.samples_per_step or None,
         task=progress.task,
         train_accuracy=progress.accuracy,
-        held_out_accuracy=progress.held_out_accuracy,
+        held_out_accuracy=None if only_baseline else progress.held_out_accuracy,
         sent_bytes=sum(e.sent_bytes for e in ends) or progress.sent_bytes,
         received_bytes=sum(e.received_bytes for e in ends) or progress.received_bytes,
         checkpoint=kept,
@@ -253,7 +254,7 @@ def summarize(
         digests={e.peer: e.digest for e in ends},
         failures=tuple(failures),
         privacy=progress.privacy,
-        held_out_members=progress.held_out_members,
+        held_out_members={} if only_baseline else progress.held_out_members,
         next=(
             (f"shoal export {shlex.quote(str(folder.root))}",)
             if progress.privacy and progress.privacy["exhausted"]
