@@ -14,7 +14,7 @@ from shoal.transport.peering._protocol import Door, Refused
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import Connection
 from shoal.transport.peering.engine import BYE, PROTOCOL, hang_up, iroh, path, said, seen, target
-from shoal.transport.peering.forwarding import HANDICAP_SECONDS, Forwarding
+from shoal.transport.peering.forwarding import ADDED_DELAY_SECONDS, Forwarding
 from shoal.transport.peering.handshake import CROSSED, REFUSED, Agreed, Calls, NoPeer, PeerStatus
 from shoal.transport.peering.striping import needed
 
@@ -146,7 +146,7 @@ class Dialer:
         if verdict.peer != peer:
             raise Unreached(f"the peer at that address is {verdict.peer!r}")
         taken = path(engine)
-        added_s = 2 * HANDICAP_SECONDS if taken and taken.remote_addr in self._forwarding.tunnels else 0.0
+        added_s = 2 * ADDED_DELAY_SECONDS if taken and taken.remote_addr in self._forwarding.tunnels else 0.0
         strands = needed((engine.rtt() or 0) / 1000 - added_s)
         bulk = await handshake.agree(engine, stream.send(), seen(engine), strands)
         status = PeerStatus(mine=True, instance=answer.instance, number=answer.number)

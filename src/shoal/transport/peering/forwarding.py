@@ -32,7 +32,7 @@ IDLE_SECONDS = 30.0
 """A tunnel is closed after this time without traffic."""
 ANSWER_SECONDS = 3.0
 """Time limit for a member's answer to a forwarding request; then the next member is asked."""
-HANDICAP_SECONDS, SEARCH_SECONDS = 0.04, 1.0
+ADDED_DELAY_SECONDS, SEARCH_SECONDS = 0.04, 1.0
 """Added delay in each direction of a new tunnel, and for how long: the search takes a few round trips, and the members
 measure their links soon after it."""
 
@@ -137,7 +137,7 @@ class Tunnel:
             packets.append(data[at + 2 : at + 2 + length])
             at += 2 + length
         if self._loop.time() < self._opened + SEARCH_SECONDS:
-            self._loop.call_later(HANDICAP_SECONDS, self._send, packets)
+            self._loop.call_later(ADDED_DELAY_SECONDS, self._send, packets)
         else:
             self._send(packets)
         return data[at:]
