@@ -32,8 +32,8 @@ from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.slots import numbered, on_this_machine
 from shoal.runtime.launch.visit import GuestConnection, JoinResult, UnreachableError, relays_of
 from shoal.runtime.worker import RunFolder
-from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
+from shoal.runtime.worker.resume_checks import refuse_to_resume
 from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.utils.devices import gpus

@@ -31,8 +31,8 @@ from shoal.runtime.launch.precision import check_precision, with_precision
 from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.runtime.worker import RunFolder
-from shoal.runtime.worker.checkpointing import refuse_to_resume
 from shoal.runtime.worker.pooling import is_pooled
+from shoal.runtime.worker.resume_checks import refuse_to_resume
 from shoal.runtime.worlds.fast_links import priced
 from shoal.utils import limits, registry
 from shoal.utils.files import write_whole

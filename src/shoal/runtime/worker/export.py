@@ -30,7 +30,7 @@ from shoal.mixing._shared import is_personal
 from shoal.mixing.federated import GLOBAL, Options
 from shoal.models import hugging_face, local, partial, saving, weight_files
 from shoal.runtime.worker import export_files
-from shoal.runtime.worker.checkpointing import refuse_other_base
+from shoal.runtime.worker.resume_checks import refuse_other_base
 from shoal.utils import hub, placeholders
 
 FILE = "model.safetensors"

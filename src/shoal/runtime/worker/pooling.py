@@ -35,7 +35,7 @@ from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.worker import replication, resharding
 from shoal.runtime.worker.census import TRANSFER_S, checked, gather, validated
-from shoal.runtime.worker.checkpointing import Saver, manifest_meta
+from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.flow_trainer import FlowTrainer
 from shoal.runtime.worker.group import finish_step
@@ -60,6 +60,7 @@ from shoal.runtime.worker.pools import FlowPaths
 from shoal.runtime.worker.replication import Replicator
 from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.resharding import Shard, State, Version
+from shoal.runtime.worker.resume_checks import manifest_meta
 from shoal.runtime.worker.setup import Parts, assemble, hello, load
 from shoal.runtime.worker.spares import Notices, among
 from shoal.runtime.worker.stopping import Stopping

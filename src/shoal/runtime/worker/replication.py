@@ -30,9 +30,10 @@ from shoal.errors import BadMessage, UserError
 from shoal.job import Job
 from shoal.models import weight_files
 from shoal.runtime.worker.census import TRANSFER_S, gather
-from shoal.runtime.worker.checkpointing import Saver, manifest_meta, refuse_other_job, trained_by
+from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.resharding import Held, Shard, Version
+from shoal.runtime.worker.resume_checks import manifest_meta, refuse_other_job, trained_by
 from shoal.runtime.worker.setup import Parts
 from shoal.runtime.worker.spares import among
 

@@ -1,0 +1,122 @@
+"""What a checkpoint records about its job, and the checks that refuse to resume it with another job."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from shoal.core.state import checkpoint
+from shoal.core.tasks import with_task
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.job.stored import with_implied
+from shoal.mixing import traits_of
+
+RETUNED = {(before, "gossip"): {"lr", "betas"} for before in ("all-reduce", "direct-all-reduce", "zero")}
+"""Changes of synchronisation algorithm → the optimizer settings that may change too. Under gossip a worker steps with
+its local gradient, for which a learning rate and betas tuned for all-reduce are seldom the best."""
+
+
+def manifest_meta(job: Job, corpus: str, frozen: Mapping[str, str]) -> dict[str, Any]:
+    """A checkpoint's metadata. `corpus` and `frozen` are digests, as in `Parts` and `LoadedJob`."""
+    return {"job": job.name, "trained_by": trained_by(job), "corpus": corpus} | ({"frozen": frozen} if frozen else {})
+
+
+def trained_by(job: Job) -> dict[str, Any]:
+    """The settings that a run's state depends on. Steps, reports and deadlines may change on a resume."""
+    job = with_task(job)
+    tables = job.model_dump(mode="json", include={"model", "data", "batch", "optimizer", "mixing"})
+    del tables["data"]["min_members"]
+    if job.data.private and job.data.split is None:  # a member may return with other files
+        tables["data"] |= {"files": [], "validation": None}
+    if job.model.task != "dpo":
+        del tables["model"]["dpo_beta"]
+    if job.model.adapt.name == "none":
+        del tables["model"]["adapt"]
+    else:
+        del tables["model"]["adapt"]["frozen"]  # a checkpoint has none of these weights
+    if not job.model.local.wanted:
+        del tables["model"]["local"]
+    tables["run"] = {"seed": job.run.seed, "precision": job.run.precision}
+    return tables
+
+
+def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where: str) -> bool:
+    """Refuse to resume with settings that differ from the checkpoint's, naming the first difference.
+
+    The synchronisation algorithm (also between islands) and the topology may change, except those of parameter groups.
+    `RETUNED` lists the optimizer settings that may change with them.
+
+    Returns:
+        Whether synchronisation is unchanged. Options of two different algorithms are not compared.
+    """
+    saved = {**with_implied(saved), "run": saved.get("run", {})}  # the state depends on no other key of that table
+    before, after = saved.get("mixing", {}), now.get("mixing", {})
+    name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
+    if before.get("name") != name and traits_of(name, None).owns_optimizer:
+        hint = f"restore {before.get('name')!r}, or start a new run without --resume"
+        raise UserError(
+            "it has its own optimizer, so it cannot start mid-run", file=where, key="mixing.name", value=name, hint=hint
+        )
+    free = {
+        "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
+        "optimizer": RETUNED.get((before.get("name"), name), set()),
+    }
+    defaults = trained_by(Job())  # an older checkpoint does not know every key
+    for table in sorted({*saved, *now}):
+        before, after = ({**defaults.get(table, {}), **told.get(table, {})} for told in (saved, now))
+        for key in sorted({*before, *after} - free.get(table, set())):
+            if _given(before.get(key)) != _given(after.get(key)):
+                raise UserError(
+                    f"the checkpoint was trained with {before.get(key)!r}",
+                    file=where,
+                    key=f"{table}.{key}",
+                    value=after.get(key),
+                    hint="restore that value, or start a new run without --resume",
+                )
+    return alike
+
+
+def _given(value: Any) -> Any:
+    """A table without its unset keys, which an older checkpoint may not know."""
+    return {key: each for key, each in value.items() if each is not None} if isinstance(value, dict) else value
+
+
+def refuse_to_resume(folder: Path, job: Job) -> None:
+    """Check the job against the newest checkpoint before the run folder is modified.
+
+    Args:
+        folder: the run's checkpoint folder.
+
+    Raises:
+        UserError: the checkpoint is of another job, or no step is left to do.
+    """
+    try:
+        found = checkpoint.newest(folder)
+    except checkpoint.DamagedError:
+        return  # the workers look for an older one
+    if found is None:
+        return
+    if "trained_by" in found.meta:
+        refuse_other_job(found.meta["trained_by"], trained_by(job), where=str(folder))
+    if found.step >= job.run.steps and not job.run.serve:
+        problem, hint = f"the run has done {found.step} steps already", "raise the total with --steps"
+        raise UserError(problem, key="run.steps", value=job.run.steps, hint=hint)
+
+
+def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job) -> None:
+    """Refuse to resume an adapter on base weights other than those it was trained on.
+
+    Args:
+        saved: the checkpoint's metadata.
+        now: `LoadedJob.frozen`.
+
+    Raises:
+        UserError: names the first file that differs.
+    """
+    for name, digest in saved.get("frozen", {}).items():
+        if now.get(name, digest) != digest:
+            hint = "restore the original weights, or start a new run without --resume"
+            key = "model.weights" if job.model.pretrained is None else "model.pretrained"
+            raise job.error(key, f"{name} is not what the checkpoint's adapter was trained for", hint=hint)
