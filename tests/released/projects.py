@@ -76,7 +76,7 @@ def go_on(name: str, scratch: Path) -> dict[str, Any]:
         for how in ([], ["--merge"])[: 1 + RUNS[name].adapted]:
             out = Path("export" + "".join(how))
             said[out.name] = command("export", run, f"--out={out}", *how)
-            exported |= {str(file): _tensors(file) for file in out.glob("*.safetensors")}
+            exported |= {str(file): tensor_summary(file) for file in out.glob("*.safetensors")}
         before, step = len(losses(run)), json.loads((run / "summary.json").read_text())["step"]
         said["resume"] = command(*_words(name), "--resume", f"--steps={step + MORE}")
         return {"said": said, "exported": exported, "losses": losses(run)[before:]}
@@ -96,7 +96,7 @@ def _words(name: str) -> tuple[str, ...]:
     return (*RUNS[name].words, f"--runs=stored/{name}")
 
 
-def _tensors(file: Path) -> dict[str, Any]:
+def tensor_summary(file: Path) -> dict[str, Any]:
     """A digest of the names, types and shapes in a file, and the sum of the values' magnitudes."""
     found = sorted(load_file(file).items())
     layout = repr([(name, str(t.dtype), list(t.shape)) for name, t in found])

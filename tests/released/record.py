@@ -1,10 +1,10 @@
 """Writes what a release does into the files that the tests of this folder compare with.
 
-The releases are commits bc442e9 and 4182ea3. To record with one, check it out and put it in front::
+The releases are commits bc442e9, 4182ea3 and f373017b. To record with one, check it out and put it in front::
 
     git worktree add ../released bc442e9
     PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored
-    PYTHONPATH=../released/src python tests/released/record.py names bc442e9    # or project bc442e9
+    PYTHONPATH=../released/src python tests/released/record.py names bc442e9    # or project bc442e9, homes f373017b
 
 Results are recorded anew only where a fault of the release is mended, with the code that mends it. Then only the cases
 that it touches are named, and the commit message names the fault::
@@ -25,7 +25,7 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
 import shoal  # noqa: E402
-from released import names, projects, runs, stored  # noqa: E402
+from released import homes, names, projects, runs, stored  # noqa: E402
 from released.cases import PLANNED, cases  # noqa: E402
 
 
@@ -67,6 +67,27 @@ def project(words: Sequence[str]) -> None:
         write(file, known | {"canary": process.submit(projects.canary).result()})
 
 
+def stored_homes(words: Sequence[str]) -> None:
+    """``members/``: a release's runs, or those named after it; its ``results.json``: what came of them."""
+    release, *only = words
+    file = homes.HOMES / "results.json"
+    known = json.loads(file.read_text()) if file.exists() else {"runs": {}}
+    for name in only or [name for name, run in homes.RUNS.items() if run.release == release]:
+        homes.ROOT.mkdir()
+        try:
+            with homes.homes(name, homes.ROOT) as members:
+                members.store()
+        finally:
+            shutil.rmtree(homes.ROOT)
+        with TemporaryDirectory() as root, homes.homes(name, Path(root)) as members:
+            members.restore()
+            results = {"members": {member: members.opened(member) for member in members.run.members}}
+            if name != "private":  # its members resume together, at a step that depends on timing
+                results["losses"] = members.resumed_alone()
+        known["runs"][name] = results
+        write(file, known)
+
+
 def stored_runs(_: Sequence[str]) -> None:
     """``stored/``: what is on a disk after runs and a loop, and ``went_on.json``: what came of it."""
     from dropin.loops import Loops
@@ -99,5 +120,12 @@ def write(file: Path, value: Mapping[str, object]) -> None:
 
 if __name__ == "__main__":
     sys.stderr.write(f"recording {shoal.__file__}\n")
-    kinds = {"digests": digests, "plans": plans, "names": everything_named, "stored": stored_runs, "project": project}
+    kinds = {
+        "digests": digests,
+        "plans": plans,
+        "names": everything_named,
+        "stored": stored_runs,
+        "project": project,
+        "homes": stored_homes,
+    }
     kinds[sys.argv[1]](sys.argv[2:])

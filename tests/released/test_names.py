@@ -22,7 +22,7 @@ from shoal.errors import UserError
 Names = dict[str, dict[str, list[str]]]
 
 
-@pytest.fixture(params=["bc442e9", "4182ea3"])
+@pytest.fixture(params=["bc442e9", "4182ea3", "f373017b"])
 def recorded(request: pytest.FixtureRequest) -> Names:
     return json.loads((runs.HERE / "promised" / f"{request.param}.json").read_text())
 
@@ -63,7 +63,7 @@ def takes(table: schema.Table, said: str) -> bool:
     if known is None or not choice:
         return known is not None
     try:
-        TypeAdapter(known.rebuild_annotation()).validate_python(choice)
+        TypeAdapter(known.rebuild_annotation()).validate_python(int(choice) if choice.isdigit() else choice)
     except ValidationError:
         return False
     return True

@@ -1,0 +1,99 @@
+"""Pooled, private, DPO and classifier runs of a release open and resume in their members' homes."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cli.test_joining import until
+from cli.test_pooling import plan_of
+from released import homes
+from released.homes import FRIEND, HOST, HOSTED_STEPS, Homes
+from released.stored import losses
+
+pytestmark = pytest.mark.system
+
+RECORDED = json.loads((homes.HOMES / "results.json").read_text())["runs"]
+FREE = {"folder", "run.steps", "model.pretrained", "data.files", "data.source", "data.tokenizer"}
+"""Keys that a resume may change: the length of the run, and where a member keeps the model and the data."""
+
+
+@pytest.fixture
+def members(name: str, tmp_path: Path) -> Iterator[Homes]:
+    pytest.importorskip("peft", reason="needs shoal[hf]")
+    with homes.homes(name, tmp_path) as restored:
+        restored.restore()
+        yield restored
+
+
+def approximately(value: Any) -> Any:
+    """`value` with a tolerance on every float in it, for other processors."""
+    if isinstance(value, dict):
+        return {key: approximately(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [approximately(each) for each in value]
+    return pytest.approx(value, rel=1e-4) if isinstance(value, float) else value
+
+
+def flattened(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from flattened(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
+
+
+def settings(folder: Path) -> dict[str, Any]:
+    job = tomllib.loads((folder / "job.toml").read_text())
+    return {key: value for key, value in flattened(job) if key not in FREE}
+
+
+def assert_settings_kept(before: dict[str, Any], folder: Path) -> None:
+    after = settings(folder)
+    assert {key: after.get(key) for key in before} == before
+
+
+@pytest.mark.parametrize("name", homes.RUNS)
+def test_every_member_exports_and_chats_as_the_release_did(name: str, members: Homes) -> None:
+    for member, recorded in RECORDED[name]["members"].items():
+        result = members.opened(member)
+        assert result["exported"] == approximately(recorded["exported"])
+        assert {key: result["answer"].get(key) for key in recorded["answer"]} == approximately(recorded["answer"])
+
+
+@pytest.mark.parametrize("name", ["pooled", "dpo", "classifier"])
+def test_the_host_resumes_with_the_losses_of_the_release(name: str, members: Homes) -> None:
+    before = settings(members.folder(HOST))
+    assert members.resumed_alone() == approximately(RECORDED[name]["losses"])
+    assert_settings_kept(before, members.folder(HOST))
+
+
+@pytest.mark.xfail(reason="a checkpoint compares the paths of different machines")
+@pytest.mark.parametrize("name", ["pooled", "private"])
+def test_both_members_resume_together(name: str, members: Homes) -> None:
+    folders = [members.folder(member) for member in (HOST, FRIEND)]
+    before = [settings(folder) for folder in folders]
+    stored_step = homes.last_step(folders[0])
+    stored_loss = min(loss for kind, _, loss in losses(folders[0]) if kind == "step")
+
+    host = members.start(HOST, *members.run.words, "--resume", f"--steps={HOSTED_STEPS}")
+    until(host, "invitation")
+    friend = members.start(FRIEND, "join", folders[1])
+    if name == "pooled":
+        assert len(plan_of(friend, 2)["layers"]) == 2
+    friends_step = until(friend, "step")["step"]
+    while until(host, "step")["step"] < friends_step:
+        pass
+    summaries = homes.stop(friend, host)
+
+    resumed = [row for row in losses(folders[0]) if row[0] == "step" and row[1] > stored_step]
+    assert resumed[0][2] < 1.05 * stored_loss  # the untrained model's loss is a quarter higher
+    assert all(summary["checkpoint"] and summary["step"] > stored_step for summary in summaries)
+    assert [members.folder(member) for member in (HOST, FRIEND)] == folders
+    for settings_before, folder in zip(before, folders, strict=True):
+        assert_settings_kept(settings_before, folder)
