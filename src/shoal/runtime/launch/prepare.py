@@ -32,7 +32,7 @@ from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.pooling import is_pooled
-from shoal.runtime.worker.resume_checks import refuse_to_resume
+from shoal.runtime.worker.resume_checks import refuse_other_paths, refuse_to_resume
 from shoal.runtime.worlds.fast_links import priced
 from shoal.utils import limits, registry
 from shoal.utils.files import write_whole
@@ -191,6 +191,8 @@ def prepare(
     if resume:
         refuse_to_resume(folder.checkpoints, job)
     before = _last_job(folder) if resume else asked
+    if resume and before is not None and committed(folder.checkpoints):
+        refuse_other_paths(before, job, where=str(folder.checkpoints))
     if resume and before is not None and before.mixing == job.mixing:
         plan = _with_stored_graphs(plan, cluster, folder)
     if resume and before is not None and world == "open" and _planned_by(before) == _planned_by(job):

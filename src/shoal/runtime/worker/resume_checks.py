@@ -10,6 +10,7 @@ from shoal.core.state import checkpoint
 from shoal.core.tasks import with_task
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.job.paths import LOCAL_KEYS, value_of, without_local_keys
 from shoal.job.stored import with_implied
 from shoal.mixing import traits_of
 
@@ -24,12 +25,13 @@ def manifest_meta(job: Job, corpus: str, frozen: Mapping[str, str]) -> dict[str,
 
 
 def trained_by(job: Job) -> dict[str, Any]:
-    """The settings that a run's state depends on. Steps, reports and deadlines may change on a resume."""
+    """The settings that a run's state depends on. Steps, reports and deadlines may change on a resume.
+
+    Checkpoints travel between machines, so paths are left out. The launcher compares those with the run's stored job.
+    """
     job = with_task(job)
     tables = job.model_dump(mode="json", include={"model", "data", "batch", "optimizer", "mixing"})
     del tables["data"]["min_members"]
-    if job.data.private and job.data.split is None:  # a member may return with other files
-        tables["data"] |= {"files": [], "validation": None}
     if job.model.task != "dpo":
         del tables["model"]["dpo_beta"]
     if job.model.adapt.name == "none":
@@ -39,7 +41,7 @@ def trained_by(job: Job) -> dict[str, Any]:
     if not job.model.local.wanted:
         del tables["model"]["local"]
     tables["run"] = {"seed": job.run.seed, "precision": job.run.precision}
-    return tables
+    return without_local_keys(tables)
 
 
 def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where: str) -> bool:
@@ -52,6 +54,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
         Whether synchronisation is unchanged. Options of two different algorithms are not compared.
     """
     saved = {**with_implied(saved), "run": saved.get("run", {})}  # the state depends on no other key of that table
+    saved = without_local_keys(saved)  # older checkpoints have the paths of the machine that wrote them
     before, after = saved.get("mixing", {}), now.get("mixing", {})
     name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
     if before.get("name") != name and traits_of(name, None).owns_optimizer:
@@ -76,6 +79,16 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
                     hint="restore that value, or start a new run without --resume",
                 )
     return alike
+
+
+def refuse_other_paths(stored: Job, job: Job, *, where: str) -> None:
+    """Refuse to resume with other files than those that this machine's `stored` job names."""
+    replaceable = ("data.files", "data.validation") if job.data.private and job.data.split is None else ()
+    for key in LOCAL_KEYS:
+        if key not in replaceable and value_of(stored, key) != value_of(job, key):
+            problem = f"the checkpoint was trained with {value_of(stored, key)!r}"
+            hint = "restore that value, or start a new run without --resume"
+            raise UserError(problem, file=where, key=key, value=value_of(job, key), hint=hint)
 
 
 def _given(value: Any) -> Any:

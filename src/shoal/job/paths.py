@@ -1,0 +1,48 @@
+"""The keys of a job that say where this machine finds the run's inputs. They differ between the members of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import reduce
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+
+from shoal.job.job import Job
+
+MODEL_KEYS = ("model.pretrained", "model.weights", "model.adapt.initial")
+DATA_KEYS = (
+    "data.files",
+    "data.validation",
+    "data.source",
+    "data.fields",
+    "data.encoding",
+    "data.tokenizer",
+    "data.template",
+)
+"""Also how the files are read: a member that has joined reads the host's tokens instead."""
+LOCAL_KEYS = (*MODEL_KEYS, *DATA_KEYS)
+
+T = TypeVar("T", bound=BaseModel)
+
+
+def value_of(job: Job, key: str) -> Any:
+    """The value of a dotted key."""
+    return reduce(getattr, key.split("."), job)
+
+
+def with_values(table: T, values: Mapping[str, Any]) -> T:
+    """A job or one of its tables with new values for dotted keys. They are not validated."""
+    for key, value in values.items():
+        name, _, rest = key.partition(".")
+        table = table.model_copy(update={name: with_values(getattr(table, name), {rest: value}) if rest else value})
+    return table
+
+
+def without_local_keys(tables: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """The tables of a dumped job without `LOCAL_KEYS`."""
+    return {
+        name: without_local_keys(value, f"{prefix}{name}.") if isinstance(value, Mapping) else value
+        for name, value in tables.items()
+        if f"{prefix}{name}" not in LOCAL_KEYS
+    }
