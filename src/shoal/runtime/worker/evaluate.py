@@ -99,7 +99,8 @@ async def forward(
                 message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
                 values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
         flops, touched = stage.cost("F", samples)
-        made = await world.run(partial(compute, stage, values), Work("evaluate", flops=flops, touched_bytes=touched))
+        work = Work("evaluate", flops=flops, touched_bytes=touched, slow=True)  # generation has no modelled cost
+        made = await world.run(partial(compute, stage, values), work)
         result = made if stage.last else result
         lends = [edge for edge in stage.lends if edge.value not in lent]
         values |= made | {edge.value: parameters[edge.value] for edge in lends}

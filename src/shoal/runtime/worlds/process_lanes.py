@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 INLINE_BYTES = 256 * 1024
 """A computation without FLOPs that touches fewer bytes runs on the event loop if its lane is idle: the hand-over to a
-thread would cost more than the work."""
+thread would cost more than the work. One that states no cost at all may take any time, and gets a thread."""
 
 MARKS = "marks"
 
@@ -226,9 +226,11 @@ class Lanes:
             lane.join(max(0.0, until - monotonic()))
 
     def _fits_the_loop(self, work: Work) -> bool:
-        tiny = work.flops == 0 and work.touched_bytes < INLINE_BYTES and not work.seed and self._device.type == "cpu"
-        tiny = tiny and not work.slow and (self._pace is None or self._pace.seconds(work) < LEAST_S)
-        return tiny and (work.lane not in self._lanes or self._lanes[work.lane].idle)
+        if work.slow or work.flops or work.seed or not 0 < work.touched_bytes < INLINE_BYTES:
+            return False
+        if self._device.type != "cpu" or (self._pace is not None and self._pace.seconds(work) >= LEAST_S):
+            return False
+        return work.lane not in self._lanes or self._lanes[work.lane].idle
 
     def _asked(self) -> Event | None:
         """An event after the GPU work that the loop has queued; None if that work is done."""
