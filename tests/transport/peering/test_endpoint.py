@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+import threading
 from contextlib import suppress
 
 import pytest
@@ -17,7 +18,7 @@ from shoal.transport.peering.connection import Connection
 from shoal.transport.peering.dialing import FIRST_PAUSE
 from shoal.transport.reader import Reader
 from soak import some
-from transport.peering.ends import End, Rude, begin, ends, key, run
+from transport.peering.ends import PATIENCE, End, Rude, begin, ends, key, run, until
 from transport.suite import TransportSuite
 
 pytestmark = pytest.mark.system
@@ -74,7 +75,37 @@ def test_who_was_lost_is_told_once_and_found_again() -> None:
             assert await b.told.get() == ("met", "a", "")
             await a.send("b", torch.ones(1))
             assert (await b.frames.get())[0] == "a"
-            assert a.told.empty() and a.links.heard("b") == 0
+            assert a.told.empty() and a.frames.empty()
+
+    run(test())
+
+
+def test_a_peer_whose_event_loop_is_blocked_is_still_heard() -> None:
+    released = threading.Event()
+
+    async def blocked_peer(address: str) -> None:
+        b = await begin("b", "a", "b")
+        b.links.seek("a", address)
+        await b.frames.get()
+        await b.send("a", torch.ones(1))
+        released.wait(PATIENCE)
+        await b.links.close(0.0)
+
+    async def test() -> None:
+        async with ends("a", known=["b"]) as peers:
+            a = peers["a"]
+            other = asyncio.create_task(asyncio.to_thread(run, blocked_peer(a.links.address)))
+            try:
+                await a.told.get()
+                await a.send("b", torch.ones(1))
+                await a.frames.get()
+                for _ in range(3):
+                    before = a.links.heard("b")
+                    await a.send("b", torch.ones(1))
+                    await asyncio.wait_for(until(lambda before=before: a.links.heard("b") > before), 10)
+            finally:
+                released.set()
+                await other
 
     run(test())
 

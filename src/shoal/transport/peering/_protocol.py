@@ -120,7 +120,7 @@ class Links(Protocol):
     def heard(self, peer: Peer) -> int:
         """Bytes received from `peer` so far, over all its connections: it grows while a large frame is arriving.
 
-        It also grows a little with any forwarded packet, as a sign of life.
+        It also grows a little with any packet, as a sign of life.
         """
         ...
 

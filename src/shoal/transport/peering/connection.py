@@ -101,6 +101,10 @@ class Connection:
         self._urgent, self._bulk = (_Lane(self, streams, limits) for streams in (it.urgent, it.bulk))
         self._task = loop.create_task(self._run(), name=f"connection to {it.peer}")
 
+    @property
+    def received_packets(self) -> int:
+        return self.engine.stats().udp_rx_datagrams
+
     async def send(self, frame: Frame, priority: int) -> None:
         head, flat = pack(frame, limits=self._limits)
         parts = [memoryview(head), *(view(part) for part in flat if part.numel())]

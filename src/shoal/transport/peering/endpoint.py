@@ -86,7 +86,7 @@ class Endpoint:
         for place in self._outside:
             await self._engine.add_external_addr(place)
         at = next(at for at in self._engine.bound_sockets() if not at.startswith("["))
-        self._forwarding = Forwarding(at, self._holder, self._tunnel_gone, self._tunnel_used, self._forwards)
+        self._forwarding = Forwarding(at, self._holder, self._tunnel_gone, self._forwards)
         calls = Calls(self._key)
         self._calling = Dialer(
             self._engine,
@@ -151,7 +151,10 @@ class Endpoint:
         await connection.send(frame, priority)
 
     def heard(self, peer: Peer) -> int:
-        return self._heard[peer]
+        """See `Links.heard`. QUIC acknowledges heartbeats in a thread of its own, so packets keep arriving from a live
+        peer whose event loop is busy, or whose own heartbeats are held up by a full link."""
+        connection = self._connections.get(peer)
+        return self._heard[peer] + (0 if connection is None else connection.received_packets)
 
     def way(self, peer: Peer) -> Way:
         if (connection := self._connections.get(peer)) is None:
@@ -217,6 +220,7 @@ class Endpoint:
 
     def _drop(self, connection: Connection, why: str) -> None:
         self._why[connection.peer] = why
+        self._count(connection.peer, connection.received_packets)
         del self._connections[connection.peer]
         self._serving.pop(connection.peer).cancel()
         self._keep(connection.ended(), "end a connection")
@@ -228,12 +232,6 @@ class Endpoint:
             path = engine.path(connection.engine)
             if path is not None and path.remote_addr == tunnel.place:
                 connection.end(f"its forwarding peer {tunnel.through} does not forward any more", BYE)
-
-    def _tunnel_used(self, key: bytes) -> None:
-        """Any packet shows that its sender's event loop runs. Its heartbeats may be seconds late, because a full
-        tunnel delays the acknowledgements that QUIC needs before it sends more."""
-        if (connection := self._holder(key)) is not None:
-            self._count(connection.peer, 1)
 
     def _holder(self, key: bytes) -> Connection | None:
         return next((connection for connection in self._connections.values() if connection.key == key), None)

@@ -19,7 +19,6 @@ import socket
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Protocol
 
 from shoal.core.world import Peer
@@ -59,13 +58,10 @@ class Tunnel:
         through: the forwarding member.
         engine_at: the local iroh endpoint.
         gone: called with this tunnel when it has ended.
-        on_packets: called whenever packets arrive from the other end.
     """
 
-    def __init__(
-        self, through: Peer, stream: Any, engine_at: str, gone: Callable[[Tunnel], None], on_packets: Callable[[], None]
-    ) -> None:
-        self.through, self._on_packets = through, on_packets
+    def __init__(self, through: Peer, stream: Any, engine_at: str, gone: Callable[[Tunnel], None]) -> None:
+        self.through = through
         self._into, self._from, self._gone = stream.send(), stream.recv(), gone
         self._waiting, self._packet = bytearray(), asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -123,7 +119,6 @@ class Tunnel:
         rest = b""
         while data := await self._from.read(_COPY_BYTES):
             rest = self._deliver(rest + data)
-            self._on_packets()
             self._used = self._loop.time()
         raise EOFError
 
@@ -176,7 +171,6 @@ class Forwarding:
         engine_at: the local iroh endpoint.
         member: looks up a connection by the remote key.
         on_gone: called when one of this peer's own tunnels has ended.
-        on_packets: called with a remote key whenever packets arrive through a tunnel to its holder.
     """
 
     def __init__(
@@ -184,14 +178,12 @@ class Forwarding:
         engine_at: str,
         member: Callable[[bytes], Member | None],
         on_gone: Callable[[Tunnel], None],
-        on_packets: Callable[[bytes], None],
         limit: float | None = None,
     ) -> None:
         self._pace = RateLimiter(limit)
         self.tunnels: dict[str, Tunnel] = {}
         """This peer's tunnel ends, by their local endpoints."""
         self._engine_at, self._member, self._on_gone = engine_at, member, on_gone
-        self._on_packets = on_packets
         self._carried: dict[bytes, int] = {}  # forwarded tunnels per client key
 
     async def find(self, key: bytes, members: Iterable[Member]) -> Tunnel | None:
@@ -201,7 +193,7 @@ class Forwarding:
                 async with asyncio.timeout(ANSWER_SECONDS):
                     stream = await _open(member, _ASK + key)
                 if stream is not None:
-                    return self._begin(member, stream, key)
+                    return self._begin(member, stream)
         return None
 
     async def serve(self, member: Member) -> None:
@@ -219,8 +211,8 @@ class Forwarding:
         for tunnel in list(self.tunnels.values()):
             await tunnel.closed()
 
-    def _begin(self, member: Member, stream: Any, key: bytes) -> Tunnel:
-        tunnel = Tunnel(member.peer, stream, self._engine_at, self._ended, partial(self._on_packets, key))
+    def _begin(self, member: Member, stream: Any) -> Tunnel:
+        tunnel = Tunnel(member.peer, stream, self._engine_at, self._ended)
         self.tunnels[tunnel.place] = tunnel
         return tunnel
 
@@ -234,7 +226,7 @@ class Forwarding:
                 asked = await stream.recv().read_exact(1 + KEY_BYTES)
             if asked[:1] == _CALL and len(self.tunnels) < MOST_TUNNELS:
                 await stream.send().write_all(_YES)
-                self._begin(member, stream, asked[1:])
+                self._begin(member, stream)
             elif asked[:1] == _ASK and (other := self._member(asked[1:])) is not None and self._has_room(member.key):
                 await self._carry(member, stream, other)
             else:
