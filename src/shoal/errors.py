@@ -94,6 +94,10 @@ class Late(PeerError):
     code = "late"
 
 
+class NotAdmitted(Exception):
+    """No present member of an elastic run has its state. The worker answers this with `World.rejoin`."""
+
+
 class LabGone(ShoalError):
     """The process that emulates a lab's network has exited or does not respond."""
 

@@ -278,6 +278,15 @@ class World(Protocol):
         """Leave an elastic run: a later `regroup` returns members without this peer."""
         ...
 
+    @property
+    def founder(self) -> bool:
+        """Whether this peer may train without having met a member: it began the run, or returns with a checkpoint."""
+        ...
+
+    def rejoin(self) -> None:
+        """Between attempts, give up the membership of an elastic run: the next `regroup` waits to be admitted again."""
+        ...
+
     def change_agreed(self) -> bool:
         """In an elastic run, whether the members have agreed on a new epoch that `regroup` has not yet entered."""
         ...

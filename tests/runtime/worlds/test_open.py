@@ -116,6 +116,35 @@ def test_who_comes_when_the_run_ends_is_told_so() -> None:
     assert "has finished, and nobody else is in the run" in str(results[B])
 
 
+def test_a_newcomer_that_finds_no_member_gives_up_after_a_minute() -> None:
+    faults = Freeze(A, 0.5, 100.0), Arrive(B, 1.0)
+    simulation = Simulation(flat(2, latency=1e-3), faults=faults, open=True)
+    results = simulation.run(counting, peers=[A], return_exceptions=True)
+    assert str(results[B]).startswith("no member of the run has answered for 60 s")
+
+
+@pytest.mark.parametrize("newcomers", [1, 2])
+def test_newcomers_that_rejoin_are_admitted_again_without_setting_the_step_back(newcomers: int) -> None:
+    """Their only contact is suspended before it has handed over anything."""
+
+    async def program(world: World) -> Seen:
+        if not world.founder:
+            await world.regroup(0)
+            with pytest.raises(PeerLost):
+                await world.attempt(world.recv(Tag("state"), source=A))
+            await world.regroup(0)
+            world.rejoin()
+        return await counting(world)
+
+    cluster = flat(1 + newcomers, latency=1e-3)
+    faults = [*(Arrive(peer, 1.0) for peer in cluster.peers[1:]), Freeze(A, 1.5, 10.0)]
+    seen = Simulation(cluster, faults=faults, open=True, peer_deadline=SILENCE_S).run(program, peers=[A])
+    assert [t for t, _, _ in seen[A]] == list(range(STEPS))
+    for peer in cluster.peers[1:]:
+        assert seen[peer][-1] == seen[A][-1]
+        assert all(A in members.peers for _, members, _ in seen[peer])
+
+
 QUIET_S = STEP_S * STEPS * 0.7
 """Nothing happens after that."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import suppress
 from typing import Any
 
@@ -11,8 +12,9 @@ import torch
 
 from cables import Cables, MemoryLinks
 from runtime.worlds.test_open import counting
-from shoal.core.world import Peer, Tag, World
+from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import PeerLost
+from shoal.runtime.worlds import roster
 from shoal.runtime.worlds.process import take_part
 from shoal.transport import Frame
 
@@ -83,6 +85,29 @@ def test_nobody_waits_for_what_is_leaving_when_a_member_dies() -> None:
         return await asyncio.gather(*lives)
 
     assert max(asyncio.run(story())) < 2.0
+
+
+def test_a_returning_founder_admits_a_newcomer_that_has_no_membership_either(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(roster, "ALONE_S", 0.5)
+
+    async def program(world: World) -> tuple[Peer, ...]:
+        return (await counting(world, 10))[-1][1].peers
+
+    async def both() -> list[tuple[Peer, ...]]:
+        cables = Cables()
+        newcomer = take_part(program, links=cables.links("a"), known={"b": "b"})
+        founder = take_part(program, links=cables.links("b"), known={"a": "a"}, founder=True)
+        return list(await asyncio.wait_for(asyncio.gather(newcomer, founder), 30))
+
+    assert asyncio.run(both()) == [("a", "b"), ("a", "b")]
+
+
+def test_a_computation_without_a_stated_cost_stays_off_the_event_loop() -> None:
+    async def program(world: World) -> bool:
+        loop_thread = threading.get_ident()
+        return await world.run(threading.get_ident, Work("generate")) != loop_thread
+
+    assert asyncio.run(take_part(program, links=Cables().links("a")))
 
 
 def check(results: dict[Peer, Any]) -> None:

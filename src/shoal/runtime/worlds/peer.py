@@ -101,6 +101,15 @@ class PeerWorld(ABC):
         if self.roster is not None:
             self.roster.depart()
 
+    @property
+    def founder(self) -> bool:
+        return self.roster is None or self.roster.founder
+
+    def rejoin(self) -> None:
+        if self.roster is not None:
+            self._past.clear()  # a founder's membership always has the same mark
+            self.roster.rejoin()
+
     def renew(self) -> int | None:
         return None if self.roster is None else self.roster.renew()
 

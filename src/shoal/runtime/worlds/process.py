@@ -57,6 +57,7 @@ class ProcessWorld(BackendWorld):
         links: not yet started.
         first: the initial members; empty when joining a run in progress.
         site: where this peer may use fast links; None, on all peers alike, for nowhere.
+        founder: as for `Roster`.
         more: passed to `MachineWorld`.
     """
 
@@ -68,6 +69,7 @@ class ProcessWorld(BackendWorld):
         *,
         elastic: bool,
         site: Site | None = None,
+        founder: bool = False,
         **more: Any,
     ) -> None:
         members = first_members(first) if elastic and first else Members(0, tuple(first) or (links.me,))
@@ -104,6 +106,7 @@ class ProcessWorld(BackendWorld):
                 address=lambda: links.address,
                 on_address=self.seek,
                 siblings=self._siblings,
+                founder=founder,
             )
             self.roster.here.update(first)
 
@@ -300,6 +303,7 @@ async def take_part(
     *,
     links: Links,
     known: Mapping[Peer, str] | None = None,
+    founder: bool = False,
     elastic: bool = True,
     site: Site | None = None,
     device: torch.device | None = None,
@@ -312,17 +316,20 @@ async def take_part(
 
     Args:
         known: member → address, to join an elastic run in progress. If empty, this peer starts the run.
+        founder: continue alone if none of them answers.
         predicted: predicted links to the others.
 
     Raises:
         Late: this peer was not admitted in time.
+        UserError: no member answers.
     """
     device, settings = device or torch.device("cpu"), replace(settings or WorldSettings(), **chosen)
     founders = links.local.meeting.peers if isinstance(links, HostLinks) else (links.me,)
     first = links.meeting.peers if isinstance(links, Mesh) else () if known else founders
     trace = trace or Trace(span_limit=0, on_event=lambda event: None)
     more = {"device": device, "gpu": gpu_of(device), "trace": trace, "predicted": predicted or {}, "seconds": seconds}
-    return await ProcessWorld(links, settings, first, elastic=elastic, site=site, **more).live(program, known or {})
+    world = ProcessWorld(links, settings, first, elastic=elastic, site=site, founder=founder, **more)
+    return await world.live(program, known or {})
 
 
 def run_open(

@@ -12,7 +12,8 @@ starts at the largest answer. If the coordinator fails, the next member starts a
   memberships differ, and the peers of the smaller side join the larger one as newcomers.
 
 A newcomer is admitted once it is connected to all members. Every message carries the sender's newest membership, so a
-decision spreads even if its coordinator failed after telling only some peers.
+decision spreads even if its coordinator failed after telling only some peers. A newcomer that finds no member waits
+for one and then gives up, unless it is a *founder*, which continues alone.
 
 This is a state machine without I/O: the world reports events to it and sends its messages.
 """
@@ -26,8 +27,8 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from shoal.core.world import Members, Peer
-from shoal.errors import FINISHED, Late, PeerLost
-from shoal.runtime.worlds.ballot import Ask, Ballot, Notifier, listed, mark_of, members_of
+from shoal.errors import FINISHED, Late, PeerLost, UserError
+from shoal.runtime.worlds.ballot import Ask, Ballot, Notifier, first_members, listed, mark_of, members_of
 from shoal.runtime.worlds.peer_view import NoteChannel, PeerView
 
 NOBODY = ""
@@ -35,7 +36,9 @@ NOBODY = ""
 GATHER_S = 0.05
 """How long the coordinator waits for further newcomers: after a partition, peers return one after another."""
 ALONE_S = 5.0
-"""A newcomer that has been alone this long after the last member finished concludes that the run is over."""
+"""How long a founder looks for members, and any newcomer does after the last member has finished."""
+DIAL_S = 60.0
+"""How long other newcomers wait for a member to answer."""
 GUEST_S = 1.0
 """Time limit for a newcomer's answer."""
 REMIND_S = 0.5
@@ -54,6 +57,7 @@ class Roster:
         address: returns this peer's current address, which is sent to the others.
         on_address: called with another peer and its address.
         siblings: the other workers of this peer's host, which are admitted together with it.
+        founder: although it joins, this peer may begin a membership of its own.
     """
 
     def __init__(
@@ -69,12 +73,21 @@ class Roster:
         address: Callable[[], str] = str,
         on_address: Callable[[Peer, str], None] = lambda peer, address: None,
         siblings: Iterable[Peer] = (),
+        founder: bool = False,
     ) -> None:
+        self.founder = founder or members is not None
         self._loop, self._me, self._on_broken = loop, me, on_broken
         self._patience, self._welcome, self._siblings = patience, welcome, sorted(siblings)
-        self._view = PeerView(me, members, {me})
         self._notes = NoteChannel(me, tell, address, on_address)
-        self._current = members  # the membership of the step in progress
+        self._number = 0
+        self._gathered = self._reminding = self._over = False
+        self._finished: Peer | None = None  # the member that has most recently exited normally
+        self._changed = Notifier(loop)
+        self._start(PeerView(me, members, {me}))
+
+    def _start(self, view: PeerView) -> None:
+        self._view = view
+        self._current = view.members  # the membership of the step in progress
         self._coming: list[Members] = []  # agreed memberships whose first step is still ahead
         self._torn: dict[Peer, str] = {}  # members that have failed since the newest decision → the reason
         self._begun = 0  # the first step that this peer has not begun
@@ -83,10 +96,8 @@ class Roster:
         self._ballot: Ballot | None = None
         self._asks: dict[Peer, Ask] = {}
         self._promised: Peer | None = None  # the coordinator that this peer has answered
-        self._number = 0
-        self._gathered = self._reminding = self._over = False
         self._renewing = False  # a peer has requested a new epoch, even with the same members
-        self._changed = Notifier(loop)
+        self._alone_s = 0.0  # for how long this newcomer has been connected to no member
 
     # ------------------------------------------------------------------------------------- called for the worker
 
@@ -153,6 +164,14 @@ class Roster:
         self._consider()
         self._changed.ring()
 
+    def rejoin(self) -> None:
+        """Give up the membership and become a newcomer again."""
+        view = self._view
+        self._start(PeerView(self._me, None, view.here, elsewhere=view.elsewhere, departs=view.departs))
+        for peer in sorted(self.here):
+            self._say(peer)
+        self._consider()
+
     def renew(self) -> int | None:
         """Request a new epoch. Returns its first step, once one is agreed."""
         if not self._coming and not self._renewing:
@@ -173,6 +192,7 @@ class Roster:
     def met(self, peer: Peer) -> None:
         """Handle a new connection to `peer`."""
         self.here.add(peer)
+        self._finished = None
         self._notes.begin(peer)
         self._say(peer)
         self._consider()
@@ -198,15 +218,10 @@ class Roster:
 
     def ended(self, peer: Peer, why: str) -> None:
         """Handle the normal exit of `peer`. Peers that still need it notice when they wait for it."""
+        if self._view.is_member(peer) or peer in self._view.elsewhere:
+            self._finished = peer
         self._view.gone(peer)
         self._consider()
-        if self.members is None and self.here <= {self._me, *self._siblings}:
-            self._loop.call_later(ALONE_S, self._give_up_run, peer)
-
-    def _give_up_run(self, peer: Peer) -> None:
-        """Fail a newcomer that arrived just as the run ended."""
-        if self.members is None and self.here <= {self._me, *self._siblings} and not self._over:
-            self._changed.ring(PeerLost(peer, 0, f"{FINISHED}, and nobody else is in the run"))
 
     def take(self, peer: Peer, text: str) -> None:
         """Handle a protocol message from `peer`.
@@ -451,10 +466,28 @@ class Roster:
         self._reminding = False
         if self._over or not self._is_open():
             return
+        if self.members is None:
+            self._await_members()
         self._notes.again()
         for peer in sorted({*self._view.elsewhere, *(self._ballot.asked if self._ballot else ())} - {self._me}):
             self._say(peer)
         self._consider()
+
+    def _await_members(self) -> None:
+        """End a newcomer's wait if no member is connected. Time is counted in reminders, which a suspension stops."""
+        self._alone_s = 0.0 if self._view.elsewhere else self._alone_s + REMIND_S
+        if self._alone_s < ALONE_S:
+            return
+        if self.founder:
+            if all(self._me < sibling for sibling in self._siblings):
+                self._adopt(first_members([self._me]))
+                for peer in sorted(self.here):
+                    self._say(peer)
+        elif self._finished is not None:
+            self._changed.ring(PeerLost(self._finished, 0, f"{FINISHED}, and nobody else is in the run"))
+        elif self._alone_s >= DIAL_S:
+            hint = "join again when one of them is running"
+            self._changed.ring(UserError(f"no member of the run has answered for {DIAL_S:g} s", hint=hint))
 
     def _say(self, to: Peer, here: dict[str, Any] | None = None) -> None:
         if to not in self.here or to == self._me or self._over:
