@@ -1,27 +1,41 @@
 """Gather, decide, broadcast: every peer sends a value to the first peer, which decides and sends the result to all.
 
-    norm = await settle(world, route, Tag("norm", t), square, lambda squares: sum(squares))
+    norm = await decide_at_leader(world, peers, Tag("norm", t), square, sum)
+    reports = await all_gather(world, Tag("status", t), Status(done=t))
 
 Values are tensors or small JSON objects, never pickles. Only this module defines the leader and the order of the
 contributions. A decision takes two latencies; a ring would take one per peer.
+
+The other peers wait for the leader for as long as it may wait for them, so a late peer is blamed and not the leader.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from functools import cache, partial
 from typing import Any, TypeVar, cast
 
 import torch
+from pydantic import TypeAdapter, ValidationError
 from torch import Tensor
 
-from shoal.core.world import Message, Payload, Peer, Tag, World, dense, patiently
-from shoal.errors import BadMessage
+from shoal.core.world import Message, Payload, Peer, Tag, World, dense, only_bytes, patiently
+from shoal.errors import BadMessage, Late
 
 Said = Tensor | Mapping[str, Any]
 """A contribution or a decision: a tensor, or a JSON object."""
 SaidT = TypeVar("SaidT", bound=Said)
 AnswerT = TypeVar("AnswerT", bound=Said)
+T = TypeVar("T")
+
+LONG_WAIT_S = 6 * 3600.0
+"""Deadline for a live member that is planning or downloading weights. A failed member is detected much earlier, by
+``run.peer_deadline``."""
+
+_adapter = cache(TypeAdapter[Any])
 
 
 async def decide_at_leader(
@@ -60,7 +74,7 @@ async def decide_at_leader(
             for peer in peers[1:]:
                 await world.send(peer, tag, body)
         return decided
-    told = await _receive(world, tag, peers[0], patient)
+    told = await with_retries(partial(_receive, world, tag, peers[0], patient), len(peers) - 2)
     return (
         read(told, cast(AnswerT, mine) if answer is None else answer) if world.numeric else decide([mine] * len(peers))
     )
@@ -89,6 +103,66 @@ async def _receive(world: World, tag: Tag, source: Peer, patient: bool) -> Messa
     if patient:
         return await patiently(lambda: world.recv(tag, source=source))
     return await world.recv(tag, source=source)
+
+
+async def with_retries(receive: Callable[[], Awaitable[T]], retries: int) -> T:
+    """Await `receive` for that many further deadlines, because the sender may itself be waiting for a late peer."""
+    for _ in range(retries):
+        with suppress(Late):
+            return await receive()
+    return await receive()
+
+
+async def all_gather(world: World, tag: Tag, report: T, *, within: float | None = None) -> dict[Peer, T]:
+    """Every member's report, a dataclass like `report`. Reports arrive in timing mode too.
+
+    Args:
+        within: seconds to wait for a report; by default ``run.wait_deadline``.
+
+    Raises:
+        Late: a member has not reported in time.
+        BadMessage: a report is malformed.
+    """
+    leader, *others = world.peers
+    own = asdict(cast(Any, report))
+    if world.me == leader:
+        reports = [own, *[await _receive_object(world, tag, peer, within) for peer in others]]
+        for peer in others:
+            await _send_object(world, tag, peer, {"reports": reports})
+    else:
+        await _send_object(world, tag, leader, own)
+        answer = await with_retries(partial(_receive_object, world, tag, leader, within), len(others) - 1)
+        reports = checked(leader, tag, lambda: [answer["reports"][n] for n in range(len(world.peers))])
+    return {peer: validated(peer, tag, type(report), raw) for peer, raw in zip(world.peers, reports, strict=True)}
+
+
+async def _send_object(world: World, tag: Tag, to: Peer, value: Mapping[str, Any]) -> None:
+    if world.numeric:
+        await world.send(to, tag, to_payload(value))
+    else:  # in timing mode a message has no tensors
+        text = json.dumps(value)
+        await world.send(to, tag, only_bytes(len(text), text))
+
+
+async def _receive_object(world: World, tag: Tag, source: Peer, within: float | None) -> dict[str, Any]:
+    message = await world.recv(tag, source=source, within=within)
+    return read(message, {}) if world.numeric else json.loads(message.body.codec)
+
+
+def validated(peer: Peer, tag: Tag, kind: type[T], raw: object) -> T:
+    """The JSON object `raw` from `peer`, as a `kind`."""
+    return checked(peer, tag, lambda: _adapter(kind).validate_python(raw))
+
+
+def checked(peer: Peer, tag: Tag, parse: Callable[[], T]) -> T:
+    """Call `parse`, and blame `peer` if its message cannot be parsed."""
+    try:
+        return parse()
+    except ValidationError as error:
+        why = error.errors(include_input=False)[0]["msg"]
+        raise BadMessage(peer, tag.step, f"{tag.kind}: not readable: {why}") from None
+    except (LookupError, TypeError, ValueError) as error:
+        raise BadMessage(peer, tag.step, f"{tag.kind}: not readable") from error
 
 
 def to_payload(said: Said, *, counted: bool = True) -> Payload:

@@ -57,7 +57,7 @@ MIXINGS = {
 }
 EQUAL = ("all-reduce", "coded", "direct", "power", "shards", "integers")
 APART = ("gossip", "local", "rounds", "estimates", "squeeze")
-PLANS: dict[int, Plan] = {}
+PLANS: dict[str, Plan] = {}
 Told = list[tuple[Peer, Report]]
 
 
@@ -67,10 +67,11 @@ def crowd(n: int) -> Cluster:
 
 def planned(job: Job, n: int) -> Plan:
     """Planning takes longer than training, and makes the same of all these jobs but for the mixing."""
-    if n not in PLANS:
-        PLANS[n] = planning.plan(job, crowd(n))
-    (sync,) = PLANS[n].sync
-    return replace(PLANS[n], sync=(replace(sync, mixing=job.mixing.name, topology=job.mixing.topology),))
+    key = repr((n, job.model, job.run.precision, job.mixing.bucket))
+    if key not in PLANS:
+        PLANS[key] = planning.plan(job, crowd(n))
+    (sync,) = PLANS[key].sync
+    return replace(PLANS[key], sync=(replace(sync, mixing=job.mixing.name, topology=job.mixing.topology),))
 
 
 def train(

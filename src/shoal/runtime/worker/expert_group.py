@@ -12,12 +12,12 @@ from functools import partial
 from typing import Any
 
 from shoal.core import loading
+from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
 from shoal.core.state import transfer
 from shoal.core.world import Message, Peer, Tag, Task, Work
 from shoal.errors import BadMessage, UserError
 from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, homes
-from shoal.runtime.worker.census import gather
 from shoal.runtime.worker.expert_trainer import ExpertTrainer
 from shoal.runtime.worker.group import Group
 from shoal.runtime.worker.local_experts import LocalExperts
@@ -70,7 +70,7 @@ class ExpertGroup(Group):
         members = self._world.members
         copies = tuple((name, message.tag.step) for name, message in sorted(local_experts.copies.items()))
         mine = Inventory(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
-        return await gather(self._world, Tag(LODGING, members.since, (members.epoch,)), mine)
+        return await all_gather(self._world, Tag(LODGING, members.since, (members.epoch,)), mine)
 
     async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, ExpertPlacement]) -> None:
         """Send and receive the experts that move. A sender frees an expert once it has been sent."""

@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 
 import torch
 
+from shoal.core.decisions import LONG_WAIT_S
 from shoal.core.world import Link, Payload, Peer, Tag, World
-from shoal.runtime.worker.census import TRANSFER_S
 
 BURST, ACK = "link-burst", "link-ack"
 BURST_BYTES = (1, 1 << 16, 1 << 18, 1 << 20, 1 << 22)
@@ -77,12 +77,12 @@ class LinkMeter:
         burst = torch.zeros(size, dtype=torch.uint8, device=world.device)  # takes the path of an activation
         began = world.now()
         await world.send(to, self._tag(BURST), Payload((burst,), size))
-        await world.recv(self._tag(ACK), source=to, within=TRANSFER_S)
+        await world.recv(self._tag(ACK), source=to, within=LONG_WAIT_S)
         return world.now() - began
 
     async def _echo(self, source: Peer) -> None:
         world = self._world
-        while (await world.recv(self._tag(BURST), source=source, within=TRANSFER_S)).body.nbytes:
+        while (await world.recv(self._tag(BURST), source=source, within=LONG_WAIT_S)).body.nbytes:
             await world.send(source, self._tag(ACK), Payload((), 0))
 
     def _tag(self, kind: str) -> Tag:

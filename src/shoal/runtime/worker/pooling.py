@@ -27,14 +27,13 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from shoal.core import loading
-from shoal.core.decisions import read, to_payload
+from shoal.core.decisions import LONG_WAIT_S, all_gather, checked, read, to_payload, validated
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Tag, Work, World
 from shoal.errors import FINISHED, BadMessage, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.worker import replication, resharding
-from shoal.runtime.worker.census import TRANSFER_S, checked, gather, validated
 from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.flow_trainer import FlowTrainer
@@ -266,7 +265,7 @@ class Pool(Membership):
         return await self._gather("status", mine)
 
     async def _gather(self, what: str, mine: T) -> dict[Peer, T]:
-        return await gather(self._world, self._tag(what), mine, within=TRANSFER_S)
+        return await all_gather(self._world, self._tag(what), mine, within=LONG_WAIT_S)
 
     def _tag(self, what: str) -> Tag:
         return Tag(f"pool-{what}", part=(self._world.members.epoch,))
@@ -277,10 +276,9 @@ class Pool(Membership):
             return Order()
         if step < self._confirmed:
             return Order(why=f"no member has all of the checkpoint of step {self._confirmed}")
-        holders = () if state is None else state.holders
-        planner = max(reports, key=lambda peer: (reports[peer].knows_plan, peer in holders, reports[peer].epoch))
+        planner = _planner(reports, state)
         if world.me != planner:
-            told = read(await world.recv(self._tag("order"), source=planner, within=TRANSFER_S), {})
+            told = read(await world.recv(self._tag("order"), source=planner, within=LONG_WAIT_S), {})
             return validated(planner, self._tag("order"), Order, told)
         order = await world.run(partial(self._choose, reports, self._job.run.steps - step), Work("plan", slow=True))
         for peer in world.peers:
@@ -308,12 +306,17 @@ class Pool(Membership):
         upcoming = found.upcoming and {p: tuple(parameters_of(found.upcoming, p)) for p in found.upcoming.peers}
         return Order(plan="" if found.plan is None else found.plan.to_json(), why=found.why, upcoming=upcoming)
 
+    def _plan_of(self, order: Order, planner: Peer) -> Plan:
+        """Parse and validate the plan that `planner` has made."""
+        plan = checked(planner, self._tag("order"), partial(Plan.from_json, order.plan))
+        if not {*plan.peers} <= {*self._world.peers}:
+            raise BadMessage(planner, self._history.done, "plan: it is for other members")
+        return plan
+
     async def _reshard(self, reports: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
         """Carry out `order`. Returns this worker's epoch, None for a spare, or the reason why training cannot start."""
         world, history = self._world, self._history
-        plan = checked(world.members.leader, self._tag("order"), partial(Plan.from_json, order.plan))
-        if not {*plan.peers} <= {*world.peers}:
-            raise BadMessage(world.members.leader, history.done, "plan: it is for other members")
+        plan = self._plan_of(order, _planner(reports, state))
         self._run_options.check_plan(plan)
         placement = Placement(plan, cluster_of({peer: status.machine for peer, status in reports.items()}))
         step, active = 0 if state is None else state.step, among(world, plan.peers)
@@ -484,6 +487,12 @@ class Pool(Membership):
         self._run_options.tell(
             Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
         )
+
+
+def _planner(reports: Mapping[Peer, Status], state: State | None) -> Peer:
+    """The member that makes the next plan: preferably one that knows the last."""
+    holders = () if state is None else state.holders
+    return max(reports, key=lambda peer: (reports[peer].knows_plan, peer in holders, reports[peer].epoch))
 
 
 def _parameter_names(job: Job) -> list[str]:
