@@ -19,7 +19,7 @@ from typing import Any, cast
 import torch
 from pydantic import TypeAdapter
 
-from shoal.core.decisions import read, to_payload
+from shoal.core.decisions import LONG_WAIT_S, all_gather, read, to_payload
 from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Members, Message, Peer, Tag, Task, Work, World
@@ -29,7 +29,6 @@ from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._protocol import Lagging
 from shoal.runtime.worker import replica_transfer
-from shoal.runtime.worker.census import TRANSFER_S, gather
 from shoal.runtime.worker.handshake import align_members, brief, refuse_mismatch
 from shoal.runtime.worker.links import LinkMeter
 from shoal.runtime.worker.lora_phases import freeze_a, phases_of
@@ -75,6 +74,8 @@ class Group:
         self._state = MemberState()
         self._is_joiner = world.members.mark == 0
         """Whether this worker joins a run that already exists."""
+        self._clocked_at = world.now()
+        """The time up to which `MemberState.durations` is counted."""
         self._first: dict[Peer, int] = {}
         self._distrusted: set[Peer] = set()
         self._cut_short = False
@@ -182,6 +183,8 @@ class Group:
 
     async def _gather_states(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
         """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
+        self._state = replace(self._state, durations=self._durations())
+        self._clocked_at = self._world.now()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         reports = await self._exchange(
             parts, replace(self._own_state(parts, done), starts={}, unmeasured=unmeasured, **more), 0
@@ -195,7 +198,7 @@ class Group:
     async def _exchange(self, parts: Parts, mine: MemberState, turn: int) -> dict[Peer, MemberState]:
         world, members = self._world, self._world.members
         tag = Tag(MEMBER_STATE, members.since, (members.epoch, turn))
-        reports = await gather(world, tag, mine)
+        reports = await all_gather(world, tag, mine)
         for peer, one in reports.items():
             if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
@@ -232,7 +235,9 @@ class Group:
 
     def kept(self, parts: Parts, done: int) -> dict[str, Any]:
         """This member's state as checkpoint metadata."""
-        return {"standing": asdict(replace(self._own_state(parts, done), near={}, hello={}))}
+        return {
+            "standing": asdict(replace(self._own_state(parts, done), durations=self._durations(), near={}, hello={}))
+        }
 
     def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
         """Restore the metadata from `kept`. A fixed-membership checkpoint has none; all its samples count as done."""
@@ -279,6 +284,13 @@ class Group:
             hello=compared,
         )
 
+    def _durations(self) -> Mapping[str, float]:
+        """`MemberState.durations` up to now."""
+        line, durations = self._state.line, self._state.durations
+        if line == NEW:
+            return durations
+        return {**durations, line: durations.get(line, 0.0) + self._world.now() - self._clocked_at}
+
     def _met(self, parts: Parts, block: Block, done: int) -> int:
         traits = mixing_of(parts.mixing, block).traits
         if self._state.local:
@@ -290,6 +302,7 @@ class Group:
     def _start_lineage(self, members: Members, recovery: RecoveryPlan, *, local: bool) -> None:
         """Start a new lineage for the state that all members now share."""
         self._cut_short = False
+        self._clocked_at = self._world.now()
         name = f"{self.since}.{members.epoch}.{members.leader}"
         while name in recovery.lines:  # a resumed run restarts its epoch count
             name += "'"
@@ -297,6 +310,7 @@ class Group:
         self._state = MemberState(
             line=name,
             lines=lines,
+            durations={line: seconds for line, seconds in recovery.durations.items() if line in lines},
             starts={line: start for line, start in self._state.starts.items() if line in lines}
             | {name: recovery.leases},
             trunk=recovery.trunk or name,
@@ -329,7 +343,7 @@ class Group:
         senders = sorted(
             {sender for transfer in recovery.transfers if transfer.to == world.me for sender in transfer.senders}
         )
-        where = [_number(await world.recv(Tag(WHERE, since), source=sender, within=TRANSFER_S)) for sender in senders]
+        where = [_number(await world.recv(Tag(WHERE, since), source=sender, within=LONG_WAIT_S)) for sender in senders]
         self._first[world.me] = first = max(since, min(ahead, *where))
         for peer in world.peers:
             if peer != world.me:
@@ -343,7 +357,7 @@ class Group:
 
     async def _receive_first_step(self, peer: Peer) -> None:
         tag = Tag(BEGINS, self.since)
-        self._first[peer] = _number(await self._world.recv(tag, source=peer, within=TRANSFER_S))
+        self._first[peer] = _number(await self._world.recv(tag, source=peer, within=LONG_WAIT_S))
 
 
 def _refuse_inelastic(job: Job, plan: Plan) -> None:

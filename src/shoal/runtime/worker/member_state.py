@@ -8,6 +8,10 @@ member that is cut off continues on a lineage of its own. Each state records its
 one descends from the other and is ahead, or they have diverged and are averaged, weighted by the samples that each has
 seen since. Between two such merges the states of a lineage and its ancestors form one sequence, so `MemberState.met`
 identifies the buckets that differ.
+
+A member that wakes from a suspension also finds itself alone, and trains its old model until it reaches the others.
+Averaging that model in would set them back, so a lineage that has trained little since the split is *abandoned*: its
+members take the others' state.
 """
 
 from __future__ import annotations
@@ -22,6 +26,10 @@ NEW = ""
 """Lineage ID of a member that has not trained yet. All such members have the same model."""
 UNMEASURED_LINK = (0.1, 1e6)
 """Default (latency in s, bandwidth in B/s) for an unmeasured link."""
+FEW_STEPS, SMALL_SHARE, AWAKE_SHARE = 2, 0.1, 2 / 3
+"""A lineage is abandoned if, since its split from the furthest one, it has done at most `FEW_STEPS`, has seen less than
+`SMALL_SHARE` of that one's samples, or has run for less than `AWAKE_SHARE` of its time. The two sides of a network
+partition run equally long, whatever their speeds."""
 SampleRanges = tuple[tuple[int, int, int], ...]
 """Samples that a worker has trained on, as (step, start, stop) ranges of positions in the data order."""
 
@@ -33,6 +41,7 @@ class MemberState:
     Args:
         line: its lineage, or `NEW`.
         lines: that lineage and its ancestors → the number of samples seen when each began.
+        durations: those lineages → the seconds for which each has run, where known.
         starts: lineage → the samples done when it began, where known. Sent only when partitions merge.
         trunk: the lineage that began with the last merge, or the first lineage.
         local: whether this lineage takes local steps, in a run with adaptive synchronisation.
@@ -55,6 +64,7 @@ class MemberState:
 
     line: str = NEW
     lines: Mapping[str, int] = field(default_factory=dict)
+    durations: Mapping[str, float] = field(default_factory=dict)
     starts: Mapping[str, Leases] = field(default_factory=dict)
     trunk: str = NEW
     local: bool = False
@@ -103,6 +113,7 @@ class RecoveryPlan:
         transfers: the state transfers.
         leases: the samples that remain.
         lines: the ancestry of the resulting state.
+        durations: as in `MemberState`, of that ancestry.
         trunk: its trunk; None if a new one begins with this change.
         alone: member → samples whose work only that member holds, and which its failure would lose.
         kept: departed member → the step up to which its work survives.
@@ -120,6 +131,7 @@ class RecoveryPlan:
     again: int
     twice: int
     late: tuple[Peer, ...]
+    durations: Mapping[str, float] = field(default_factory=dict)
 
 
 def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: bool = False) -> RecoveryPlan:
@@ -150,20 +162,17 @@ def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, 
     leases = Leases()
     for each in left.values():
         leases |= each.leases
+    continuing = [one for partition in partitions.values() for one in partition.values()]
     return RecoveryPlan(
         transfers=tuple(_transfers(reports, partitions, weights, sizes, averaged)),
         leases=leases,
-        lines={
-            name: start
-            for partition in partitions.values()
-            for one in partition.values()
-            for name, start in one.lines.items()
-        },
+        lines={name: start for one in continuing for name, start in one.lines.items()},
+        durations=_durations(continuing),
         trunk=next(iter(partitions[heads[0]].values())).trunk if len(heads) == 1 else None,
         alone={peer: learnt for line in heads if line not in averaged for peer, learnt in left[line].alone.items()},
         kept={peer: step for each in left.values() for peer, step in each.kept.items() if peer not in reports},
-        again=max(one.again for one in reports.values()) + sum(each.again for each in left.values()),
-        twice=max(one.twice for one in reports.values()) + _count_duplicates(partitions, left),
+        again=max(one.again for one in continuing) + sum(each.again for each in left.values()),
+        twice=max(one.twice for one in continuing) + _count_duplicates(partitions, left),
         late=tuple(peer for peer, one in sorted(reports.items()) if one.line == NEW),
     )
 
@@ -186,10 +195,44 @@ def uses_local_steps(reports: Mapping[Peer, MemberState]) -> bool:
 
 
 def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
-    """The present lineages that have no present descendant."""
+    """The present lineages that have no present descendant and are not abandoned."""
     there = {one.line for one in reports.values()} - {NEW}
     behind = {line for one in reports.values() for line in one.lines if line != one.line}
-    return sorted(there - behind)
+    heads = sorted(there - behind)
+    if len(heads) < 2:
+        return heads
+    sides = {line: {peer: one for peer, one in reports.items() if one.line == line} for line in heads}
+    furthest = max(heads, key=lambda line: (max(one.done for one in sides[line].values()), len(sides[line])))
+    return [line for line in heads if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
+
+
+def _is_abandoned(side: Mapping[Peer, MemberState], furthest: Mapping[Peer, MemberState]) -> bool:
+    """Whether the members of one lineage have trained little since their split from the `furthest` one."""
+    samples, seconds = _since_split(side, furthest)
+    most_samples, most_seconds = _since_split(furthest, side)
+    drawn = next(iter(side.values())).drawn
+    assert drawn is not None
+    batch = sum(drawn.shares[0][1].values())
+    return samples <= FEW_STEPS * batch or samples < SMALL_SHARE * most_samples or seconds < AWAKE_SHARE * most_seconds
+
+
+def _since_split(side: Mapping[Peer, MemberState], other: Mapping[Peer, MemberState]) -> tuple[int, float]:
+    """The samples and seconds that the members of one lineage have trained since their split from the `other`."""
+    report = next(iter(side.values()))
+    shared = next(iter(other.values())).lines
+    own = {line: start for line, start in report.lines.items() if line not in shared}
+    durations = _durations(side.values())
+    samples = _progress(report.line, side).leases.seen - min(own.values())
+    return samples, sum(durations.get(line, 0.0) for line in own)
+
+
+def _durations(reports: Iterable[MemberState]) -> dict[str, float]:
+    """Lineage → the longest time that any of these members reports for it."""
+    longest: dict[str, float] = {}
+    for report in reports:
+        for line, seconds in report.durations.items():
+            longest[line] = max(seconds, longest.get(line, 0.0))
+    return longest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -281,6 +324,14 @@ def _merge_weights(
     return {line: count / total if total else 1 / len(partitions) for line, count in since.items()}
 
 
+def _current(line: str, partition: Mapping[Peer, MemberState]) -> list[Peer]:
+    """The members of `partition` that took part in lineage `line`, unlike those that return from an earlier one."""
+    drawn = next(one.drawn for one in partition.values() if one.line == line)
+    assert drawn is not None
+    workers = {peer for _, shares in drawn.shares for peer in shares}
+    return [peer for peer, one in sorted(partition.items()) if one.line == line or peer in workers]
+
+
 def _transfers(
     reports: Mapping[Peer, MemberState],
     partitions: Mapping[str, Mapping[Peer, MemberState]],
@@ -305,11 +356,10 @@ def _transfers(
         return sender
 
     counting = [line for line, weight in weights.items() if weight]
+    current = {line: _current(line, partitions[line]) for line in counting}
     for to, one in sorted(reports.items()):
         for k, size in enumerate(sizes):
             furthest = {line: max(each.met[k] for each in partitions[line].values()) for line in counting}
-            if one.line != NEW and len(partitions) == 1 and furthest[counting[0]] < 0:
-                continue  # each has parameters of its own
             senders = dict[Peer, float]()
             for line, met in furthest.items():
                 if line in averaged:
@@ -317,6 +367,8 @@ def _transfers(
                     senders |= dict.fromkeys(members, weights[line] / len(members))
                     continue
                 holders = [peer for peer, each in sorted(partitions[line].items()) if each.met[k] == met]
+                if met < 0:  # each member has parameters of its own
+                    holders = current[line]
                 senders[nearest(to, holders, size)] = weights[line]
             if [*senders] != [to]:
                 yield Transfer(to=to, block=k, senders=senders, whole=one.line == NEW)
