@@ -21,6 +21,7 @@ from shoal.models.decoding import Decoder, Prompt
 from shoal.runtime.worker import Outcome, RunFolder, placement, sampling, work
 from shoal.runtime.worker.chat import Reply
 from shoal.runtime.worker.export import export, newest
+from shoal.runtime.worker.training import Training
 from shoal.simulation.virtual.faults import Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
 
@@ -199,6 +200,26 @@ def test_members_and_spares_get_answers_between_steps_and_training_is_unchanged(
         (answer,) = users[peer].answers
         wanted = generated(asked.model(answer[0].step), replace(PROMPT, ids=tuple(peer.encode())))
         assert users[peer].tokens == [wanted] and 0 < answer[0].step < 4
+
+
+@pytest.mark.system
+def test_a_pool_answers_although_one_member_reaches_the_pause_seconds_late(
+    pooled: Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    advance = Training.advance
+
+    async def advance_slowly(training: Training) -> None:
+        await advance(training)
+        world = training.parts.trainer.pipeline.world
+        if world.me == B:
+            await world.sleep(5.0)
+
+    monkeypatch.setattr(Training, "advance", advance_slowly)
+    user = User([PROMPT], (tmp_path / A / "checkpoints" / "step-00000001").exists)
+    pool = Pool(pooled, tmp_path).run({A: user})
+    assert len(user.tokens[0]) == PROMPT.max_tokens
+    assert {outcome.step for outcome in pool.outcomes.values()} == {4}
+    assert pool.outcomes[A].seconds < 60  # no wait has run into its deadline
 
 
 @pytest.mark.system

@@ -34,3 +34,21 @@ def test_peers_that_leave_once_released_are_not_lost(n: int) -> None:
         return stopping.last_step
 
     assert set(Simulation(clusters.local(n)).run(program).values()) == {None}
+
+
+def test_a_second_pause_does_not_replace_one_that_a_slow_peer_has_not_reached() -> None:
+    async def program(world: World) -> list[int]:
+        leads = world.me == world.peers[0]
+        stopping = Stopping(world, should_stop=lambda: False)
+        pauses = []
+        for step in range(4):
+            assert await stopping.may_begin(step)
+            if stopping.pauses_before(step):
+                pauses.append(step)
+            if leads and step < 2:
+                await stopping.pause()
+            await world.sleep(1.0 if leads else 3.0)
+        await stopping.finish()
+        return pauses
+
+    assert list(Simulation(clusters.local(2)).run(program).values()) == [[1, 2], [1, 2]]

@@ -99,6 +99,7 @@ class Chat:
         self._number, self._sent_to, self._begun, self._waiting = 0, None, False, ""
         self._requests: dict[Peer, _Request] = {}  # at the leader
         self._rounds = self._epoch = 0
+        self._paused = False
 
     # ------------------------------------------------------------------------------------------- in the background
 
@@ -121,7 +122,8 @@ class Chat:
         while True:
             await self._ask()
             await self._receive()
-            if self._requests and self.stopping is not None and self._leader()[0] == self._world.me:
+            leads = self._leader()[0] == self._world.me
+            if leads and self._requests and self.stopping is not None and not self._paused:
                 await self.stopping.pause()
             await self._world.sleep(POLL_S if self._prompt is None else STREAMING_POLL_S)
 
@@ -175,8 +177,12 @@ class Chat:
     async def answer_all(self, pipeline: Pipeline, step: int) -> None:
         """Answer the prompts that wait, for a limited time. All training peers call this after the same step."""
         until = self._world.now() + PAUSE_SHARE * self._job.run.wait_deadline
-        while (found := await self._round(pipeline.world, False, lambda _: self._world.now() > until)).request:
-            await self._answer(pipeline, found.request, step)
+        self._paused = True
+        try:
+            while (found := await self._round(pipeline.world, False, lambda _: self._world.now() > until)).request:
+                await self._answer(pipeline, found.request, step)
+        finally:
+            self._paused = False
 
     async def serve(self, pipeline: Pipeline, step: int, *, stop: bool, over: Callable[[set[Peer]], bool]) -> bool:
         """One round after the last step, with at most one answer. Returns whether serving goes on.

@@ -50,7 +50,7 @@ class Stopping:
         self._doing = -1  # the step in progress, or the last one done
         self._asked = self._agreed = False  # to stop
         self._saving = False  # after a step that is yet to come
-        self._pause_after: int | None = None
+        self._pauses = set[int]()  # steps after which to pause; the leader may be one pause ahead of this peer
         self._agreeing = asyncio.Lock()  # held while an agreement is being made
         self.last_step, self._saves = last_step, set(saves)
         self._given = last_step, tuple(saves)
@@ -80,14 +80,14 @@ class Stopping:
 
     async def pause(self) -> None:
         """As the leader, agree on a step after which all peers pause, unless there is one already."""
-        if self._pause_after is None:
+        if not self._pauses:
             await self._agree(PAUSE)
 
     def pauses_before(self, step: int) -> bool:
         """Whether all peers pause before `step`, which `may_begin` has allowed. True once for each pause."""
-        due = self._pause_after is not None and step > self._pause_after
-        self._pause_after = None if due else self._pause_after
-        return due
+        due = {last for last in self._pauses if last < step}
+        self._pauses -= due
+        return bool(due)
 
     def saved(self) -> None:
         """Restart the checkpoint timer after any checkpoint."""
@@ -164,7 +164,7 @@ class Stopping:
             self.last_step = last
             self._world.event("stopping", step=last)
         elif what == PAUSE:
-            self._pause_after = last
+            self._pauses.add(last)
         else:
             self._saves.add(last)
             self._saving = True
