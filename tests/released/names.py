@@ -6,15 +6,18 @@ import dis
 import importlib
 import inspect
 import pkgutil
+import re
 from collections.abc import Iterator
 from itertools import pairwise
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import typer
 from shoal.lab.script import ScriptFile
 
 import shoal
-from shoal import registry, schema
+from shoal import recipes, registry, schema
 from shoal.cli.main import app
 from shoal.cluster.file import ClusterFile
 from shoal.job import Job
@@ -43,7 +46,7 @@ DOCUMENTED = (
     "shoal.report.compare:compare",
     "shoal.report.measured:summarise",
 )
-"""What the docs name beside what packages hand out. An older release lacks some."""
+"""What the docs name in a form that `in_the_manual` may miss. An older release lacks some."""
 MODULES = ("shoal.transport.engines", "shoal.world")
 """Modules that are handed out or documented as a whole."""
 
@@ -56,20 +59,39 @@ def everything() -> dict[str, dict[str, list[str]]]:
         "commands": dict(commands(typer.main.get_command(app), "shoal")),
         "strategies": dict(strategies()),
         "keys": dict(keys()),
+        "recipes": {name: list(recipes.load(name).overrides) for name in recipes.names()},
+        "defaults": {name: [default] for name, default in defaults()},
     }
 
 
 def handed_out() -> Iterator[tuple[str, Any]]:
     """``"package:name"`` → what it is."""
-    for package in pkgutil.walk_packages(shoal.__path__, "shoal."):
-        if package.ispkg:
-            module = importlib.import_module(package.name)
-            yield from ((f"{package.name}:{name}", getattr(module, name)) for name in getattr(module, "__all__", ()))
+    for module in exporting_modules():
+        yield from ((f"{module.__name__}:{name}", getattr(module, name)) for name in module.__all__)
     for module in MODULES:
         for name, value in vars(importlib.import_module(module)).items():
             if not name.startswith("_") and getattr(value, "__module__", None) == module:
                 yield f"{module}:{name}", value
-    yield from ((place, value) for place in DOCUMENTED if (value := resolve(place)) is not None)
+    yield from ((place, value) for place in (*DOCUMENTED, *in_the_manual()) if (value := resolve(place)) is not None)
+
+
+def exporting_modules() -> Iterator[ModuleType]:
+    """Every package and module that has an ``__all__``."""
+    source = Path(shoal.__file__).parents[1]
+    for file in sorted(source.glob("shoal/**/*.py")):
+        if re.search(r"^__all__\b", file.read_text(encoding="utf-8"), re.MULTILINE):
+            parts = file.relative_to(source).with_suffix("").parts
+            yield importlib.import_module(".".join(parts).removesuffix(".__init__"))
+
+
+def in_the_manual() -> Iterator[str]:
+    """The dotted names and the imports in the README and the docs of the checkout that `shoal` comes from."""
+    root = Path(shoal.__file__).parents[2]
+    for page in [root / "README.md", *sorted(root.glob("docs/**/*.md"))]:
+        text = page.read_text(encoding="utf-8")
+        yield from re.findall(r"\bshoal(?:\.\w+)+(?::\w+)?", text)
+        for module, imported in re.findall(r"\bfrom (shoal[.\w]*) import ([\w, ]+)", text):
+            yield from (f"{module}:{name.split()[0]}" for name in imported.split(",") if name.strip())
 
 
 def resolve(place: str) -> Any:
@@ -164,3 +186,21 @@ def keys() -> Iterator[tuple[str, list[str]]]:
     for name, table in tables():
         choices = [f"{key}={choice}" for key, known in table.keys.items() for choice in schema.choices(known)]
         yield name, sorted([*table.keys, *choices])
+
+
+def defaults() -> Iterator[tuple[str, str]]:
+    """Each key of a job and each option of a strategy → its default."""
+    yield from ((key, repr(value)) for key, value in flattened(Job().model_dump(mode="json")))
+    for seam in registry.SEAMS:
+        for name in registry.names(seam):
+            options = getattr(registry.load(seam, name), "Options", registry.NoOptions)
+            yield from ((f"{seam} {name} {key}", repr(field.default)) for key, field in options.model_fields.items())
+
+
+def flattened(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """The dotted keys of nested tables, with their values."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from flattened(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value

@@ -25,7 +25,7 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
 import shoal  # noqa: E402
-from released import homes, names, projects, runs, stored  # noqa: E402
+from released import names, runs, stored  # noqa: E402
 from released.cases import PLANNED, cases  # noqa: E402
 
 
@@ -54,6 +54,8 @@ def everything_named(words: Sequence[str]) -> None:
 
 def project(words: Sequence[str]) -> None:
     """``project/stored/``: a release's runs, or those named after it; ``project/went_on.json``: what came of them."""
+    from released import projects  # it needs a newer release than `names` does
+
     release, *only = words
     file = projects.PROJECT / "went_on.json"
     known = json.loads(file.read_text()) if file.exists() else {"runs": {}}
@@ -69,6 +71,8 @@ def project(words: Sequence[str]) -> None:
 
 def stored_homes(words: Sequence[str]) -> None:
     """``members/``: a release's runs, or those named after it; its ``results.json``: what came of them."""
+    from released import homes
+
     release, *only = words
     file = homes.HOMES / "results.json"
     known = json.loads(file.read_text()) if file.exists() else {"runs": {}}

@@ -14,6 +14,7 @@ from cli.test_joining import until
 from cli.test_pooling import plan_of
 from released import homes
 from released.homes import FRIEND, HOST, HOSTED_STEPS, Homes
+from released.names import flattened
 from released.stored import losses
 
 pytestmark = pytest.mark.system
@@ -38,14 +39,6 @@ def approximately(value: Any) -> Any:
     if isinstance(value, list):
         return [approximately(each) for each in value]
     return pytest.approx(value, rel=1e-4) if isinstance(value, float) else value
-
-
-def flattened(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in table.items():
-        if isinstance(value, dict):
-            yield from flattened(value, f"{prefix}{key}.")
-        else:
-            yield prefix + key, value
 
 
 def settings(folder: Path) -> dict[str, Any]:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest import mock
+
 import pytest
 import torch
 from shoal.plan import BlockSpec, ParamSlice
@@ -11,7 +14,8 @@ from shoal.state import LentBlock, ShardBlock
 from shoal.world import Owners
 from torch import nn
 
-from shoal.errors import UserError
+from shoal.errors import Replaced, UserError
+from shoal.mixing.pipe_sgd import PipeSGD
 
 
 @pytest.mark.parametrize("sparse", [False, True])
@@ -39,3 +43,13 @@ def test_a_forecast_is_made_of_rehearsed_seconds() -> None:
     rest = {"compute_s": 0.5, "sent_bytes": 0.0, "every": 1, "dollars": None}
     made = Forecast(choice=Choice(mixing="all-reduce"), formula=None, rehearsed_s=2.0, **rest)
     assert (made.step_s, made.rehearsed_s, made.source, made.exposed_s) == (2.0, 2.0, "rehearsal", 1.5)
+
+
+def test_pipe_sgd_exchanges_messages_under_the_released_name() -> None:
+    world = mock.Mock(me="a", send=mock.AsyncMock(), recv=mock.AsyncMock(return_value="from b"))
+    mixing = PipeSGD(mock.Mock(world=world, options=None, blocks=[]))
+    tag = mock.Mock()
+    with pytest.warns(Replaced, match="swap_direct"):
+        messages, _ = asyncio.run(mixing.swap_straight(tag, ["b"], ["a", "b"], "from a"))
+    assert messages == {"b": "from b"}
+    world.send.assert_awaited_once_with("b", tag, "from a")

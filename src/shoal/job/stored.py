@@ -7,16 +7,18 @@ default, or when a new key's default changes what older versions did.
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job.job import Job, from_source
 from shoal.job.model import NEXT_TOKEN
-from shoal.job.tables import AUTO
+from shoal.job.tables import AUTO, Batch
+from shoal.utils import toml
 from shoal.utils.files import Source
 
 KEPT: Mapping[str, Any] = {
@@ -40,6 +42,8 @@ KEPT: Mapping[str, Any] = {
 """Key → the value implied by a stored job from before the key existed; None if there is no such value."""
 KEPT_OPEN = ("mixing.name", "model.adapt.average")
 """Further keys whose defaults an elastic run chooses."""
+BATCH_RECIPES = ({"micro": 1, "drop_after": "auto"}, {"micro": 1, "adapt_every": 20})
+"""The ``drop-compute`` and ``omnilearn`` recipes. In Shoal 0.1 they replaced the job's whole ``[batch]`` table."""
 
 
 def load_stored(path: str | Path, overrides: Sequence[str] = ()) -> Job:
@@ -68,7 +72,7 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
 
     A strategy's name is taken together with its options. A value that conflicts with `job` is skipped.
     """
-    job = _with_choices(job, stored)
+    job = _with_replaced_batch(_with_choices(job, stored), stored)
     for key in (*KEPT, *(KEPT_OPEN if open else ())):
         path, unset = tuple(key.split(".")), (None, AUTO) if key in KEPT_OPEN else (None,)
         if job.source.value(path) not in unset or stored.source.value(path) is None:
@@ -95,6 +99,24 @@ def _with_choices(job: Job, stored: Job) -> Job:
         values.pop(("mixing", "bucket"), None)
     origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}
     return from_source(replace(_with(job.source, values), flags=origins)) if values else job
+
+
+def _with_replaced_batch(job: Job, stored: Job) -> Job:
+    """`job` with the `stored` batch size, if its recipe has discarded the job file's size since the run began."""
+    path = ("batch", "size")
+    if job.batch.size == stored.batch.size or stored.batch.size != Batch().size or path in job.source.flags:
+        return job
+    flags = set(job.source.flags.values())
+    for recipe in BATCH_RECIPES:
+        applied = all(f"--set batch.{key}={toml.inline(value)}" in flags for key, value in recipe.items())
+        if applied and job.batch.model_copy(update={"size": stored.batch.size}) == stored.batch:
+            notice = (
+                f"batch.size = {job.batch.size} is not used: the run began with {stored.batch.size}, and keeps that"
+            )
+            warnings.warn(notice, Notice, stacklevel=2)
+            origins = {**job.source.flags, path: stored.source.file}
+            return from_source(replace(_with(job.source, {path: stored.batch.size}), flags=origins))
+    return job
 
 
 def _with(source: Source, values: Mapping[tuple[str, ...], Any]) -> Source:
