@@ -74,6 +74,8 @@ class Progress:
     started: float | None = None
     waiting: str = ""
     """Why this member of a pooled or private run is not training at the moment."""
+    cause: str = ""
+    """Why the workers are not advancing, according to their status."""
     again: int = 0
     """Samples that were lost with a failed worker and drawn again."""
     twice: int = 0
@@ -92,6 +94,8 @@ class Progress:
         fields = report.fields
         if report.kind in ("start", "members", "plan", "waiting"):
             self._timed_from = None
+        if report.kind in ("start", "step", "members", "plan", "done"):
+            self.waiting = ""
         match report.kind:
             case "start":
                 self.started = self.clock()
@@ -122,10 +126,9 @@ class Progress:
             case "done":
                 self.step, self.seconds = fields["step"], fields["seconds"]
             case "members":
-                self.waiting = ""
                 self.peers, self.again, self.twice = tuple(fields["peers"]), fields["again"], fields["twice"]
             case "plan":
-                self.started, self.waiting = self.started or self.clock(), ""
+                self.started = self.started or self.clock()
                 self.steps, self.step = fields["steps"], fields["step"]
                 self.peers = (*fields["layers"], *fields["spares"])
             case "waiting":
@@ -144,8 +147,8 @@ class Progress:
     @property
     def activity(self) -> str:
         """What the workers are doing, according to their reports."""
-        if self.waiting:
-            return self.waiting
+        if self.waiting or self.cause:
+            return self.waiting or self.cause
         if self.started is None:
             return "starting the workers and loading the model"
         if self.step >= self.steps:
@@ -229,7 +232,7 @@ class Live(Plain):
 
     def __init__(self, progress: Progress, console: Console) -> None:
         super().__init__(progress, console)
-        self._spinner = Spinner("dots", Text("starting the workers …", style="dim"))
+        self._spinner = Spinner("dots")
         self._live = RichLive(console=console, get_renderable=self._render, refresh_per_second=4, transient=True)
 
     def __enter__(self) -> Live:
@@ -243,6 +246,7 @@ class Live(Plain):
     def _render(self) -> Group:
         p = self.progress
         if p.started is None:
+            self._spinner.update(text=Text(f"{p.activity} …", style="dim"))
             return Group(self._spinner)
         left = p.time_left
         head = Table.grid(padding=(0, 2))
@@ -260,6 +264,8 @@ class Live(Plain):
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         if p.privacy:
             figures.add_row("privacy", epsilon_text(p.privacy))
+        if p.waiting or p.cause:
+            return Group(head, figures, Text(p.activity, style="bold"))
         return Group(head, figures)
 
 
