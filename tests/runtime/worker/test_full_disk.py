@@ -50,7 +50,7 @@ def test_training_goes_on_and_the_oldest_makes_room(
 ) -> None:
     told = run({3})
     (unsaved,) = [report.fields for report in told if report.kind == "unsaved"]
-    assert unsaved == {"step": 6, "text": f"no checkpoint: {FULL}; training goes on"}
+    assert unsaved == {"step": 6, "text": f"no checkpoint: {FULL}; training goes on, but free some disk space there"}
     assert [report.fields["step"] for report in told if report.kind == "checkpoint"] == [2, 4, 8]
     assert checkpoint.committed(tmp_path / "checkpoints") == [4, 8]
     assert sorted(path.name for path in (tmp_path / "checkpoints").iterdir()) == ["step-00000004", "step-00000008"]

@@ -11,16 +11,17 @@ differ from its manifest is damaged, and `latest` falls back to the previous one
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import json
 import os
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from io import BufferedReader
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 import safetensors
@@ -38,6 +39,7 @@ _OS_ERROR = re.compile(r"\(os error (\d+)\)")
 _STEP = re.compile(r"step-(\d{8,})")
 
 Scalar = int | float
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +92,7 @@ class Copy:
         self._file, self._info, self._digest, self._nbytes = folder / info.file, info, hashlib.sha256(), 0
 
     def append(self, piece: Tensor) -> None:
-        """Append the next bytes.
+        """Append the next bytes. After an `OSError` it may be called again with the same ones.
 
         Raises:
             OSError: the file cannot be written.
@@ -98,13 +100,17 @@ class Copy:
         """
         aside, raw = self._file.with_name(f".{self._file.name}.part"), piece.cpu().numpy().data
         aside.parent.mkdir(parents=True, exist_ok=True)
-        with aside.open("ab" if self._nbytes else "wb") as content:
-            self._nbytes += content.write(raw)
+        last = self._nbytes + raw.nbytes >= self._info.nbytes
+        with aside.open("r+b" if self._nbytes else "wb") as content:
+            content.seek(self._nbytes)
+            content.write(raw)
+        if last:
+            sync(aside)
+        self._nbytes += raw.nbytes
         self._digest.update(raw)
-        if self._nbytes >= self._info.nbytes:
+        if last:
             if self._digest.hexdigest() != self._info.sha256:
                 raise DamagedError(f"shard {self._info.file} has another digest")
-            sync(aside)
             aside.replace(self._file)
 
 
@@ -123,7 +129,7 @@ def write_shard(
     scalars: Mapping[str, Scalar],
     meta: Mapping[str, Any],
 ) -> ShardInfo:
-    """Write one peer's shard; return when it is on the disk. An older checkpoint of the same step is withdrawn first.
+    """Write one peer's shard; return when it is on the disk. It replaces an older checkpoint of the same step.
 
     Args:
         folder: the run's checkpoint folder.
@@ -135,16 +141,32 @@ def write_shard(
     path = step_folder(folder, step)
     path.mkdir(parents=True, exist_ok=True)
     sync(folder)
-    (path / MANIFEST).unlink(missing_ok=True)
     name = shard_name(peer)
-    texts = {"scalars": json.dumps(dict(scalars)), "meta": json.dumps(dict(meta)), "step": str(step), "peer": peer}
+    texts = _texts(step, peer, scalars, meta)
     with writing(path / name, durable=True) as aside:
         try:
             safetensors.torch.save_file({key: _own(t) for key, t in tensors.items()}, aside, metadata=texts)
         except safetensors.SafetensorError as error:
             number = _OS_ERROR.search(str(error))
             raise (OSError(int(number[1]), os.strerror(int(number[1]))) if number else OSError(str(error))) from error
-        return ShardInfo(peer=peer, file=name, nbytes=aside.stat().st_size, sha256=_digest(aside))
+        info = ShardInfo(peer=peer, file=name, nbytes=aside.stat().st_size, sha256=_digest(aside))
+        sync(aside)  # some file systems report a full disk only now
+        (path / MANIFEST).unlink(missing_ok=True)
+        return info
+
+
+def shard_in_memory(
+    step: int, peer: Peer, tensors: Mapping[str, Tensor], scalars: Mapping[str, Scalar], meta: Mapping[str, Any]
+) -> tuple[ShardInfo, bytes]:
+    """The description and the content of the file that `write_shard` would write."""
+    own = {key: _own(t) for key, t in tensors.items()}
+    content = safetensors.torch.save(own, metadata=_texts(step, peer, scalars, meta))
+    sha256 = hashlib.sha256(content).hexdigest()
+    return ShardInfo(peer=peer, file=shard_name(peer), nbytes=len(content), sha256=sha256), content
+
+
+def _texts(step: int, peer: Peer, scalars: Mapping[str, Scalar], meta: Mapping[str, Any]) -> dict[str, str]:
+    return {"scalars": json.dumps(dict(scalars)), "meta": json.dumps(dict(meta)), "step": str(step), "peer": peer}
 
 
 def commit(folder: Path, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path:
@@ -310,6 +332,28 @@ def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
     for step in gone:
         withdraw(folder, step)
     return gone
+
+
+def make_room(folder: Path) -> bool:
+    """Delete the oldest checkpoint, if the local shards of a newer one are intact. Returns whether it did."""
+    steps = committed(folder)
+    for step in reversed(steps[1:]):
+        with suppress(UserError):
+            found = find(folder, step)
+            _verify_shards(found, only=_here(found) or None)
+            withdraw(folder, steps[0])
+            return True
+    return False
+
+
+def with_room(folder: Path, write: Callable[[], T]) -> T:
+    """Call `write`, and again after each `make_room` in `folder` for as long as the disk is full."""
+    while True:
+        try:
+            return write()
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not make_room(folder):
+                raise
 
 
 def withdraw(folder: Path, step: int) -> None:

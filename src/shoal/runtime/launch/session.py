@@ -98,6 +98,7 @@ def run_session(
             check_plan=check_plan,
             weights=member and member.weights(world),
             logs=member and MemberLogs(prepared.folder, peer, trace, local=prepared.workers),
+            local_workers=member and prepared.workers,
             ledger=member and member.ledger,
             last_step=-1 if only_chat else None,
             mailbox=mailbox,

@@ -2,6 +2,8 @@
 
 Communication is drained first, so a checkpoint holds only parameters, optimizer state and synchronisation state. The
 learning rate, the data position and all random numbers are functions of the step.
+
+In an elastic run of whole models any one shard is enough to go on, so no member depends on another (`ReplicaSaver`).
 """
 
 from __future__ import annotations
@@ -37,6 +39,9 @@ class Saver:
             reason until the next success. The oldest checkpoint is deleted to free space.
     """
 
+    all_or_nothing = True
+    """Whether a checkpoint fails at all of `peers` if it fails at one."""
+
     def __init__(
         self,
         world: World,
@@ -48,7 +53,8 @@ class Saver:
     ) -> None:
         assert parts.loaded is not None
         self._world, self._job, self._model, self._blocks = world, job, parts.loaded.model, parts.trainer.blocks
-        self._peers = world.peers
+        self.peers = world.peers
+        """The peers that commit a checkpoint together."""
         self._mixing, self._folder, self._on_whole, self._trainer = parts.mixing, folder, on_whole, parts.trainer
         self._on_problem, self.problem = on_problem, ""
         self._corpus = parts.corpus
@@ -158,10 +164,17 @@ class Saver:
 
     def go_solo(self) -> None:
         """Commit later checkpoints without the other peers, which have left or failed, and abandon a pending one."""
-        self._peers, self.settles, self._pending = (self._world.me,), False, None
+        self.peers = (self._world.me,)
+        self.settles = False
+        self._pending = None
 
     def _write(self, step: int) -> dict[str, Any]:
         """Write this peer's shard and return its description for the leader."""
+        info = checkpoint.write_shard(self._folder, step, self._world.me, *self._shard(step))
+        return {"shards": [asdict(info)]}
+
+    def _shard(self, step: int) -> tuple[dict[str, Tensor], dict[str, checkpoint.Scalar], dict[str, Any]]:
+        """The tensors, scalars and metadata of this peer's shard."""
         tensors, scalars = snapshot.capture(self._model, self._blocks)
         for key, value in self._trainer.copies().items():
             if isinstance(value, Tensor):
@@ -170,15 +183,14 @@ class Saver:
                 scalars[key] = value
         meta = {"job": trained_by(self._job), "learned": self._trainer.learned(), **self.more(step)}
         meta |= {"elsewhere": names} if (names := self._remote_state()) else {}
-        info = checkpoint.write_shard(self._folder, step, self._world.me, tensors, scalars, meta)
-        return {"shards": [asdict(info)]}
+        return tensors, scalars, meta
 
     def _remote_state(self) -> list[str]:
         """Local parameters whose optimizer state is on another peer."""
         return sorted(piece.name for block in self._blocks if not block.stepped_here for piece in block.spec.slices)
 
     def _failed(self, error: OSError) -> dict[str, Any]:
-        return {"problem": f"{self._world.me} cannot write: {error.strerror or error}"}
+        return {"problem": cannot_write(self._world.me, error)}
 
     async def _confirm(self, step: int, mine: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
         if before is not None:
@@ -192,7 +204,7 @@ class Saver:
 
     async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
         """Returns the checkpoint's folder, or why there is none."""
-        peers, committed = self._peers, False
+        peers, committed = self.peers, False
 
         def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             nonlocal committed
@@ -212,9 +224,12 @@ class Saver:
             return problem
         with suppress(OSError):  # only the local disk is affected; the other peers have the checkpoint
             if committed or self._commit(step, _shards(told, peers[0], step)):
-                prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
-                await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
+                await self._prune()
         return checkpoint.step_folder(self._folder, step)
+
+    async def _prune(self) -> None:
+        prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
+        await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
 
     def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> bool:
         """Write the manifest; False if the leader has already written it to a shared folder."""
@@ -222,6 +237,45 @@ class Saver:
             return False
         checkpoint.commit(self._folder, step, infos, manifest_meta(self._job, self._corpus, self._frozen))
         return True
+
+
+class ReplicaSaver(Saver):
+    """The `Saver` of a member that holds the whole model in an elastic run.
+
+    A checkpoint consists of the shards that could be written. It fails only at a member that cannot write, and only
+    that member deletes older checkpoints to make room.
+    """
+
+    all_or_nothing = False
+
+    def _write(self, step: int) -> dict[str, Any]:
+        return checkpoint.with_room(self._folder, partial(super()._write, step))
+
+    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+        peers, path = self.peers, checkpoint.step_folder(self._folder, step)
+
+        def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            written = {peer: report for peer, report in zip(peers, reports, strict=True) if "problem" not in report}
+            return {"shards": [asdict(info) for peer in written for info in _shards(written[peer], peer, step)]}
+
+        decision = await decide_at_leader(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
+        problem = str(mine.get("problem", ""))
+        try:
+            commit = partial(self._commit, step, _shards(decision, peers[0], step))
+            if not problem and checkpoint.with_room(self._folder, commit):
+                await self._prune()
+        except OSError as error:
+            problem = cannot_write(self._world.me, error)
+        if not problem or (path / checkpoint.MANIFEST).exists():  # an earlier attempt, or a shared folder, has it
+            return path
+        if len(peers) == 1:  # otherwise the others may be committing this folder
+            with suppress(OSError):
+                checkpoint.withdraw(self._folder, step)
+        return problem
+
+
+def cannot_write(peer: Peer, error: OSError) -> str:
+    return f"{peer} cannot write: {error.strerror or error}"
 
 
 def _shards(report: Mapping[str, Any], peer: Peer, step: int) -> list[checkpoint.ShardInfo]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Budget, Ledger
-from shoal.core.world import World
+from shoal.core.world import Peer, World
 from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.log_exchange import SharedLogs
@@ -36,6 +37,7 @@ class RunOptions:
     ledger: Ledger | None
     mailbox: Mailbox | None
     serve: bool
+    local_workers: Collection[Peer] | None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -48,6 +50,7 @@ class History:
         since: losses since the last report.
         reporting: losses of a report that is still under way.
         unsaved: a checkpoint was interrupted.
+        save_problem: why the newest checkpoint has failed, if it has.
         budget: its privacy budget, in a run with differential privacy.
         exhausted: too few members have any budget left, so the run is over.
         thawed, named: parameters and peers that have been warned about.
@@ -60,6 +63,7 @@ class History:
     evaluated: int = -1
     saved: int = -1
     unsaved: bool = False
+    save_problem: str = ""
     since: Tally = field(default_factory=Tally)
     reporting: Tally = field(default_factory=Tally)
     train_loss: float | None = None
@@ -69,6 +73,18 @@ class History:
     exhausted: bool = False
     thawed: set[str] = field(default_factory=set[str])
     named: set[str] = field(default_factory=set[str])
+
+    def record_checkpoint(self, step: int, result: Path | str, tell: Callable[[Report], None]) -> None:
+        """Report a checkpoint's folder, or why there is none. Consecutive failures are reported once."""
+        if isinstance(result, Path):
+            self.checkpoint = str(result)
+            self.save_problem = ""
+            tell(Report(kind="checkpoint", fields={"step": step, "path": str(result)}))
+            return
+        if result != self.save_problem:
+            text = f"no checkpoint: {result}; training goes on, but free some disk space there"
+            tell(Report(kind="unsaved", fields={"step": step, "text": text}))
+        self.save_problem = result
 
     def interrupted(self) -> None:
         """A failure has ended whatever was under way."""

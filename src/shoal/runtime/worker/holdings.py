@@ -13,7 +13,8 @@ from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.worker import resharding
 from shoal.runtime.worker.folder import RunFolder
-from shoal.runtime.worker.replication import DISK, Replicator, Store
+from shoal.runtime.worker.replica_store import Store
+from shoal.runtime.worker.replication import DISK, Replicator
 from shoal.runtime.worker.resharding import Held, Shard, State, Version
 from shoal.runtime.worker.setup import Parts, same_stages
 
@@ -108,5 +109,6 @@ class Holdings:
             return None
         mine: dict[str, Any] = {}
         for shard in self.shards(state).values():
-            mine = await self._world.run(partial(replicator.write, state.step, shard, self.meta), DISK)
+            write = partial(replicator.write, state.step, shard, {"job": self.meta["trained_by"]})
+            mine = await self._world.run(write, DISK) | {"meta": self.meta}
         return await replicator.replicate(state.step, mine)

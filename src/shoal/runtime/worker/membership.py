@@ -17,7 +17,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Work, World
 from shoal.errors import PeerError, PeerLost, UserError
 from shoal.job import Job
-from shoal.runtime.worker.checkpointing import Saver
+from shoal.runtime.worker.checkpointing import ReplicaSaver, Saver
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.expert_group import ExpertGroup
 from shoal.runtime.worker.federation import members_needed
@@ -230,10 +230,15 @@ class Replicas(Membership):
     def saver(
         self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
     ) -> Saver | None:
-        saver = super().saver(epoch, whole, failed)
-        if saver is not None:
-            saver.more = partial(self._group.kept, epoch.parts)
-            saver.settles = not epoch.parts.mixing.traits.alone
+        folder, local = self._run_options.folder, self._run_options.local_workers
+        if folder is None or epoch.parts.loaded is None:
+            return None
+        kind = Saver if self._plan.experts else ReplicaSaver
+        saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
+        saver.more = partial(self._group.kept, epoch.parts)
+        saver.settles = not epoch.parts.mixing.traits.alone
+        if local is not None:
+            saver.peers = tuple(peer for peer in saver.peers if peer in local)
         return saver
 
     def _stops_all(self) -> bool:

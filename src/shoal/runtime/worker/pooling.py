@@ -436,11 +436,7 @@ class Pool(Membership):
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
 
     def _replicated(self, step: int, result: Path | str) -> None:
-        if isinstance(result, Path):
-            self._history.checkpoint = str(result)
-            self._run_options.tell(Report(kind="checkpoint", fields={"step": step, "path": str(result)}))
-        else:
-            self._run_options.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {result}"}))
+        self._history.record_checkpoint(step, result, self._run_options.tell)
 
     def _wait(self, why: str) -> None:
         """Begin an idle epoch, in which no member trains."""

@@ -1,20 +1,17 @@
 """Checkpoints of a pooled run, copied to other members while training goes on.
 
-    RUN/replicas/PEER/VERSION/step-00000100/    a member's own shard and its copies of others', as in any checkpoint
-    RUN/checkpoints/step-00000100/              hard links to those that are complete on this machine
-
 Every member gets all shards of an adapter, and of the last checkpoint. Otherwise each shard has one copy, on the next
-machine. A checkpoint is *confirmed* once every member has stored what it was sent; only then are older ones deleted.
+machine. A checkpoint is *confirmed* once each shard is on two disks; only then are older ones deleted.
+
+A member that cannot write sends its shard from memory, and the copies that it should keep go to the next member too.
+It keeps its older checkpoints, and nobody else notices.
 """
 
 from __future__ import annotations
 
-import os
-import secrets
-import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,16 +21,16 @@ from pydantic import TypeAdapter, ValidationError
 
 from shoal.core.decisions import read, to_payload
 from shoal.core.state import checkpoint
-from shoal.core.state.checkpoint import Found, ShardInfo
+from shoal.core.state.checkpoint import ShardInfo
 from shoal.core.world import Peer, Tag, Work, World, dense
-from shoal.errors import BadMessage, UserError
+from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
 from shoal.runtime.worker.census import TRANSFER_S, gather
-from shoal.runtime.worker.checkpointing import Saver
-from shoal.runtime.worker.folder import RunFolder
-from shoal.runtime.worker.resharding import Held, Shard, Version
-from shoal.runtime.worker.resume_checks import manifest_meta, refuse_other_job, trained_by
+from shoal.runtime.worker.checkpointing import Saver, cannot_write
+from shoal.runtime.worker.replica_store import Store, tensors_and_scalars
+from shoal.runtime.worker.resharding import Shard, Version
+from shoal.runtime.worker.resume_checks import manifest_meta
 from shoal.runtime.worker.setup import Parts
 from shoal.runtime.worker.spares import among
 
@@ -41,140 +38,10 @@ HEADER, PIECE, STORED = "replica-header", "replica-piece", "replica-stored"
 PIECE_BYTES = 1 << 18
 """A training message waits for at most one piece: 0.1 s at 20 Mbit/s."""
 BACKGROUND = -1
-CONFIRMED = "confirmed"
-_VERSION, _INFOS = TypeAdapter(Version), TypeAdapter(list[ShardInfo])
+COPIES = 2
+"""The number of disks that should have each shard, including that of its writer."""
+_INFOS = TypeAdapter(list[ShardInfo])
 DISK = Work("replica", lane="to_host", slow=True)
-
-
-class Store:
-    """The checkpoints that one member has on its disk."""
-
-    def __init__(self, folder: RunFolder, me: Peer, job: Job) -> None:
-        self.root, self._published, self._job = folder.replicas(me), folder.checkpoints, job
-        self._spilled = self.root / "live" / "shard"
-        self._found: dict[tuple[str, int], tuple[Found, Held]] = {}
-        self.confirmed = 0
-        """The last step that is known to have been replicated."""
-
-    def open(self, *, resume: bool) -> None:
-        """Read what earlier sessions have left; to `resume`, also a checkpoint that was not written by this member.
-
-        Raises:
-            UserError: it is of another job.
-        """
-        for folder in sorted(path for path in self.root.glob("*") if path.is_dir()):
-            for step in checkpoint.committed(folder):
-                with suppress(checkpoint.DamagedError):
-                    self._add(found := checkpoint.find(folder, step))
-                    self.confirmed = max(self.confirmed, step * (found.path / CONFIRMED).exists())
-        known = max((step for _, step in self._found), default=-1)
-        for step in reversed(checkpoint.committed(self._published)) if resume else ():
-            with suppress(checkpoint.DamagedError):
-                if step > known:
-                    self._adopt(checkpoint.find(self._published, step))
-        for found, _ in self._found.values():
-            now = trained_by(self._job)
-            refuse_other_job(found.meta.get("trained_by", now), now, where=str(found.path))
-
-    def held(self) -> list[Held]:
-        return [held for _, held in self._found.values()]
-
-    def shards(self, version: Version, step: int) -> dict[Peer, Shard]:
-        """The local shards of this checkpoint. Their tensors are read lazily."""
-        found, held = self._found.get((version.name, step), (None, None))
-        if found is None or held is None:
-            return {}
-        return {peer: lazy(found.path / found.shards[peer].file) for peer in held.shards}
-
-    def commit(self, version: Version, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path:
-        """Commit a checkpoint whose local files are all written. Returns its user-facing path."""
-        folder = self.root / version.name
-        checkpoint.step_folder(folder, step).mkdir(parents=True, exist_ok=True)
-        checkpoint.commit(folder, step, infos, {**meta, "version": asdict(version)})
-        found = checkpoint.find(folder, step)
-        if len(self._add(found).shards) < len(found.shards):
-            return found.path
-        _link(found, public := checkpoint.step_folder(self._published, step))
-        for older in checkpoint.committed(self._published)[: -self._job.run.keep]:
-            checkpoint.withdraw(self._published, older)
-        return public
-
-    def confirm(self, version: Version, step: int) -> None:
-        """Every member has committed this checkpoint, so earlier ones are not needed."""
-        kept = self._found[version.name, step][0].path
-        (kept / CONFIRMED).touch()
-        self.confirmed = max(self.confirmed, step)
-        self._found = {key: one for key, one in self._found.items() if key[1] > step or one[0].path == kept}
-        stay = {found.path for found, _ in self._found.values()}
-        for path in [path for path in self.root.glob("*/step-*") if path not in stay]:
-            shutil.rmtree(path, ignore_errors=True)
-            with suppress(OSError):  # the version has other steps
-                path.parent.rmdir()
-
-    def spill(self, shard: Shard) -> Shard:
-        """`shard` in a file, until `drop_spilled`; it stays in memory if the disk is full."""
-        try:
-            info = _write(self._spilled, 0, "mine", shard, {})
-        except OSError:
-            return shard
-        return lazy(checkpoint.step_folder(self._spilled, 0) / info.file)
-
-    def drop_spilled(self) -> None:
-        shutil.rmtree(self._spilled.parent, ignore_errors=True)
-
-    def _add(self, found: Found) -> Held:
-        version, whole = _version_of(found), list[Peer]()
-        for peer in sorted(found.shards):
-            with suppress(checkpoint.DamagedError):  # or on other machines only
-                checkpoint.shard_file(found, peer)
-                whole.append(peer)
-        held = Held(version=version, step=found.step, shards=tuple(whole), saved=True)
-        self._found[version.name, found.step] = found, held
-        return held
-
-    def _adopt(self, found: Found) -> None:
-        folder = self.root / _version_of(found).name
-        _link(found, checkpoint.step_folder(folder, found.step))
-        self._add(checkpoint.find(folder, found.step))
-
-
-def _version_of(found: Found) -> Version:
-    if "version" in found.meta:
-        return _VERSION.validate_python(found.meta["version"])
-    name = "".join(info.sha256[:4] for info in found.shards.values())[:32]  # of a run with fixed membership
-    return Version.of(name, dict.fromkeys(found.shards, ()), equal=False)
-
-
-def _link(found: Found, to: Path) -> None:
-    """The files of `found` appear in the folder `to` all at once, unless a checkpoint is there already."""
-    aside = to.with_name(f".{secrets.token_hex(4)}.part")
-    aside.mkdir(parents=True)
-    try:
-        for name in (checkpoint.MANIFEST, *(info.file for info in found.shards.values())):
-            try:
-                os.link(found.path / name, aside / name)
-            except FileNotFoundError:
-                continue
-            except OSError:  # the file system has no hard links
-                shutil.copyfile(found.path / name, aside / name)
-        if to.exists() and not (to / checkpoint.MANIFEST).exists():
-            shutil.rmtree(to, ignore_errors=True)
-        with suppress(OSError):  # another worker of this machine was first
-            aside.rename(to)
-    finally:
-        shutil.rmtree(aside, ignore_errors=True)
-
-
-def _write(folder: Path, step: int, peer: Peer, shard: Shard, meta: Mapping[str, Any]) -> ShardInfo:
-    scalars = {key: value for key, value in shard.items() if isinstance(value, int | float)}
-    stored = {key: value for key, value in shard.items() if not isinstance(value, int | float)}
-    tensors = {key: value.read() if isinstance(value, weight_files.Stored) else value for key, value in stored.items()}
-    return checkpoint.write_shard(folder, step, peer, tensors, scalars, meta)
-
-
-def lazy(file: Path) -> Shard:
-    """The shard in `file`."""
-    return {**weight_files.index(file), **checkpoint.scalars_in(file)}
 
 
 def to_all(job: Job, step: int) -> bool:
@@ -182,14 +49,24 @@ def to_all(job: Job, step: int) -> bool:
     return job.model.adapt.name != "none" or step >= job.run.steps
 
 
-def targets(writers: Sequence[Peer], hosts: Mapping[Peer, str], *, everywhere: bool) -> dict[Peer, list[Peer]]:
-    """Writer → the members that get its shard: all others, or the next one, on another host if there is one."""
-    members, found = sorted(hosts), dict[Peer, list[Peer]]()
+def targets(
+    writers: Sequence[Peer], hosts: Mapping[Peer, str], *, everywhere: bool, full: Collection[Peer] = ()
+) -> dict[Peer, list[Peer]]:
+    """Writer → the members that get its shard: all others, or the next one, on another host if there is one.
+
+    Args:
+        full: members that could not write last time. They are tried again, but do not count as holders.
+    """
+    members, receivers = sorted(hosts), dict[Peer, list[Peer]]()
     for writer in writers:
         at = members.index(writer)
         others = members[at + 1 :] + members[:at]
-        found[writer] = others if everywhere else sorted(others, key=lambda peer: hosts[peer] == hosts[writer])[:1]
-    return found
+        receivers[writer] = []
+        for peer in others if everywhere else sorted(others, key=lambda peer: hosts[peer] == hosts[writer]):
+            receivers[writer].append(peer)
+            if not everywhere and len({writer, *receivers[writer]} - {*full}) >= COPIES:
+                break
+    return receivers
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,72 +92,107 @@ class Replicator:
     writers: tuple[Peer, ...]
     hosts: Mapping[Peer, str]
     epoch: int
+    _full: set[Peer] = field(default_factory=set[Peer])
+    """The members that could not store the last checkpoint."""
+    _unwritten: dict[int, bytes] = field(default_factory=dict[int, bytes])
+    """Step → this member's shard, while it is sent from memory."""
 
     def write(self, step: int, shard: Shard, meta: Mapping[str, Any]) -> dict[str, Any]:
-        """Write this member's live `shard`. Returns the argument for `replicate`."""
+        """Write this member's `shard` with this `meta`, or keep a copy in memory. Returns its description."""
+        content = (step, self.world.me, *tensors_and_scalars(shard), meta)
         try:
-            info = _write(self.store.root / self.version.name, step, self.world.me, shard, {"job": meta["trained_by"]})
+            info = self.store.with_room(lambda: checkpoint.write_shard(self.store.root / self.version.name, *content))
         except OSError as error:
-            return {"problem": _cannot_write(self.world.me, error)}
-        return {"shards": [asdict(info)], "meta": meta}
+            info, self._unwritten[step] = checkpoint.shard_in_memory(*content)
+            return {"shards": [asdict(info)], "problem": cannot_write(self.world.me, error)}
+        return {"shards": [asdict(info)]}
 
     async def replicate(self, step: int, mine: Mapping[str, Any]) -> Path | str:
-        """Called by all members. Returns the checkpoint's folder, or why there is none.
+        """Called by all members. Returns the checkpoint's folder, or why this member has none.
 
         Args:
-            mine: of a writer, its ``"shards"`` and the manifest's ``"meta"``, or its ``"problem"``.
+            mine: of a writer, the result of `write` and the manifest's ``"meta"``.
         """
         world, members = self.world, sorted(self.hosts)
         for peer in members if world.me in self.writers else ():
             if peer != world.me:
                 await world.send(peer, self._tag(HEADER, step), to_payload(mine, counted=False))
         headers = {peer: mine if peer == world.me else await self._header(peer, step) for peer in self.writers}
-        if failed := [str(header["problem"]) for header in headers.values() if "problem" in header]:
-            return failed[0]
         infos = {peer: _info(header, peer, step) for peer, header in headers.items()}
-        goes_to, path = targets(self.writers, self.hosts, everywhere=to_all(self.job, step)), self._path(step)
+        full = self._full | {peer for peer, header in headers.items() if "problem" in header}
+        goes_to = targets(self.writers, self.hosts, everywhere=to_all(self.job, step), full=full)
         sends = [world.spawn(self._send(infos[world.me], to, step), PIECE) for to in goes_to.get(world.me, ())]
-        receiving = [peer for peer, to in goes_to.items() if world.me in to]
-        problems = [await task for task in [world.spawn(self._receive(infos[p], step), PIECE) for p in receiving]]
-        for send in sends:
+        incoming = [(infos[peer], peer) for peer, to in goes_to.items() if world.me in to]
+        problem = await self._receive_all(incoming, step)
+        result = str(mine.get("problem", problem))
+        result = result or await self._commit(step, [*infos.values()], headers[self.writers[0]]["meta"])
+        for send in sends:  # after the commit, which a slow receiver must not delay
             await send
-        if not (problem := next(filter(None, problems), "")):
-            commit = partial(self.store.commit, self.version, step, [*infos.values()], headers[self.writers[0]]["meta"])
-            try:
-                path = await world.run(commit, DISK, timing=path)
-            except OSError as error:
-                problem = _cannot_write(world.me, error)
-        stored = await gather(
-            among(world, tuple(members)), self._tag(STORED, step), _Stored(problem), within=TRANSFER_S
+        self._unwritten.pop(step, None)
+        if isinstance(result, str):
+            await world.run(partial(self.store.discard, self.version, step), DISK)
+        return await self._conclude(step, result, goes_to)
+
+    async def _commit(self, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path | str:
+        commit = partial(self.store.commit, self.version, step, infos, meta)
+        try:
+            return await self.world.run(partial(self.store.with_room, commit), DISK, timing=self._path(step))
+        except OSError as error:
+            return cannot_write(self.world.me, error)
+
+    async def _conclude(self, step: int, result: Path | str, goes_to: Mapping[Peer, Sequence[Peer]]) -> Path | str:
+        """Learn who has stored the checkpoint, and confirm it if its shards are on enough disks."""
+        world, mine = self.world, _Stored(result if isinstance(result, str) else "")
+        reports = await gather(
+            among(world, tuple(sorted(self.hosts))), self._tag(STORED, step), mine, within=TRANSFER_S
         )
-        if problem := next(filter(None, (one.problem for one in stored.values())), ""):
-            return problem
-        with suppress(OSError):
-            await world.run(partial(self.store.confirm, self.version, step), DISK)
-        return path
+        self._full.clear()
+        self._full.update(peer for peer, report in reports.items() if report.problem)
+        if isinstance(result, str):
+            return result
+        copies = min(len({writer, *receivers} - self._full) for writer, receivers in goes_to.items())
+        if not copies:
+            return reports[min(self._full)].problem
+        if copies >= min(COPIES, len(reports) - len(self._full)):
+            with suppress(OSError):
+                await world.run(partial(self.store.confirm, self.version, step), DISK)
+        return result
 
     async def _header(self, writer: Peer, step: int) -> dict[str, Any]:
         return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=TRANSFER_S), {})
 
     async def _send(self, info: ShardInfo, to: Peer, step: int) -> None:
-        file = weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
         for start in range(0, info.nbytes, PIECE_BYTES):
-            piece = await self.world.run(partial(file.elements, start, min(info.nbytes, start + PIECE_BYTES)), DISK)
+            piece = await self.world.run(partial(self._piece, info, step, start), DISK)
             await self.world.send(to, self._tag(PIECE, step), dense(piece), priority=BACKGROUND)
 
-    async def _receive(self, info: ShardInfo, step: int) -> str:
+    def _piece(self, info: ShardInfo, step: int, start: int) -> torch.Tensor:
+        stop = min(info.nbytes, start + PIECE_BYTES)
+        if step in self._unwritten:
+            return torch.frombuffer(bytearray(self._unwritten[step][start:stop]), dtype=torch.uint8)
+        file = weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
+        return file.elements(start, stop)
+
+    async def _receive_all(self, incoming: Sequence[tuple[ShardInfo, Peer]], step: int) -> str:
+        """Receive these shards from these members. Returns why they could not be written, or nothing."""
+        tasks = [self.world.spawn(self._receive(info, source, step), PIECE) for info, source in incoming]
+        problems = [await task for task in tasks]
+        return next(filter(None, problems), "")
+
+    async def _receive(self, info: ShardInfo, source: Peer, step: int) -> str:
         """Returns why the copy could not be written, or nothing. All pieces are taken in either case."""
         world, problem = self.world, ""
         copy = checkpoint.Copy(self._path(step), info)
         for start in range(0, info.nbytes, PIECE_BYTES):
-            message = await world.recv(self._tag(PIECE, step), source=info.peer, within=TRANSFER_S)
+            message = await world.recv(self._tag(PIECE, step), source=source, within=TRANSFER_S)
             piece = message.one(torch.empty(min(PIECE_BYTES, info.nbytes - start), dtype=torch.uint8), finite=False)
             try:
-                await (world.sleep(0.0) if problem else world.run(partial(copy.append, piece), DISK))
+                if not problem:
+                    await world.run(partial(self.store.with_room, partial(copy.append, piece)), DISK)
             except OSError as error:
-                problem = _cannot_write(world.me, error)
+                problem = cannot_write(world.me, error)
             except checkpoint.DamagedError as error:
-                raise BadMessage(info.peer, step, f"{PIECE}: {error.problem}") from None
+                raise BadMessage(source, step, f"{PIECE}: {error.problem}") from None
         return problem
 
     def _path(self, step: int) -> Path:
@@ -300,16 +212,14 @@ def _info(header: Mapping[str, Any], peer: Peer, step: int) -> ShardInfo:
     raise BadMessage(peer, step, f"{HEADER}: not readable")
 
 
-def _cannot_write(peer: Peer, error: OSError | UserError) -> str:
-    return f"{peer} cannot write: {getattr(error, 'strerror', None) or error}"
-
-
 class ReplicatingSaver(Saver):
     """A `Saver` that also copies each checkpoint to other members.
 
     Args:
         on_begin: called with each checkpoint's step and start time, before it is replicated.
     """
+
+    all_or_nothing = False
 
     def __init__(
         self,
@@ -327,6 +237,10 @@ class ReplicatingSaver(Saver):
     async def save(self, step: int, *, counted: bool = True) -> None:
         self._began = self._world.now()
         await super().save(step, counted=counted)
+
+    def _write(self, step: int) -> dict[str, Any]:
+        tensors, scalars, meta = self._shard(step)
+        return self._replicator.write(step, {**tensors, **scalars}, meta)
 
     async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
         self._on_begin(step, self._began)

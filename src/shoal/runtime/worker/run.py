@@ -6,6 +6,7 @@ only the `World.attempt`; the survivors agree on the new membership and enter th
 
 from __future__ import annotations
 
+import shlex
 from contextlib import nullcontext, suppress
 from typing import Any
 
@@ -13,7 +14,7 @@ from shoal.core.plan import Plan
 from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
 from shoal.data.accounting import accounting_of
-from shoal.errors import PeerError, PeerLost
+from shoal.errors import PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.worker.chat import Chat
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
@@ -46,13 +47,27 @@ class Run:
         """From loading the model to the last checkpoint."""
         await self._membership.prepare()
         try:
-            return await (self._run_elastic() if self._world.open else self._run_epochs())
+            outcome = await (self._run_elastic() if self._world.open else self._run_epochs())
         except PeerError as error:
             self._interrupt_chat(error)
             raise
         finally:
             if self._stopping is not None:
                 self._stopping.cancel()
+        self._refuse_unsaved(outcome)
+        return outcome
+
+    def _refuse_unsaved(self, outcome: Outcome) -> None:
+        """Fail if this member's last checkpoint has. That is left until the others no longer need this member."""
+        folder, problem = self._run_options.folder, self._history.save_problem
+        if folder is None or not problem:
+            return
+        hint = "free disk space there, and continue with --resume"
+        if self._run_options.local_workers is not None:
+            hint = f"free disk space there, and run `shoal join {shlex.quote(str(folder.root))}`"
+            if not outcome.stopped:
+                hint += " while a member that has the model runs `shoal join` with its own folder and --serve"
+        raise UserError(f"the last checkpoint could not be saved: {problem}", file=str(folder.checkpoints), hint=hint)
 
     async def _run_elastic(self) -> Outcome:
         """`_run_epochs`, again after each failure of another member."""

@@ -130,7 +130,7 @@ class Training:
         if done > self._history.first or self._epoch.saves_last:
             await self._save(done)
         await self._flush()
-        if self.saver is not None and self.saver.problem:
+        if self.saver is not None and self.saver.problem and self.saver.all_or_nothing:
             await self._retry_save(self.saver, done)
         if not stopped:
             await self._show_sample(done)
@@ -338,12 +338,11 @@ class Training:
         self.stopping.saved()
 
     def _on_saved(self, step: int, path: Path) -> None:
-        self._history.checkpoint = str(path)
-        self.tell(Report(kind="checkpoint", fields={"step": step, "path": str(path)}))
+        self._history.record_checkpoint(step, path, self.tell)
 
     def _on_save_failed(self, step: int, why: str) -> None:
         self._world.event("unsaved", step=step, why=why)
-        self.tell(Report(kind="unsaved", fields={"step": step, "text": f"no checkpoint: {why}; training goes on"}))
+        self._history.record_checkpoint(step, why, self.tell)
 
     async def _show_sample(self, done: int) -> None:
         """Generate text with the mean model, through the leader's pipeline or gathered at the leader."""

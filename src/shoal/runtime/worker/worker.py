@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Ledger
-from shoal.core.world import World
+from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.epoch import RunOptions
@@ -37,6 +37,7 @@ async def work(
     ledger: Ledger | None = None,
     mailbox: Mailbox | None = None,
     serve: bool = False,
+    local_workers: Collection[Peer] | None = None,
 ) -> Outcome:
     """Train as one peer of a run.
 
@@ -47,7 +48,8 @@ async def work(
     In an elastic run `should_stop` makes only this peer leave; the last peer saves and stops. Members that hold parts
     of the model replan at each change: `cluster` describes at least this peer's device, `weights` fetches its stages'
     pretrained weights, and `check_plan` may refuse another member's plan. Members with separate folders all pass
-    `logs`, and exchange them when the run ends.
+    `logs`, and exchange them when the run ends. They also pass `local_workers`, the workers that share their folder,
+    whose checkpoints then depend on no other member.
 
     If all peers have a `mailbox`, they answer its prompts between steps. With `serve` they go on answering after the
     last step, until this peer is stopped.
@@ -68,5 +70,6 @@ async def work(
         ledger=ledger or (folder and LedgerFiles(folder.ledger(world.me))),
         mailbox=mailbox,
         serve=serve and mailbox is not None,
+        local_workers=local_workers,
     )
     return await Run(world, job, plan, run_options).go()
