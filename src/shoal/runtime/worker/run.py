@@ -14,7 +14,7 @@ from shoal.core.plan import Plan
 from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
 from shoal.data.accounting import accounting_of
-from shoal.errors import PeerError, PeerLost, UserError
+from shoal.errors import NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.worker.chat import Chat
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
@@ -75,6 +75,8 @@ class Run:
         while world.me in (await self._membership.regroup()).peers:
             try:
                 return await world.attempt(self._run_epochs())
+            except NotAdmitted:
+                world.rejoin()
             except PeerError as error:
                 self._interrupt_chat(error)
                 if self._outcome is not None:
